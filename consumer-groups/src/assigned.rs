@@ -53,7 +53,7 @@ pub(crate) struct AssignedGroup {
     members: BTreeMap<Arc<str>, Member>,
     /// The partitions that have an owner.
     owned: HashSet<PartitionId>,
-    /// The version of the catalog at which the subscribed topics were last looked up.
+    /// The topic metadata version at which the subscriptions were last resolved.
     catalog_version: Option<i64>,
     /// When the target assignment was last computed.
     assigned_ms: Option<i64>,
@@ -139,31 +139,33 @@ impl AssignedGroup {
 
     pub(crate) fn heartbeat(
         &mut self,
-        mut beat: MemberHeartbeat,
+        mut heartbeat: MemberHeartbeat,
         context: &mut GroupContext<'_>,
     ) -> Result<MemberHeartbeatResponse, GroupError> {
-        let id = Arc::clone(&beat.member_id);
-        if beat.epoch < 0 {
-            self.leave(&beat, context)?;
-            return Ok(MemberHeartbeatResponse { epoch: beat.epoch, interval_ms: 0, assignment: None });
+        let id = Arc::clone(&heartbeat.member_id);
+        if heartbeat.epoch < 0 {
+            self.leave(&heartbeat, context)?;
+            return Ok(MemberHeartbeatResponse { epoch: heartbeat.epoch, interval_ms: 0, assignment: None });
         }
-        if beat.epoch == 0 {
-            let holder = beat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance));
+        if heartbeat.epoch == 0 {
+            let holder =
+                heartbeat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance));
             if holder.is_some_and(|(other, it)| {
                 *other != id && it.epoch != STATIC_LEAVE_EPOCH && it.classic.is_none()
             }) {
                 return Err(GroupError::UnreleasedInstance);
             }
-            self.admit(&id, beat.instance_id.as_deref(), context)?;
+            self.admit(&id, heartbeat.instance_id.as_deref(), context)?;
             self.edit(&id).classic = None;
         } else {
-            self.member(&id, beat.instance_id.as_deref())?.check_epoch(&beat)?;
+            self.member(&id, heartbeat.instance_id.as_deref())?.check_epoch(&heartbeat)?;
         }
         // A client that lost a response resends all fields, and needs its assignment again.
-        let is_full = (beat.names.is_some() || beat.pattern.is_some())
-            && (self.head.kind == Kind::Share || beat.owned.is_some() && beat.rebalance_timeout_ms.is_some());
-        let (epoch, owned) = (beat.epoch, beat.owned.take());
-        self.update(beat, context);
+        let is_full = (heartbeat.names.is_some() || heartbeat.pattern.is_some())
+            && (self.head.kind == Kind::Share
+                || heartbeat.owned.is_some() && heartbeat.rebalance_timeout_ms.is_some());
+        let (epoch, owned) = (heartbeat.epoch, heartbeat.owned.take());
+        self.update(heartbeat, context);
         let is_changed = self.advance(&id, owned.as_ref(), context);
         let member = &self.members[&id];
         Ok(MemberHeartbeatResponse {
@@ -219,10 +221,14 @@ impl AssignedGroup {
         self.bump_epoch(cause, context);
     }
 
-    fn leave(&mut self, beat: &MemberHeartbeat, context: &mut GroupContext<'_>) -> Result<(), GroupError> {
-        let id = &beat.member_id;
-        self.member(id, beat.instance_id.as_deref())?;
-        if beat.epoch == STATIC_LEAVE_EPOCH {
+    fn leave(
+        &mut self,
+        heartbeat: &MemberHeartbeat,
+        context: &mut GroupContext<'_>,
+    ) -> Result<(), GroupError> {
+        let id = &heartbeat.member_id;
+        self.member(id, heartbeat.instance_id.as_deref())?;
+        if heartbeat.epoch == STATIC_LEAVE_EPOCH {
             self.end_revocation(id, context);
             let member = self.edit(id);
             (member.epoch, member.previous_epoch) = (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH);
@@ -269,19 +275,20 @@ impl AssignedGroup {
     }
 
     /// Updates a member with the fields present in its heartbeat.
-    fn update(&mut self, beat: MemberHeartbeat, context: &mut GroupContext<'_>) {
+    fn update(&mut self, heartbeat: MemberHeartbeat, context: &mut GroupContext<'_>) {
         let MemberHeartbeat {
             member_id, names, pattern, matched, assignor, rack, rebalance_timeout_ms, ..
-        } = beat;
+        } = heartbeat;
         let subscribes = names.is_some() || pattern.is_some() || matched.is_some() || assignor.is_some();
         if !subscribes && rack.is_none() && rebalance_timeout_ms.is_none() {
             return;
         }
         let member = self.edit(&member_id);
-        (member.client_id, member.client_host) = (beat.client_id, beat.client_host);
+        (member.client_id, member.client_host) = (heartbeat.client_id, heartbeat.client_host);
         member.rack = rack.or(member.rack.take());
         member.rebalance_timeout_ms = rebalance_timeout_ms.unwrap_or(member.rebalance_timeout_ms);
-        let mut next = if beat.epoch == 0 { Subscription::default() } else { member.subscription.clone() };
+        let mut next =
+            if heartbeat.epoch == 0 { Subscription::default() } else { member.subscription.clone() };
         next.names = names.unwrap_or(next.names);
         next.pattern = pattern.or(next.pattern).filter(|pattern| !pattern.is_empty());
         next.assignor = assignor.or(next.assignor);
@@ -470,15 +477,15 @@ impl Member {
 
     /// Validates a heartbeat's member epoch. The response with the new epoch may have been lost, so the previous epoch
     /// is accepted if the member owns only partitions in its assignment.
-    fn check_epoch(&self, beat: &MemberHeartbeat) -> Result<(), GroupError> {
+    fn check_epoch(&self, heartbeat: &MemberHeartbeat) -> Result<(), GroupError> {
         let owns_no_more = || {
-            beat.kind == Kind::Share
-                || beat
+            heartbeat.kind == Kind::Share
+                || heartbeat
                     .owned
                     .as_ref()
                     .is_some_and(|owned| owned.iter().all(|it| self.assigned.contains_key(it)))
         };
-        match beat.epoch == self.epoch || beat.epoch == self.previous_epoch && owns_no_more() {
+        match heartbeat.epoch == self.epoch || heartbeat.epoch == self.previous_epoch && owns_no_more() {
             true => Ok(()),
             false => Err(GroupError::FencedEpoch),
         }

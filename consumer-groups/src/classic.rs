@@ -113,7 +113,6 @@ struct InitialDelay {
     member_added: bool,
 }
 
-/// A group of the classic protocol.
 #[derive(Debug)]
 pub(crate) struct ClassicGroup {
     group_id: Arc<str>,

@@ -89,7 +89,7 @@ mod tests {
             Self { coordinator: Coordinator::new(config), now_ms: 1_000_000 }
         }
 
-        fn ask(&mut self, request: Request) -> Response {
+        fn send_request(&mut self, request: Request) -> Response {
             let outcome = self.coordinator.handle(request, Token(1), 7, self.now_ms);
             let [(_, response)] = &outcome.replies[..] else { panic!("{:?}", outcome.replies) };
             response.clone()
@@ -125,7 +125,10 @@ mod tests {
                 retention_ms: None,
                 offsets: vec![offset],
             };
-            assert_eq!(self.ask(Request::OffsetCommit(commit)), Response::OffsetCommit(Ok(vec![Ok(())])));
+            assert_eq!(
+                self.send_request(Request::OffsetCommit(commit)),
+                Response::OffsetCommit(Ok(vec![Ok(())]))
+            );
         }
 
         fn topics(&self) -> Vec<String> {
@@ -170,7 +173,7 @@ mod tests {
                 protocol: None,
                 assignments: vec![(member_id.as_str().into(), Bytes::from_static(b"all"))],
             };
-            assert!(matches!(self.ask(Request::SyncGroup(sync)), Response::SyncGroup(Ok(_))));
+            assert!(matches!(self.send_request(Request::SyncGroup(sync)), Response::SyncGroup(Ok(_))));
             member_id
         }
     }
@@ -208,11 +211,11 @@ mod tests {
                 instance_id: None,
                 generation: 1,
             };
-            assert_eq!(run.ask(Request::Heartbeat(heartbeat)), Response::Heartbeat(Ok(())));
+            assert_eq!(run.send_request(Request::Heartbeat(heartbeat)), Response::Heartbeat(Ok(())));
         }
         assert_eq!(run.topics(), ["read"], "nobody reads the other topic");
         let members = vec![LeavingMember { member_id: member_id.into(), instance_id: None, reason: None }];
-        run.ask(Request::LeaveGroup(LeaveGroup { group_id: "group".into(), members }));
+        run.send_request(Request::LeaveGroup(LeaveGroup { group_id: "group".into(), members }));
         run.wait(RETENTION_MS - 200);
         assert_eq!(run.topics(), ["read"]);
         run.wait(300);

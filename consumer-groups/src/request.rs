@@ -18,7 +18,6 @@ use crate::{GroupError, State, transactions::Partitions};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// A request to the coordinator.
 #[derive(Clone, Debug)]
 pub enum Request {
     JoinGroup(JoinGroup),
@@ -144,7 +143,7 @@ pub struct LeaveGroup {
     pub members: Vec<LeavingMember>,
 }
 
-/// A member that leaves, or that an administrator removes.
+/// A member that is leaving, or that an administrator is removing.
 #[derive(Clone, Debug)]
 pub struct LeavingMember {
     /// May be empty to identify a static member by its instance ID alone.

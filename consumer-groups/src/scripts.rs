@@ -193,7 +193,7 @@ impl Script {
         };
         self.once = words.contains(&"once");
         self.with_metadata = words.contains(&"metadata");
-        self.ask(who, request);
+        self.send_request(who, request);
     }
 
     fn reload(&mut self) {
@@ -205,7 +205,7 @@ impl Script {
         self.show(outcome);
     }
 
-    fn ask(&mut self, who: &str, request: Request) {
+    fn send_request(&mut self, who: &str, request: Request) {
         self.requests += 1;
         let token = Token(self.requests);
         self.requested.insert(token, (who.to_owned(), request.clone()));
@@ -341,7 +341,7 @@ impl Script {
             self.line(&text);
         }
         for (who, request) in again {
-            self.ask(&who, request);
+            self.send_request(&who, request);
         }
     }
 }
@@ -365,7 +365,7 @@ fn scripts_produce_the_expected_output() {
         if update {
             std::fs::write(&file, &found).expect("writing the script");
         } else {
-            assert!(found == expected, "{} says otherwise now:\n{found}", file.display());
+            assert!(found == expected, "the output of {} changed:\n{found}", file.display());
         }
     }
 }

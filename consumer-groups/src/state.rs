@@ -13,7 +13,7 @@ pub enum State {
     Assigning,
     /// A consumer group's members are converging to the target assignment.
     Reconciling,
-    /// Every member has, or can ask for, its assignment.
+    /// The rebalance is complete, and SyncGroup returns each member's assignment.
     Stable,
     /// The group does not exist.
     Dead,

@@ -37,7 +37,6 @@ pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 /// The highest epoch given to a producer, after which it gets a new producer ID. `i16::MAX` is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
 
-/// The settings of transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionConfig {
     /// `transaction.max.timeout.ms`
@@ -163,7 +162,6 @@ pub enum Response {
 /// A transaction in PrepareCommit or PrepareAbort. Each of its partitions needs a marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// The transactional id.
     pub id: Arc<str>,
     /// The producer ID and epoch to write in the markers.
     pub producer: Producer,
@@ -362,7 +360,7 @@ impl Transactions {
         self.live_bytes
     }
 
-    /// The whole state as records.
+    /// Records that restore the coordinator's entire state when replayed.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         self.ids
             .iter()

@@ -479,7 +479,6 @@ impl BatchBuilder {
         self
     }
 
-    /// Adds a record.
     pub fn append(
         &mut self,
         timestamp: i64,

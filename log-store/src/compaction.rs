@@ -449,7 +449,9 @@ mod tests {
             assert_eq!(after.partition_leader_epoch, before.partition_leader_epoch);
 
             // The tombstone gets a delete horizon and is removed once that has passed.
-            let Retained::Some(left) = filtered(&keys, &RULES, &new) else { panic!("it has a deadline now") };
+            let Retained::Some(left) = filtered(&keys, &RULES, &new) else {
+                panic!("the delete horizon is set")
+            };
             assert_eq!(left.header().base_timestamp, 1100);
             assert_eq!(records(&left), records(&new));
             assert_eq!(filtered(&keys, &Rules { now_ms: 1099, ..RULES }, &left), Retained::All);
@@ -458,7 +460,7 @@ mod tests {
                 Retained::All
             );
             let Retained::Some(left) = filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &left) else {
-                panic!("the deletion goes")
+                panic!("the tombstone is removed")
             };
             assert_eq!(records(&left), [(20, 500, "a".to_owned())]);
         }
@@ -495,7 +497,7 @@ mod tests {
         };
         assert_eq!(filter.apply(&data), Ok(Retained::Nothing));
         assert_eq!(filter.apply(&marker), Ok(Retained::All));
-        let Ok(Retained::Some(dated)) = filter.apply(&marker) else { panic!("it gets a deadline") };
+        let Ok(Retained::Some(dated)) = filter.apply(&marker) else { panic!("the delete horizon is set") };
         assert_eq!(Marker::read(&dated), Marker::read(&marker));
         assert_eq!(filter.apply(&dated), Ok(Retained::All));
         assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Retained::Nothing);
@@ -541,7 +543,7 @@ mod tests {
         let mut keys = OffsetMap::with_key_capacity(1_000_000, 24 * 1000);
         let taken = (0..2000).take_while(|number: &i64| keys.insert(&number.to_be_bytes(), *number)).count();
         assert_eq!(taken, 800);
-        assert!(keys.insert(&0_i64.to_be_bytes(), 5000), "a known key needs no room");
+        assert!(keys.insert(&0_i64.to_be_bytes(), 5000), "a known key needs no new slot");
         assert_eq!(keys.last(&0_i64.to_be_bytes()), Some(5000));
         assert_eq!(keys.last(&900_i64.to_be_bytes()), None);
     }
@@ -559,6 +561,6 @@ mod tests {
             entries.map(|it| (it.entries(), it.base_offset, it.next_offset())),
             [(1, 10, 11), (1, 11, 15)]
         );
-        assert!(first.and(Gap { epoch: 4, ..second }).is_none(), "terms stay apart");
+        assert!(first.and(Gap { epoch: 4, ..second }).is_none(), "batches of different terms are not merged");
     }
 }

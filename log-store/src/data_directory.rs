@@ -42,7 +42,7 @@ pub const FORMAT_VERSION: u32 = 1;
 pub const META: &str = "meta.toml";
 pub const LOCK: &str = ".lock";
 /// File that stores the write progress reported by peers, used to detect lost writes.
-pub const PROMISES: &str = "promises";
+pub const PEER_PROGRESS_FILE: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
 /// Marks a surviving node that adopts another survivor's metadata at its next start.

@@ -42,7 +42,7 @@ pub struct GroupState {
     pub terms: Vec<TermStart>,
     /// Control entries above the purge floor, in index order.
     pub controls: Vec<ControlEntry>,
-    /// The last purged entry and the offset after it.
+    /// The purge floor: the last entry removed from the start of the log, and the offset after it.
     pub floor: Option<(LogId, i64)>,
     /// The end of the log.
     pub end: LogEnd,

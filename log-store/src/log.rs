@@ -258,7 +258,7 @@ impl State {
             || age > longest_ms.saturating_sub(jitter)
     }
 
-    /// Removes headers from the tail that are no longer needed.
+    /// Evicts batch headers that are no longer needed from the in-memory tail.
     fn shorten_tail(&mut self) {
         let (Some(durable), Some(applied)) = (self.durable, self.applied) else { return };
         let done = self.written.min(durable.index + 1).min(applied.index + 1);
@@ -367,7 +367,7 @@ impl Log {
         self.state().floor.map(|(floor, _)| floor)
     }
 
-    /// The log's end, as a `Cut` record stores it.
+    /// The log end, in the form that a WAL truncation record (`Cut`) stores.
     pub fn end(&self) -> LogEnd {
         let state = self.state();
         let (segment, position) = state.place;

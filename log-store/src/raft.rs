@@ -24,7 +24,6 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// A Raft vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Vote {
     /// The term voted in.
@@ -48,7 +47,7 @@ impl Vote {
     }
 }
 
-/// A row of the term table.
+/// Where a Raft term starts in the log, like an entry of Kafka's leader epoch cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TermStart {
     /// The term (= Kafka's leader epoch).

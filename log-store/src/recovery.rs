@@ -82,7 +82,6 @@ pub use crate::mutation::Mutation;
 pub use crate::partition_files::remove_partition_directory;
 pub use crate::unclaimed::{UNCLAIMED, unclaimed};
 
-/// The progress of recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// Reading the write-ahead log: bytes so far.
@@ -115,7 +114,6 @@ pub struct RecoveryOptions<'a> {
     pub mutation: Mutation,
 }
 
-/// A replica after recovery.
 #[derive(Debug)]
 pub struct RecoveredGroup {
     /// The state as of the last durable WAL round.
@@ -124,7 +122,6 @@ pub struct RecoveredGroup {
     pub log: Result<Arc<Log>, LogStoreError>,
 }
 
-/// A recovered node.
 #[derive(Debug)]
 pub struct Recovered {
     pub groups: Vec<RecoveredGroup>,
@@ -162,7 +159,7 @@ pub fn recover(
     let recorded_round = recorded_round(disk, directory)?;
     let before = load(disk, directory, recorded_round)?;
     if let (Some(checkpoint), Some(vital)) = (&before, &options.vital) {
-        check_vital(&data, checkpoint, vital)?;
+        check_required_replica(&data, checkpoint, vital)?;
     }
     let mut rounds = match &before {
         Some(Checkpoint { salt, position, .. }) => {
@@ -192,7 +189,7 @@ pub fn recover(
         redo.rebuild(pool, rounds, &mut groups, different, &mut options)?;
     }
     if let Some(vital) = &options.vital {
-        check_vital_log(&data, &groups, vital)?;
+        check_required_log(&data, &groups, vital)?;
     }
 
     let free_bytes = disk
@@ -360,7 +357,7 @@ fn record_rounds(disk: &dyn Disk, directory: &DataDirectory, wal: &mut WalWriter
 
 /// Fails if the essential replica's checkpoint state is corrupt. Runs before any write, so its WAL records still exist
 /// when the operator restores the checkpoint.
-fn check_vital(
+fn check_required_replica(
     data: &Path,
     checkpoint: &Checkpoint,
     (replicas, what): &(Range<u64>, &str),
@@ -378,7 +375,7 @@ fn check_vital(
 
 /// Fails if the essential replica's log cannot be opened. Runs before the WAL is released, so the next startup can
 /// still replay it after a repair.
-fn check_vital_log(
+fn check_required_log(
     data: &Path,
     groups: &[RecoveredGroup],
     (replicas, what): &(Range<u64>, &str),

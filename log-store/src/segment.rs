@@ -324,7 +324,7 @@ impl Segment {
 }
 
 impl Drop for Segment {
-    /// Removes the segment from the pool: nobody can look it up any more.
+    /// Evicts the segment from the pool of open segments.
     fn drop(&mut self) {
         self.pool.remove(self.key);
     }

@@ -199,9 +199,9 @@ mod tests {
             .env(VICTIM, &path)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{stderr}");
         let name = if IS_PORTABLE { "the file is unknown" } else { "00000000000000000042.log" };
-        assert!(said.contains("SIGBUS") && said.contains(name), "{said}");
+        assert!(stderr.contains("SIGBUS") && stderr.contains(name), "{stderr}");
     }
 }

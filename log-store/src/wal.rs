@@ -69,7 +69,7 @@ pub use record::WalRecord;
 pub(crate) use record::{put_log_id, put_optional, take, take_log_id, take_optional, take_sized};
 pub use writer::{NewWalFile, RoundBuilder, WalFile, WalWriter};
 
-/// Magic and version of a round.
+/// Magic bytes and format version at the start of each WAL round.
 const MAGIC: [u8; 8] = *b"ALVMWAL\x02";
 /// Size of a round's header.
 const ROUND_HEADER: usize = 40;
@@ -114,9 +114,9 @@ pub struct WalOptions {
 }
 
 impl WalOptions {
-    /// Lays out a ring in `dir`, on a disk with `free_bytes` of free space. `file_bytes` is rounded down to whole blocks:
-    /// the files bypass the page cache, and a partial block at the end could not be zeroed. A ring with files smaller than
-    /// [`FILE_BYTES`] never gets more than [`RING_FILES`] of them.
+    /// Configures a WAL in `dir`, on a disk with `free_bytes` of free space. `file_bytes` is rounded down to whole
+    /// blocks, because direct I/O could not zero a partial block. With files smaller than [`FILE_BYTES`], the WAL never
+    /// has more than [`RING_FILES`] of them.
     pub fn new(dir: PathBuf, file_bytes: u64, free_bytes: u64) -> Self {
         let blocks = (file_bytes / BLOCK as u64).max(MIN_BLOCKS);
         let mut options = Self { dir, file_bytes: blocks * BLOCK as u64, files: RING_FILES };
@@ -126,7 +126,7 @@ impl WalOptions {
         options
     }
 
-    /// Largest number of files that a ring with files of this size may have.
+    /// The maximum number of WAL files for this file size.
     pub(crate) fn max_files(&self) -> usize {
         if self.file_bytes < FILE_BYTES {
             return RING_FILES;
@@ -164,7 +164,7 @@ struct Salt {
     any: bool,
 }
 
-/// The header of a round.
+/// The header of a WAL round (group commit).
 #[derive(Clone, Copy, Debug)]
 struct RoundHeader {
     salt: u64,

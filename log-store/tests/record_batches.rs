@@ -75,7 +75,7 @@ fn built(codec: Codec, records: &[Plain]) -> RecordBatch {
 
 fn read(batch: &RecordBatch) -> Vec<Plain> {
     let mut decompressor = RecordDecompressor::default();
-    let records = batch.records_in(&mut decompressor).expect("inflates");
+    let records = batch.records_in(&mut decompressor).expect("decompresses");
     records
         .map(|record| record.expect("a record"))
         .map(|record| Plain {
@@ -180,7 +180,7 @@ proptest! {
         if let Ok(batch) = validate(Bytes::from(sent), &ProduceRules::new(&config, true), NOW) {
             prop_assert!(batch.is_crc_valid());
             let mut decompressor = RecordDecompressor::default();
-            let count = batch.records_in(&mut decompressor).expect("inflates").inspect(|record| assert!(record.is_ok())).count();
+            let count = batch.records_in(&mut decompressor).expect("decompresses").inspect(|record| assert!(record.is_ok())).count();
             prop_assert_eq!(count as i32, batch.record_count());
         }
     }

@@ -256,7 +256,7 @@ impl Partition {
         let log = self.log();
         // Most logs have no transactions, so load the aborted ones lazily, at the first transactional batch.
         let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
-        let look = || {
+        let load_aborted = || {
             let ended =
                 self.ended_in(dirty_range.from..dirty_range.upto, Waiting::ForDisk)?.unwrap_or_default();
             let mut aborted = Aborted::new();
@@ -266,7 +266,7 @@ impl Partition {
             Ok(aborted)
         };
         let is_aborted = |header: &BatchHeader| {
-            let aborted = aborted.get_or_init(look).as_ref();
+            let aborted = aborted.get_or_init(load_aborted).as_ref();
             let of_producer = aborted.ok().and_then(|aborted| aborted.get(&header.producer_id));
             of_producer.is_some_and(|aborted| aborted.iter().any(|it| it.contains(&header.base_offset)))
         };

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `bootstrap` | founds or finds the cluster, before any replica is open |
+//! | `bootstrap` | creates or finds the cluster, before any replica is open |
 //! | `registration` | registers nodes, and replaces the replicas of a node that lost data |
 //! | `elections` | leader elections and transfers |
 //! | [`placement`] | plans replica assignments, on the controller |

@@ -15,7 +15,7 @@ use crate::{
     NodeOptions, Partition,
     metadata::{BrokerInfo, MetadataImage, TopicInfo, store::MetadataStore},
     partition::replicas::Replicas,
-    peers::Wire,
+    peers::PeerTransport,
     storage::{
         flusher::Flusher,
         space::{DiskSpace, Space},
@@ -37,7 +37,7 @@ pub(crate) struct NodeContext {
     pub(crate) store: MetadataStore,
     pub(crate) replicas: Arc<Replicas>,
     /// The connections to the other nodes; `None` on a standalone node.
-    pub(crate) wire: Option<Arc<Wire>>,
+    pub(crate) wire: Option<Arc<PeerTransport>>,
     pub(crate) events: Events,
 }
 

@@ -29,8 +29,9 @@
 //! | [`recover`], [`doctor`] | tools for a stopped node |
 //!
 //! Four rules hold throughout:
-//! 1. Data that may be the last copy of an acknowledged record is never deleted automatically. `Fate` determines what
-//!    happens to a removed replica's files, and `Node::can_do_without` whether a replica may be replaced.
+//! 1. Data that may be the last copy of an acknowledged record is never deleted automatically. `FileDisposition`
+//!    determines what happens to a removed replica's files, and `Repair::can_replace_replica` whether a replica may be
+//!    replaced.
 //! 2. Missing information proves nothing. Only `Node::confirmed_metadata` proves that a topic is deleted, and only a
 //!    replica's own response proves that it is online.
 //! 3. A leader's health is judged by its commit progress, not by its node's heartbeat.

@@ -25,7 +25,7 @@ use std::{
 };
 
 use self::{heartbeat::PeerStatus, liveness::Liveness};
-use crate::{context::NodeContext, peers::Wire};
+use crate::{context::NodeContext, peers::PeerTransport};
 
 /// This node's view of which nodes are alive and which replicas lead.
 pub(crate) struct Membership {
@@ -59,11 +59,11 @@ impl Membership {
 
 /// This node's view of the other nodes.
 struct ClusterView {
-    wire: Arc<Wire>,
-    heard: Mutex<HashMap<i32, PeerStatus>>,
+    wire: Arc<PeerTransport>,
+    peer_status: Mutex<HashMap<i32, PeerStatus>>,
     liveness: Liveness,
     /// Number of leadership updates received from other nodes.
-    told: AtomicU64,
+    leader_updates: AtomicU64,
     /// Whether any other node's last heartbeat reported a full disk.
     has_full_peers: AtomicBool,
     /// Number of peer starts observed.
@@ -79,12 +79,12 @@ impl fmt::Debug for ClusterView {
 }
 
 impl ClusterView {
-    fn new(wire: Arc<Wire>) -> Self {
+    fn new(wire: Arc<PeerTransport>) -> Self {
         Self {
             wire,
-            heard: Mutex::default(),
+            peer_status: Mutex::default(),
             liveness: Liveness::default(),
-            told: AtomicU64::new(0),
+            leader_updates: AtomicU64::new(0),
             has_full_peers: AtomicBool::new(false),
             starts: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),

@@ -72,7 +72,6 @@ pub type Configs = BTreeMap<String, String>;
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerInfo {
-    /// Node id.
     pub id: i32,
     /// Advertised (listener name, host, port).
     pub endpoints: Vec<(String, String, u16)>,
@@ -123,7 +122,7 @@ pub(crate) struct Moves {
     pub(crate) pinned: BTreeSet<i32>,
     /// Replicas that were offline during an unclean election. They may have records that the partition lacks, so their files are kept.
     pub(crate) abandoned: BTreeSet<ReplicaId>,
-    /// The replication factor before `alluvium recover` dropped replicas. The topic grows back to it.
+    /// The replication factor before `alluvium recover` dropped replicas, to be restored as nodes join.
     pub(crate) former_factor: Option<usize>,
 }
 
@@ -252,7 +251,6 @@ impl TopicInfo {
     }
 }
 
-/// A topic to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewTopic {
     /// Must already be validated.
@@ -402,7 +400,7 @@ impl MetadataImage {
                 let last = topic.replicas.iter().flatten().max();
                 self.count_replicas(last.map_or(0, |last| last.0 + 1));
                 if self.topics_by_id.get(&topic.id).is_some_and(|known| **known == topic) {
-                    // this record was repeated by a rewrite of the log
+                    // a duplicate, appended when the metadata log was compacted
                     return;
                 }
                 self.remove_topic(topic.id);
@@ -674,7 +672,7 @@ mod tests {
         assert_eq!(version(&topic), [0, 0]);
         topic.partitions.push(vec![1, 2]);
         topic.replicas.push(vec![ReplicaId(15), ReplicaId(16)]);
-        assert_eq!(version(&topic), [0, 0], "nothing was made between");
+        assert_eq!(version(&topic), [0, 0], "no topic was created in between");
         topic.replicas[3] = vec![ReplicaId(25), ReplicaId(26)];
         assert_eq!(version(&topic), [0, 1]);
     }
@@ -821,7 +819,7 @@ mod tests {
         #[test]
         fn any_changes_read_the_same_from_the_log_and_from_its_rewrite(changes in changes()) {
             let (mut image, mut log) = (MetadataImage::default(), Vec::new());
-            let mut given_out = HashSet::new();
+            let mut allocated = HashSet::new();
             for (id, change) in changes.into_iter().enumerate() {
                 let Some(record) = planned(&image, change, id as u128) else { continue };
                 let before = image.clone();
@@ -830,7 +828,7 @@ mod tests {
                 for topic in image.topics.values() {
                     let known = before.topics_by_id.get(&topic.id).map_or(0, |known| known.replicas.len());
                     for replica in topic.replicas[known..].iter().flatten() {
-                        prop_assert!(given_out.insert(*replica), "{replica:?} was given out before");
+                        prop_assert!(allocated.insert(*replica), "{replica:?} was already allocated");
                         prop_assert!(image.is_replica_id_allocated(*replica) && !before.is_replica_id_allocated(*replica));
                     }
                 }

@@ -114,7 +114,7 @@ pub struct Tuning {
     /// After this long without heavy load, the node counts as idle and shrinks the WAL. Shorter gaps in the load leave
     /// the WAL at full size.
     pub(crate) idle_after: Duration,
-    /// The state is saved again once the log has grown by both `ENTRIES` and `BYTES`.
+    /// Producer state is saved again once the log has grown by both this many entries and `producer_snapshot_bytes`.
     pub(crate) producer_snapshot_entries: u64,
     pub(crate) producer_snapshot_bytes: u64,
 }

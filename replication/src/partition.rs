@@ -105,7 +105,6 @@ pub struct Offsets {
     pub epoch: i32,
 }
 
-/// The result of a read.
 #[derive(Debug)]
 pub struct ReadOutcome {
     /// The partition's offsets at the time of the read.
@@ -235,7 +234,7 @@ pub(crate) struct PartitionSetup<'a> {
     /// Largest batch that fits into the write-ahead log.
     pub(crate) max_batch_bytes: usize,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
-    pub(crate) revive: mpsc::UnboundedSender<ReplicaId>,
+    pub(crate) restart_requests: mpsc::UnboundedSender<ReplicaId>,
     /// The node's counter of leadership and ISR changes, which tells peers to refresh their view.
     pub(crate) changes: Arc<AtomicU64>,
 }
@@ -255,13 +254,13 @@ pub struct Partition {
     now: Arc<dyn Fn() -> i64 + Send + Sync>,
     max_batch_bytes: usize,
     /// Requests a restart of this replica after it was stopped, for example by a full disk.
-    revive: mpsc::UnboundedSender<ReplicaId>,
+    restart_requests: mpsc::UnboundedSender<ReplicaId>,
     restart: Restart,
     /// The Raft handle, set only while serving as leader. Locked across validating and submitting an append, so that
     /// batches reach Raft in validation order.
     submit: Mutex<Option<RaftHandle>>,
     /// The Raft handle in any role; `None` while no Raft task is running.
-    core: Mutex<Option<RaftHandle>>,
+    raft_handle: Mutex<Option<RaftHandle>>,
     rest: Hibernation,
     producers: Arc<Mutex<Producers>>,
     marks: Mutex<Marks>,
@@ -301,7 +300,7 @@ pub struct Partition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Commits {
     Timely,
-    /// An entry has waited for half a second or more.
+    /// An entry has been uncommitted for at least half a second.
     Late,
     /// An entry has waited for seconds although a majority is reachable. Other replicas may take over.
     Stuck,
@@ -459,7 +458,7 @@ impl Partition {
 
     /// Proposes a batch to Raft while holding the `submit` lock.
     fn submit(&self, submit: MutexGuard<'_, Option<RaftHandle>>, batch: RecordBatch, ticket: Ticket) {
-        let Some(core) = &*submit else { return ticket.fail(&ReplicationError::NotLeader) };
+        let Some(raft_handle) = &*submit else { return ticket.fail(&ReplicationError::NotLeader) };
         let (ticket, responder) = match ticket.acks() {
             Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
             Acks::None | Acks::Leader => (Some(ticket), None),
@@ -467,11 +466,11 @@ impl Partition {
         // The node's in-flight byte limit keeps the Raft queue far from full, so the first poll completes.
         // (`unconstrained` disables tokio's cooperative budget, which could force a yield.) If it does not, or the Raft
         // task has exited, dropping the ticket and responder fails the append.
-        let submitted = core.client_write_ff(Proposal::Batch { batch, ticket }, responder);
+        let submitted = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
         if !matches!(tokio::task::unconstrained(submitted).now_or_never(), Some(Ok(()))) {
-            let core = core.clone();
+            let raft_handle = raft_handle.clone();
             drop(submit);
-            self.check(&core);
+            self.check(&raft_handle);
         }
     }
 
@@ -677,14 +676,14 @@ impl Partition {
         if offset <= log_start {
             return Ok(log_start);
         }
-        let Some(core) = self.core() else { return Err(self.rejection()) };
+        let Some(raft_handle) = self.raft_handle() else { return Err(self.rejection()) };
         self.close_below(offset);
-        let written = core.client_write(Proposal::Trim { log_start: offset }).await;
+        let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
         let log_start = match written.map(|response| response.data) {
             Ok(Applied::Trimmed(log_start)) => log_start,
             Ok(other) => return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}"))),
             Err(_) => {
-                self.check(&core);
+                self.check(&raft_handle);
                 return Err(self.rejection());
             }
         };
@@ -746,12 +745,13 @@ impl Partition {
         lock(&self.producers).count()
     }
 
-    /// The number of producer entries that hold only what a transaction marker left.
+    /// The number of producers known only from a transaction marker.
     pub fn marker_only_producers(&self) -> usize {
         lock(&self.producers).marker_only_count()
     }
 
-    /// Removes the marker-only entries. A fenced producer stays fenced: its coordinator verifies the first batch of each transaction.
+    /// Expires the producers known only from a transaction marker. A fenced producer stays fenced, because its
+    /// coordinator verifies the first batch of each transaction.
     pub fn expire_marker_only_producers(&self) {
         lock(&self.producers).expire_marker_only();
     }
@@ -849,7 +849,7 @@ impl Partition {
             return;
         }
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
-        let Some(core) = self.awake().await else { return };
+        let Some(raft_handle) = self.awake().await else { return };
         if let Err(error) = self.persist_producers(boundary, None).await {
             // Continue anyway: freeing space matters more than keeping idle producers' state across a power failure.
             tracing::debug!(%error, partition = ?self, "failed to persist the producer state at the log start");
@@ -864,10 +864,10 @@ impl Partition {
         // openraft forgets a purge that was waiting for a follower if leadership is lost. The segments are then freed
         // by the next purge, or by this retry once hibernation has restarted the Raft task.
         if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
-            let _ = core.trigger().purge_log(boundary.log_id.index).await;
+            let _ = raft_handle.trigger().purge_log(boundary.log_id.index).await;
         }
         // If the Raft task stops meanwhile, the next retention check retries.
-        let _ = core.trigger().snapshot().await;
+        let _ = raft_handle.trigger().snapshot().await;
     }
 
     /// Whether a follower whose log ends at `last` has blocked purging since the previous `Partition::release`. Such a
@@ -986,8 +986,8 @@ impl Marks {
 }
 
 /// Waits for a Raft task to exit. After a panic, the only sign is that its metrics channel closes.
-pub(crate) async fn ended(core: &RaftHandle) {
-    let mut metrics = core.metrics();
+pub(crate) async fn ended(raft_handle: &RaftHandle) {
+    let mut metrics = raft_handle.metrics();
     while metrics.borrow_watched().running_state.is_ok() {
         if metrics.changed().await.is_err() {
             return;

@@ -57,7 +57,7 @@ use tokio::{
 
 pub(crate) use self::registry::{PeerRegistry, cannot_return, id_in_use};
 use self::{
-    codec::Pieces,
+    codec::Chunks,
     frame::{
         APPEND, Hello, Messages, Outgoing, Request, read_hello, response_head, write_hello, write_rejection,
     },
@@ -72,7 +72,7 @@ use crate::{
     raft::{
         entry::TypeConfig,
         snapshot::SnapshotContents,
-        transport::{Answer, Target, Transport},
+        transport::{RpcFuture, Target, Transport},
     },
 };
 
@@ -124,7 +124,7 @@ pub(crate) enum NodeRequest {
     Survey,
     /// To the controller: requests new replicas for a node that lost acknowledged writes.
     Rejoin,
-    /// To the controller: the offset up to which the metadata is committed, confirmed by a quorum.
+    /// Asks the controller for the committed metadata offset, confirmed by a quorum.
     ReadIndex,
     /// Requests the log ends and voter sets of the given replicas.
     LogEnds,
@@ -155,7 +155,7 @@ impl NodeRequest {
     }
 
     fn of(kind: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|question| question.kind() == kind)
+        Self::ALL.into_iter().find(|node_request| node_request.kind() == kind)
     }
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
 /// The calls from the peer connections into the components above them, which this module must not import.
 pub(crate) trait RequestHandler: Send + Sync {
     /// Handles a request that is not addressed to a Raft group.
-    fn handle(&self, question: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
+    fn handle(&self, node_request: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
 
     fn is_alive(&self, node: i32) -> bool;
 
@@ -216,7 +216,7 @@ pub(crate) trait RequestHandler: Send + Sync {
 }
 
 /// The transport over TCP.
-pub(crate) struct Wire {
+pub(crate) struct PeerTransport {
     pub(crate) book: Arc<PeerRegistry>,
     /// Identifies this run of the node's process.
     run: u64,
@@ -235,24 +235,24 @@ pub(crate) struct Wire {
     pub(crate) delays_votes: AtomicBool,
 }
 
-impl fmt::Debug for Wire {
+impl fmt::Debug for PeerTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Wire").field("book", &self.book).finish_non_exhaustive()
     }
 }
 
-impl Wire {
+impl PeerTransport {
     /// Creates the transport. `own` is this node's handshake message.
     pub(crate) fn new(
         own: Hello,
         pinned_cluster: Option<String>,
-        promises: LostWriteDetector,
+        lost_writes: LostWriteDetector,
         net: Arc<dyn Net>,
         runtime: tokio::runtime::Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             run: own.run.map_or(0, |run| run.id),
-            book: Arc::new(PeerRegistry::new(own, pinned_cluster, promises)),
+            book: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
             net,
             links: Mutex::default(),
             runtime,
@@ -287,9 +287,13 @@ impl Wire {
     }
 
     /// Handles a request that this node addresses to itself, without a connection.
-    pub(crate) async fn ask_locally(&self, question: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
+    pub(crate) async fn handle_locally(
+        &self,
+        node_request: NodeRequest,
+        body: Bytes,
+    ) -> Result<Bytes, Failure> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Failure::Down)?;
-        node.handle(question, body).await
+        node.handle(node_request, body).await
     }
 
     /// Closes all connections and prevents new ones.
@@ -388,7 +392,7 @@ impl Wire {
             _ => !is_suspect && !is_claimant,
         };
         let (mut from, mut to) = tokio::io::split(stream);
-        let (responded, mut responses) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
+        let (responded, mut responses) = mpsc::unbounded_channel::<(u64, Result<Chunks, Failure>)>();
         let receive = async {
             let mut messages = Messages::default();
             while let Some(message) = messages.next(&mut from).await? {
@@ -441,33 +445,33 @@ impl Wire {
 
     /// Returns a rejection message if another live process has the connecting node's ID.
     async fn check_duplicate_id(&self, other: &Hello) -> Option<String> {
-        let is_heard = self.node.get()?.upgrade()?.is_alive(other.node);
+        let is_alive = self.node.get()?.upgrade()?.is_alive(other.node);
         let address = self
             .book
             .address_of_node(other.node)
-            .filter(|_| is_heard && !self.book.promises.is_last_run(other))?;
+            .filter(|_| is_alive && !self.book.lost_writes.is_last_run(other))?;
         let heartbeat = self
-            .ask(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
+            .send_request(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
             .await
             .ok()?;
         // After an ordinary restart, the probe reaches the connecting process itself, which is no duplicate.
         let is_duplicate =
-            other.run.is_some() && !heartbeat.is_empty() && !self.book.promises.is_last_run(other);
+            other.run.is_some() && !heartbeat.is_empty() && !self.book.lost_writes.is_last_run(other);
         is_duplicate.then(|| id_in_use(other.node, &address))
     }
 
     /// Handles a peer request. The futures of rare requests are boxed to keep each append's task small.
-    async fn respond(&self, request: Request) -> Result<Pieces, Failure> {
+    async fn respond(&self, request: Request) -> Result<Chunks, Failure> {
         let Request { kind, replica, body, .. } = request;
         let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
-        if let Some(question) = NodeRequest::of(kind) {
-            if question == NodeRequest::NodeHeartbeat {
+        if let Some(node_request) = NodeRequest::of(kind) {
+            if node_request == NodeRequest::NodeHeartbeat {
                 self.record_durable_position(&mut body.clone());
             }
             return match self.node.get().and_then(Weak::upgrade) {
-                Some(node) => node.handle(question, body).await.map(|response| vec![response]),
+                Some(node) => node.handle(node_request, body).await.map(|response| vec![response]),
                 // A starting node responds with an empty heartbeat.
-                None if question == NodeRequest::NodeHeartbeat => Ok(Vec::new()),
+                None if node_request == NodeRequest::NodeHeartbeat => Ok(Vec::new()),
                 None => Err(Failure::Unreachable("this node is starting".to_owned())),
             };
         }
@@ -514,7 +518,10 @@ impl Wire {
             TRANSFER_LEADER => {
                 let request = codec::get_transfer_leader(body).map_err(malformed)?;
                 check_sender(request.from_leader())?;
-                Box::pin(replicas.hand_over(replica, request)).await.map(|()| Vec::new()).map_err(unreachable)
+                Box::pin(replicas.transfer_leadership(replica, request))
+                    .await
+                    .map(|()| Vec::new())
+                    .map_err(unreachable)
             }
             SNAPSHOT => {
                 let (vote, snapshot) = codec::get_snapshot(body).map_err(malformed)?;
@@ -540,7 +547,7 @@ impl Wire {
     fn record_durable_position(&self, bytes: &mut Bytes) {
         // Older versions omit these fields.
         if let (Ok(run), Ok(round)) = (bytes.try_get_u64(), bytes.try_get_u64()) {
-            self.book.promises.heard(run, round);
+            self.book.lost_writes.record_durable_round(run, round);
         }
     }
 
@@ -585,16 +592,16 @@ impl Wire {
     }
 
     /// Sends a request to the node at `address`.
-    pub(crate) async fn ask(
+    pub(crate) async fn send_request(
         &self,
         address: &Arc<str>,
-        question: NodeRequest,
+        node_request: NodeRequest,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         let links = self.links(address)?;
-        let link = if question == NodeRequest::Client { &links.bulk } else { &links.priority };
-        link.ask(question.kind(), ReplicaId(0), vec![body], timeout).await
+        let link = if node_request == NodeRequest::Client { &links.bulk } else { &links.priority };
+        link.send_request(node_request.kind(), ReplicaId(0), vec![body], timeout).await
     }
 
     /// Sends a Raft request to a replica and decodes the response.
@@ -602,7 +609,7 @@ impl Wire {
         &self,
         target: Target,
         kind: u8,
-        body: io::Result<Pieces>,
+        body: io::Result<Chunks>,
         timeout: Duration,
         read: fn(&mut Bytes) -> io::Result<T>,
     ) -> Result<T, Unreachable<TypeConfig>> {
@@ -613,7 +620,7 @@ impl Wire {
             .ok_or_else(|| unreachable(format!("the address of replica {} is unknown", target.replica)))?;
         let links = self.links(&address).map_err(|failure| unreachable(failure.to_string()))?;
         let link = if timeout == CONTROL_TIMEOUT { &links.priority } else { &links.bulk };
-        let response = link.ask(kind, target.replica, body, timeout).await;
+        let response = link.send_request(kind, target.replica, body, timeout).await;
         let mut response = response.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
         let read = read(&mut response).map_err(|error| unreachable(format!("{address}: {error}")))?;
         self.record_durable_position(&mut response);
@@ -621,7 +628,7 @@ impl Wire {
     }
 }
 
-impl Transport for Wire {
+impl Transport for PeerTransport {
     fn learn(&self, image: &Arc<MetadataImage>) {
         self.book.learn(image);
     }
@@ -637,7 +644,7 @@ impl Transport for Wire {
         &self,
         peer: Target,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>> {
         let timeout = if request.entries.is_empty() { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
         self.request_replica(peer, APPEND, body, timeout, codec::get_appended).boxed()
@@ -648,7 +655,7 @@ impl Transport for Wire {
         peer: Target,
         mut request: VoteRequest<TypeConfig>,
         before: bool,
-    ) -> Answer<'_, VoteResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, VoteResponse<TypeConfig>> {
         // Bypass the leader lease for data partitions: their elections start only after node heartbeats have shown that
         // there is no leader.
         request.leadership_transfer |= peer.topic != METADATA_TOPIC_ID;
@@ -665,7 +672,11 @@ impl Transport for Wire {
         .boxed()
     }
 
-    fn hand_over(&self, peer: Target, request: TransferLeaderRequest<TypeConfig>) -> Answer<'_, ()> {
+    fn transfer_leadership(
+        &self,
+        peer: Target,
+        request: TransferLeaderRequest<TypeConfig>,
+    ) -> RpcFuture<'_, ()> {
         let body = codec::put_transfer_leader(&request);
         self.request_replica(peer, TRANSFER_LEADER, Ok(body), CONTROL_TIMEOUT, |_| Ok(())).boxed()
     }
@@ -675,7 +686,7 @@ impl Transport for Wire {
         peer: Target,
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
-    ) -> Answer<'_, SnapshotResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>> {
         let body = codec::put_snapshot(&vote, snapshot);
         self.request_replica(peer, SNAPSHOT, Ok(body), SNAPSHOT_TIMEOUT, codec::get_installed).boxed()
     }

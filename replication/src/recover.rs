@@ -17,7 +17,7 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
-    data_directory::{PROMISES, RECOVERING, REJOINING, SUPERSEDED, kafka_uuid},
+    data_directory::{PEER_PROGRESS_FILE, RECOVERING, REJOINING, SUPERSEDED, kafka_uuid},
     disk::{Access, Disk, write_file_atomically},
 };
 use uuid::Uuid;
@@ -98,7 +98,7 @@ pub struct Report {
     pub is_new_cluster: bool,
     /// The nodes that were fenced and cannot rejoin.
     pub lost: Vec<i32>,
-    /// Empty on all survivors but the first.
+    /// Filled only on the first surviving node to be recovered.
     pub partitions: Vec<PartitionReport>,
     /// `false` if there was nothing to do.
     pub has_changed: bool,
@@ -254,7 +254,7 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         marked?;
     }
     // Reset lost-write detection: a survivor restored from backup may be older than its peers remember.
-    remove(&options, PROMISES)?;
+    remove(&options, PEER_PROGRESS_FILE)?;
     remove(&options, REJOINING)?;
     remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })

@@ -38,7 +38,7 @@ use crate::{
     Acks, AppendResult, Completion, CompletionQueue, FetchWaiter, Isolation, Node, NodeOptions, Partition,
     ReplicationError, Tuning, Waiting,
     metadata::{BrokerInfo, MetadataError, NewTopic},
-    partition::{PartitionSetup, replicas::Fate},
+    partition::{PartitionSetup, replicas::FileDisposition},
     raft::{entry::TypeConfig, log::RaftLog, state_machine::StateMachine},
     storage::flusher::{AfterDurable, Work},
 };
@@ -248,7 +248,7 @@ impl Node {
     /// Stops these replicas and deletes their files. Returns once their directories have been renamed.
     pub(crate) async fn drop_partitions(&self, gone: Vec<Arc<Partition>>) -> Result<(), ReplicationError> {
         for partition in gone {
-            self.context.replicas.remove_replica(partition, Fate::Removed).await?;
+            self.context.replicas.remove_replica(partition, FileDisposition::Removed).await?;
         }
         Ok(())
     }
@@ -282,7 +282,7 @@ impl Node {
             now: Arc::clone(&self.context.options.now),
             files: Arc::clone(self.context.flusher.files()),
             max_batch_bytes: usize::MAX,
-            revive: mpsc::unbounded_channel().0,
+            restart_requests: mpsc::unbounded_channel().0,
             changes: Arc::default(),
         };
         let partition = Partition::new(setup, log).unwrap();
@@ -386,7 +386,7 @@ async fn acknowledged_batches_survive_a_kill() {
 /// Proves: I3, I4, I5, I6: sequence numbers are checked per producer, and duplicates of in-flight and stored batches
 /// are detected.
 #[tokio::test]
-async fn sequences_are_checked_and_duplicates_are_answered_once() {
+async fn sequences_are_checked_and_duplicates_are_appended_once() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -483,7 +483,7 @@ async fn producer_ids_are_unique() {
     for start in 0..3 {
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();
         for _ in 0..1_500 {
-            assert!(seen.insert(node.next_producer_id().await.unwrap()), "an id was given out twice");
+            assert!(seen.insert(node.next_producer_id().await.unwrap()), "an ID was allocated twice");
         }
         match start {
             1 => node.abandon(),
@@ -635,7 +635,7 @@ async fn retention_by_size_deletes_segments_and_survives_kills() {
     node.retention(clock.now(), i64::MAX).await;
     let start = orders.offsets().unwrap().log_start;
     assert!(start > 0 && start < 40, "{start}");
-    until("files go", || log_files(dir.path(), "orders-0").len() < before.len() / 2).await;
+    until("files are deleted", || log_files(dir.path(), "orders-0").len() < before.len() / 2).await;
     assert!(orders.size() >= 2048);
     node.abandon();
     drop((orders, node));
@@ -674,10 +674,10 @@ async fn only_what_is_released_is_purged() {
     assert_eq!((first.unwrap(), second.unwrap()), (10, 10));
     for _ in 0..3 {
         tokio::join!(orders.release(), orders.release());
-        orders.core().unwrap().trigger().snapshot().await.unwrap();
+        orders.raft_handle().unwrap().trigger().snapshot().await.unwrap();
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
-    until("segments go", || log_files(dir.path(), "orders-0").len() < before).await;
+    until("segments are deleted", || log_files(dir.path(), "orders-0").len() < before).await;
     assert_eq!(values(&orders, 10).len(), 13);
     node.shutdown().await;
     drop((orders, machine, node));
@@ -875,14 +875,14 @@ async fn a_node_with_corrupt_metadata_state_does_not_start() {
     let read = |file: &str| std::fs::read(dir.path().join(file)).unwrap();
     let whole = read("checkpoint");
     corrupt_checkpoint_state(dir.path(), "__cluster_metadata");
-    let rotten = read("checkpoint");
+    let corrupted = read("checkpoint");
     for _ in 0..2 {
         let rejected = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
         for part in ["checkpoint", "metadata", "Nothing was changed", "backup"] {
             assert!(rejected.contains(part), "{rejected}");
         }
     }
-    assert_eq!(read("checkpoint"), rotten);
+    assert_eq!(read("checkpoint"), corrupted);
     for file in ["checkpoint", "checkpoint.copy"] {
         std::fs::write(dir.path().join(file), &whole).unwrap();
     }

@@ -98,17 +98,17 @@ fn uniform(
 fn even_out(subscriptions: &[SubscribedTopics], targets: &mut [Target]) -> bool {
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Target::len).zip(0..).collect();
     let mut moved = false;
-    while let Some((max, giver)) = by_load.pop_last() {
-        let found = by_load.iter().take_while(|(load, _)| load + 1 < max).find_map(|&(load, taker)| {
+    while let Some((max, donor)) = by_load.pop_last() {
+        let found = by_load.iter().take_while(|(load, _)| load + 1 < max).find_map(|&(load, recipient)| {
             let partition =
-                targets[giver].iter().rfind(|(topic, _)| subscriptions[taker].contains_key(topic))?;
-            Some((load, taker, *partition))
+                targets[donor].iter().rfind(|(topic, _)| subscriptions[recipient].contains_key(topic))?;
+            Some((load, recipient, *partition))
         });
-        let Some((load, taker, partition)) = found else { continue };
-        targets[giver].remove(&partition);
-        targets[taker].insert(partition);
-        by_load.remove(&(load, taker));
-        by_load.extend([(max - 1, giver), (load + 1, taker)]);
+        let Some((load, recipient, partition)) = found else { continue };
+        targets[donor].remove(&partition);
+        targets[recipient].insert(partition);
+        by_load.remove(&(load, recipient));
+        by_load.extend([(max - 1, donor), (load + 1, recipient)]);
         moved = true;
     }
     moved

@@ -53,7 +53,7 @@ proptest! {
                 coordinator.loaded(now_ms);
                 prop_assert_eq!(coordinator.describe("g", Kind::Consumer), before);
             }
-            let beat = MemberHeartbeat {
+            let heartbeat = MemberHeartbeat {
                 group_id: "g".into(),
                 member_id: at.to_string().into(),
                 instance_id: (at == 0).then(|| "static".into()),
@@ -63,7 +63,7 @@ proptest! {
                 owned: Some(clients[at].reads.clone()),
                 ..MemberHeartbeat::default()
             };
-            match coordinator.heartbeat(beat, now_ms, &mut log) {
+            match coordinator.heartbeat(heartbeat, now_ms, &mut log) {
                 _ if step == 2 => {}
                 Ok(MemberHeartbeatResponse { epoch, assignment: Some(reads), .. }) => clients[at] = Client { epoch, reads },
                 _ => clients[at] = Client::default(),
@@ -103,7 +103,7 @@ fn a_partition_that_a_classic_member_is_revoking_is_not_reassigned() {
     let mut coordinator = Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));
     coordinator.replay(&Key::Group { group_id: "g".into() }.encode(), Some(&group.encode())).unwrap();
     coordinator.loaded(0);
-    let beat = MemberHeartbeat {
+    let heartbeat = MemberHeartbeat {
         group_id: "g".into(),
         member_id: "new".into(),
         rebalance_timeout_ms: Some(9000),
@@ -111,7 +111,7 @@ fn a_partition_that_a_classic_member_is_revoking_is_not_reassigned() {
         owned: Some(BTreeSet::new()),
         ..MemberHeartbeat::default()
     };
-    coordinator.heartbeat(beat, 5000, &mut Outcome::default()).unwrap();
+    coordinator.heartbeat(heartbeat, 5000, &mut Outcome::default()).unwrap();
     let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
     assert_eq!(["old", "new"].map(|id| members[id].owned().any(|it| it.1 == 6)), [true, false]);
 }
@@ -122,7 +122,7 @@ fn the_range_assignor_orders_static_members_by_their_instances() {
         let (mut coordinator, mut log) =
             (Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic)), Outcome::default());
         for (at, (member_id, instance)) in (0..).zip(member_ids.into_iter().zip(["one", "two", "three"])) {
-            let beat = MemberHeartbeat {
+            let heartbeat = MemberHeartbeat {
                 group_id: "g".into(),
                 member_id: member_id.into(),
                 instance_id: Some(instance.into()),
@@ -131,7 +131,7 @@ fn the_range_assignor_orders_static_members_by_their_instances() {
                 assignor: Some(Assignor::Range),
                 ..MemberHeartbeat::default()
             };
-            coordinator.heartbeat(beat, at * 5000, &mut log).unwrap();
+            coordinator.heartbeat(heartbeat, at * 5000, &mut log).unwrap();
         }
         let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
         member_ids.map(|id| members[id].target.clone())

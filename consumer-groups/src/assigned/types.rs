@@ -18,10 +18,10 @@ pub type PartitionId = (Uuid, i32);
 /// The group type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// Each partition has one owner.
+    /// Each partition is assigned to one member (KIP-848).
     #[default]
     Consumer,
-    /// Each record has one owner.
+    /// Members share partitions, and acquire individual records (KIP-932).
     Share,
 }
 
@@ -72,7 +72,6 @@ impl Catalog for NoTopics {
     }
 }
 
-/// The settings of a group.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// A member that sends no heartbeat for this long is removed.
@@ -121,7 +120,6 @@ pub struct MemberHeartbeat {
 /// The response to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberHeartbeatResponse {
-    /// The member's epoch.
     pub epoch: i32,
     /// Time until the next heartbeat is due.
     pub interval_ms: i32,

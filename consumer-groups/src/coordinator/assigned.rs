@@ -19,23 +19,29 @@ impl Coordinator {
     /// The group has a different type or is full, the member is unknown, or its epoch is wrong.
     pub fn heartbeat(
         &mut self,
-        beat: MemberHeartbeat,
+        heartbeat: MemberHeartbeat,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<MemberHeartbeatResponse, GroupError> {
-        let id = Arc::clone(&beat.group_id);
-        let texts = beat.names.iter().flatten().chain([&beat.pattern, &beat.rack].into_iter().flatten());
+        let id = Arc::clone(&heartbeat.group_id);
+        let texts = heartbeat
+            .names
+            .iter()
+            .flatten()
+            .chain([&heartbeat.pattern, &heartbeat.rack].into_iter().flatten());
         let bytes = texts.map(|text| text.len() + 2).sum();
         if bytes > self.config.max_record_bytes / 2 {
             return Err(GroupError::GroupTooLarge { bytes });
         }
-        if beat.member_id.len().max(beat.instance_id.as_ref().map_or(0, String::len)) > MAX_STRING_BYTES {
+        if heartbeat.member_id.len().max(heartbeat.instance_id.as_ref().map_or(0, String::len))
+            > MAX_STRING_BYTES
+        {
             return Err(GroupError::UnknownMember);
         }
-        if beat.epoch == 0 {
-            self.make(&id, beat.kind, now_ms, outcome)?;
+        if heartbeat.epoch == 0 {
+            self.make(&id, heartbeat.kind, now_ms, outcome)?;
         }
-        match self.assigned(&id, beat.kind) {
+        match self.assigned(&id, heartbeat.kind) {
             // The group was downgraded to classic after this member was removed. UNKNOWN_MEMBER_ID makes the member
             // rejoin.
             Err(GroupError::OtherKind) if self.groups[&id].assigned.is_none() => {
@@ -43,8 +49,8 @@ impl Coordinator {
             }
             found => found?,
         };
-        let response =
-            self.with_assigned_group(&id, now_ms, outcome, |group, context| group.heartbeat(beat, context));
+        let response = self
+            .with_assigned_group(&id, now_ms, outcome, |group, context| group.heartbeat(heartbeat, context));
         response.unwrap_or(Err(GroupError::GroupNotFound))
     }
 
@@ -158,11 +164,11 @@ impl Coordinator {
                         .collect()))
                 })
             }
-            Request::Heartbeat(beat) => {
-                let id = &beat.group_id;
+            Request::Heartbeat(heartbeat) => {
+                let id = &heartbeat.group_id;
                 let (response, classic) =
                     self.with_assigned_group(id, now_ms, outcome, |group, context| {
-                        (group.classic_heartbeat(beat, context), group.downgraded(context))
+                        (group.classic_heartbeat(heartbeat, context), group.downgraded(context))
                     })?;
                 if let Some(metadata) = classic {
                     self.make_classic(id, metadata, outcome);

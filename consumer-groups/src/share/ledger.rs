@@ -227,7 +227,7 @@ impl Ledger {
         !selected.is_empty()
     }
 
-    /// The groups that have queues.
+    /// The share groups that have share partition state.
     pub fn groups(&self) -> impl Iterator<Item = &Arc<str>> {
         self.groups.keys()
     }

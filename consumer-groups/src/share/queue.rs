@@ -39,7 +39,6 @@ const UNSTABLE_MS: i64 = 500;
 pub const RECORD_BYTES: usize = 64;
 const PAGE_BYTES: usize = 512;
 
-/// The settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Duration of an acquisition lock.
@@ -183,7 +182,6 @@ impl Queue {
         queue
     }
 
-    /// Changes the settings.
     pub fn configure(&mut self, policy: Policy) {
         let before = std::mem::replace(&mut self.policy, policy);
         let is_other_isolation = before.reads_committed != policy.reads_committed;
@@ -363,12 +361,12 @@ impl Queue {
             } else {
                 record.batch_bytes as usize
             };
-            let is_alike = match throttle {
+            let is_compatible = match throttle {
                 Some(max_records) => taken.len() < max_records && taken[0].1 == count + 1,
                 None => count < self.throttled_from(),
             };
             // Clients process a response in offset order, so all its records must have the same priority.
-            let fits = is_alike
+            let fits = is_compatible
                 && bytes <= fetch_limit.bytes
                 && last.is_none_or(|last| last.priority == record.priority);
             if fetch_limit.records == 0 && (bytes > 0 || !fetch_limit.whole_batches)
@@ -436,8 +434,8 @@ impl Queue {
     ) -> Result<(), GroupError> {
         let start = self.start();
         let each = || {
-            acks.iter().flat_map(|(range, verdict)| {
-                (start.max(*range.start())..=*range.end()).map(|offset| (offset, *verdict))
+            acks.iter().flat_map(|(range, ack_type)| {
+                (start.max(*range.start())..=*range.end()).map(|offset| (offset, *ack_type))
             })
         };
         if acks.iter().any(|(range, _)| *range.end() >= self.end) {
@@ -446,16 +444,16 @@ impl Queue {
         if !each().all(|(offset, _)| self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)) {
             return Err(GroupError::NotLocked);
         }
-        for (offset, verdict) in each() {
-            self.apply(offset, verdict, None, now_ms);
+        for (offset, ack_type) in each() {
+            self.apply(offset, ack_type, None, now_ms);
         }
         Ok(())
     }
 
     /// Applies an acknowledgement to a locked record. `pause_ms` overrides the redelivery backoff.
-    fn apply(&mut self, offset: i64, verdict: AckType, pause_ms: Option<i64>, now_ms: i64) {
+    fn apply(&mut self, offset: i64, ack_type: AckType, pause_ms: Option<i64>, now_ms: i64) {
         let Some(lock) = self.locked.remove(&offset) else { return };
-        match verdict {
+        match ack_type {
             AckType::Accept => self.finish(offset),
             AckType::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
             AckType::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),

@@ -62,7 +62,7 @@ impl World {
         world
     }
 
-    /// Replaces both leader and coordinator.
+    /// Simulates a failover of both the partition leader and the coordinator.
     fn fail_over(&mut self) {
         self.ledger = Ledger::default();
         for Record { key, value, .. } in &self.stored {

@@ -17,7 +17,7 @@ impl Run {
         Self { transactions: Transactions::new(config), log: Vec::new(), now_ms: NOW, next_id: 100 }
     }
 
-    fn ask(&mut self, request: Request) -> Response {
+    fn send_request(&mut self, request: Request) -> Response {
         let outcome = self.transactions.handle(request, Token(1), self.now_ms);
         self.log.extend(outcome.records);
         let [(_, response)] = <[_; 1]>::try_from(outcome.replies).unwrap();
@@ -27,7 +27,7 @@ impl Run {
     fn begin(&mut self, producer: Option<Producer>) -> Result<Producer, TransactionError> {
         self.next_id += 1;
         let (timeout_ms, new_id) = (60_000, self.next_id);
-        match self.ask(Request::Begin { id: "id".into(), timeout_ms, producer, new_id }) {
+        match self.send_request(Request::Begin { id: "id".into(), timeout_ms, producer, new_id }) {
             Response::Begin(begun) => begun,
             other => panic!("{other:?}"),
         }
@@ -35,7 +35,7 @@ impl Run {
 
     fn add(&mut self, producer: Producer, topic: &str, bumps: bool) -> Result<(), TransactionError> {
         let partitions = Partitions::from([(topic.into(), BTreeSet::from([0]))]);
-        match self.ask(Request::Add { id: "id".into(), producer, partitions, bumps }) {
+        match self.send_request(Request::Add { id: "id".into(), producer, partitions, bumps }) {
             Response::Add(added) => added,
             other => panic!("{other:?}"),
         }
@@ -49,14 +49,14 @@ impl Run {
     ) -> Result<(Producer, Option<Decision>), TransactionError> {
         self.next_id += 1;
         let new_id = self.next_id;
-        match self.ask(Request::End { id: "id".into(), producer, commits, bumps, new_id }) {
+        match self.send_request(Request::End { id: "id".into(), producer, commits, bumps, new_id }) {
             Response::End(ended) => ended,
             other => panic!("{other:?}"),
         }
     }
 
     fn decided(&mut self) -> Vec<Decision> {
-        match self.ask(Request::Decided) {
+        match self.send_request(Request::Decided) {
             Response::Decided(decided) => decided,
             other => panic!("{other:?}"),
         }
@@ -66,7 +66,7 @@ impl Run {
     fn complete(&mut self) -> Vec<(Producer, bool)> {
         let decided = self.decided();
         for decision in &decided {
-            self.ask(Request::Complete(decision.clone()));
+            self.send_request(Request::Complete(decision.clone()));
         }
         decided.into_iter().map(|it| (it.producer, it.commits)).collect()
     }
@@ -132,7 +132,7 @@ fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     assert_eq!(
         run.end((id, 0), false, true),
         Ok(((id, 1), None)),
-        "nothing to abort, a new epoch all the same"
+        "the epoch is bumped even with nothing to abort"
     );
     run.add((id, 1), "a", true).unwrap();
     let (next, decision) = run.end((id, 1), true, true).unwrap();
@@ -142,7 +142,7 @@ fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
     assert_eq!(run.end((id, 2), false, true), Err(TransactionError::Ending), "the next one is aborted");
     assert_eq!(run.complete(), [((id, 2), true)]);
-    assert_eq!(run.end((id, 1), true, true), Ok(((id, 2), None)), "the answer was lost");
+    assert_eq!(run.end((id, 1), true, true), Ok(((id, 2), None)), "a retry after a lost response");
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
     assert_eq!(run.end((id, 0), true, true), Err(TransactionError::Fenced));
     assert_eq!(run.end((id, 2), true, true), Err(TransactionError::InvalidState));
@@ -173,7 +173,7 @@ fn a_new_producer_id_follows_the_last_epoch() {
     assert_eq!(run.end((new, 0), false, true), Err(TransactionError::Ending));
     assert_eq!(run.begin(Some((new, 0))), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, i16::MAX), true)]);
-    assert_eq!(run.end((id, LAST_EPOCH), true, true), Ok(((new, 0), None)), "the answer was lost");
+    assert_eq!(run.end((id, LAST_EPOCH), true, true), Ok(((new, 0), None)), "a retry after a lost response");
     run.add((new, 0), "a", true).unwrap();
     // Repeated InitProducerId requests also exhaust the epoch.
     let mut run = Run::new();
@@ -183,7 +183,7 @@ fn a_new_producer_id_follows_the_last_epoch() {
     }
     let (new, epoch) = run.begin(Some((id, LAST_EPOCH))).unwrap();
     assert!(new != id && epoch == 0);
-    assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "the answer was lost");
+    assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "a retry after a lost response");
 }
 
 /// Proves: T17, fault T08.
@@ -199,7 +199,7 @@ fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
     let ((new, epoch), _) = run.end((id, LAST_EPOCH), false, true).unwrap();
     assert!(new != id && epoch == 0);
     run.fail_over();
-    assert_eq!(run.end((id, LAST_EPOCH), false, true), Ok(((new, 0), None)), "the answer was lost");
+    assert_eq!(run.end((id, LAST_EPOCH), false, true), Ok(((new, 0), None)), "a retry after a lost response");
     run.add((new, 0), "a", true).unwrap();
 }
 
@@ -272,7 +272,7 @@ proptest! {
     /// For any sequence of requests, replaying the log restores the same state, and each commit or abort completes
     /// exactly once.
     #[test]
-    fn a_failover_forgets_nothing(steps in proptest::collection::vec((0..6_u8, 0..3_i16, any::<bool>()), 1..60)) {
+    fn state_survives_a_failover(steps in proptest::collection::vec((0..6_u8, 0..3_i16, any::<bool>()), 1..60)) {
         let mut run = Run::new();
         let mut producer = run.begin(None).unwrap();
         for (step, back, flag) in steps {

@@ -365,8 +365,8 @@ fn decompress_snappy_block(
         return Err(CompressionError::TooLarge { codec: Codec::Snappy, limit });
     }
     into.resize(start + claimed, 0);
-    let made = decoder.decompress(block, &mut into[start..]).map_err(|_| CORRUPT)?;
-    if made == claimed { Ok(()) } else { Err(CORRUPT) }
+    let written = decoder.decompress(block, &mut into[start..]).map_err(|_| CORRUPT)?;
+    if written == claimed { Ok(()) } else { Err(CORRUPT) }
 }
 
 fn decompress_zstd(
@@ -379,15 +379,15 @@ fn decompress_zstd(
     const OUTPUT_FULL: usize = 70usize.wrapping_neg();
     // Decompress in one call, so the output buffer serves as the window and a header that requests a 128 MiB window
     // allocates nothing. The cost is a retry with a larger buffer if the guess was too small.
-    let mut room = input.len().saturating_mul(6).max(into.capacity()).max(16 << 10);
+    let mut capacity = input.len().saturating_mul(6).max(into.capacity()).max(16 << 10);
     loop {
-        room = room.min(limit);
+        capacity = capacity.min(limit);
         into.clear();
-        into.reserve_exact(room);
+        into.reserve_exact(capacity);
         match context.decompress(into, input) {
             Ok(_) if into.len() <= limit => return Ok(()),
             Ok(_) => return Err(CompressionError::TooLarge { codec: Codec::Zstd, limit }),
-            Err(OUTPUT_FULL) if room < limit => room = room.saturating_mul(4),
+            Err(OUTPUT_FULL) if capacity < limit => capacity = capacity.saturating_mul(4),
             Err(OUTPUT_FULL) => return Err(CompressionError::TooLarge { codec: Codec::Zstd, limit }),
             Err(_) => return Err(CompressionError::Corrupt { codec: Codec::Zstd }),
         }

@@ -34,7 +34,6 @@ pub enum RecordField {
     Key,
     /// The value or its length.
     Value,
-    /// The number of headers.
     HeaderCount,
     /// A header's key or its length.
     HeaderKey,

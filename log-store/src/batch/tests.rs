@@ -284,7 +284,7 @@ fn reported_record_errors_are_capped() {
 /// Proves: fault I04, P3, P4, W17 (at the log layer, each kind of malformed batch is rejected with its own error).
 #[test]
 fn malformed_batches_are_rejected() {
-    type Lie = (&'static str, RecordBatch, fn(&BatchError) -> bool);
+    type MalformedCase = (&'static str, RecordBatch, fn(&BatchError) -> bool);
     let plain = || sent(Codec::None);
     let head = |change: fn(&mut BatchHeader)| changed(sent(Codec::None), change);
     let record = |body: &[u8]| {
@@ -318,7 +318,7 @@ fn malformed_batches_are_rejected() {
     let grown = [&plain_records[..], &[0]].concat();
     let cut = &plain_records[..plain_records.len() - 1];
     let long = |bytes: usize| vec![0x80; bytes];
-    let lies: Vec<Lie> = vec![
+    let lies: Vec<MalformedCase> = vec![
         (
             "magic 0",
             {
@@ -529,10 +529,10 @@ fn malformed_batches_are_rejected() {
             matches!(error, BatchError::RecordCount { found: 0, .. })
         }),
         ("no records", as_codec(0, &[]), |error| matches!(error, BatchError::RecordCount { found: 0, .. })),
-        ("a byte behind the records", with_records(&plain(), grown.clone()), |error| {
+        ("a byte after the records", with_records(&plain(), grown.clone()), |error| {
             matches!(error, BatchError::Record(MalformedRecord { index: 3, .. }))
         }),
-        ("a byte behind compressed records", compressed(Codec::Zstd, &grown), |error| {
+        ("a byte after compressed records", compressed(Codec::Zstd, &grown), |error| {
             matches!(error, BatchError::Record(MalformedRecord { index: 3, .. }))
         }),
         ("the last record cut", with_records(&plain(), cut.to_vec()), |error| {

@@ -84,7 +84,7 @@ impl Validated {
     }
 }
 
-/// A batch of which only the frame and the header were checked so far.
+/// A batch whose length, CRC and header are validated, but whose records are not yet.
 #[derive(Debug)]
 pub struct LongBatch {
     batch: RecordBatch,
@@ -205,9 +205,9 @@ fn recompress(
         }
     }
     let limit = rules.max_message_bytes.min(rules.segment_bytes);
-    let room = usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
+    let max_bytes = usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
     let mut source = Interruptible(compression::reader(codec, &batch.records)?, should_continue);
-    compression::compress_from(target, level, &mut source, room).map_err(|error| match error.kind() {
+    compression::compress_from(target, level, &mut source, max_bytes).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => {
             // How large the batch would become is unknown: compressing stopped at the first byte above the limit.
             check_size(limit + 1, rules).expect_err("limit + 1 exceeds the limit")

@@ -44,7 +44,7 @@ pub enum SettingError {
 }
 
 impl SettingError {
-    /// The same error, but for the broker's setting that the value came from.
+    /// Attributes the error to the broker setting that supplied the value.
     pub(super) fn of(self, synonym: &str) -> Self {
         match self {
             Self::Invalid { value, expected, .. } => {

@@ -29,7 +29,6 @@ const PAGE: u64 = 4096;
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// The faults to simulate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OverlayFaults {
     /// With this seed, some unsynced writes reach the disk early; with 0, none do.
@@ -200,7 +199,7 @@ impl State {
         Ok(Some(id))
     }
 
-    /// Whether the real disk still has that name although the process removed or moved it.
+    /// Whether a removed or renamed directory entry still exists on the real disk.
     fn is_taken(&self, dir: NodeId, name: &std::ffi::OsStr) -> bool {
         self.places.iter().flatten().any(|(at, known)| *at == dir && known == name)
     }
@@ -843,7 +842,10 @@ mod tests {
             }
             named += usize::from(path("new").exists());
             removed += usize::from(!path("gone").exists());
-            assert!(path("new").exists() || path("gone").exists(), "seed {seed}: names come in their order");
+            assert!(
+                path("new").exists() || path("gone").exists(),
+                "seed {seed}: directory changes apply in order"
+            );
         }
         let seen = [lost, whole, torn, zeros, named, removed];
         assert!(seen.iter().all(|count| *count > 5), "{seen:?}");

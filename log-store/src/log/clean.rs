@@ -276,11 +276,11 @@ impl Log {
             let mut guard = self.state();
             let state = &mut *guard;
             let at = state.segments.partition_point(|slot| slot.base_offset() < base_offset);
-            let is_there = at + old.len() < state.segments.len()
+            let exists = at + old.len() < state.segments.len()
                 && old.iter().zip(state.segments.range(at..)).all(|(view, slot)| {
                     Arc::ptr_eq(&view.segment, &slot.segment) && view.stats == slot.stats
                 });
-            if !is_there {
+            if !exists {
                 drop(guard);
                 remove_file(&**self.pool.disk(), &path)?;
                 return Ok(false);

@@ -38,7 +38,7 @@ struct Target {
     end_offset: i64,
     /// The expected size in bytes; known only for the last segment.
     bytes: Option<u64>,
-    /// From this position on, whole batches are checked.
+    /// The file position from which batch CRCs must be verified.
     unchecked: u64,
 }
 
@@ -197,7 +197,7 @@ impl Log {
         let mut stats = SegmentStats::empty(base_offset);
         let mut index = SegmentIndex::default();
         if let Some(summary) = summary {
-            // a complete sealed segment needs no further check until somebody reads it
+            // an intact sealed segment is not verified further until it is read
             if target.bytes.is_none()
                 && summary.sealed
                 && summary.stats.end_offset == target.end_offset

@@ -102,7 +102,7 @@ impl View {
         if position == 0 { walk.expecting(base_offset) } else { walk }
     }
 
-    /// Finds the batch boundary that the goal describes; the end of the written bytes if the goal is beyond them.
+    /// Finds the batch boundary for a seek target, or the end of the written bytes if the target lies beyond them.
     fn seek(&self, open: &OpenSegment, goal: SeekTarget, waiting: Waiting) -> Result<SeekResult, WalkError> {
         let index = self.index_for(open, waiting)?;
         let mut walk = self.walk(&index, open, goal, waiting);
@@ -223,7 +223,7 @@ struct IndexRun {
     view: View,
     ordinal: u32,
     controls: Vec<ControlEntry>,
-    /// The first index after this run.
+    /// The Raft index after this run of consecutive batches.
     end: u64,
 }
 

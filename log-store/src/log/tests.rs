@@ -509,8 +509,8 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     let originals: Vec<(PathBuf, Vec<u8>)> =
         indexes(&node).into_iter().map(|path| (path.clone(), std::fs::read(&path).unwrap())).collect();
     assert_eq!(originals.len(), 3 * (sealed + 1));
-    type Harm = fn(&[u8]) -> Option<Vec<u8>>;
-    let harms: [(&str, Harm); 7] = [
+    type Corruption = fn(&[u8]) -> Option<Vec<u8>>;
+    let corruptions: [(&str, Corruption); 7] = [
         ("deleted", |_| None),
         ("emptied", |_| Some(Vec::new())),
         ("cut by a byte", |bytes| Some(bytes[..bytes.len().saturating_sub(1)].to_vec())),
@@ -524,9 +524,9 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
             Some(bytes)
         }),
     ];
-    for (name, harm) in harms {
+    for (name, corruption) in corruptions {
         for (path, original) in &originals {
-            match harm(original) {
+            match corruption(original) {
                 Some(bytes) => std::fs::write(path, bytes).unwrap(),
                 None => remove_file(&RealDisk, path).unwrap(),
             }
@@ -534,7 +534,7 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
         // First with the log open. The pool keeps only two segments open, so indexes are reloaded repeatedly.
         assert_eq!(query_results(&node), expected, "{name} while the log is open");
         for (path, original) in &originals {
-            match harm(original) {
+            match corruption(original) {
                 Some(bytes) => std::fs::write(path, bytes).unwrap(),
                 None => remove_file(&RealDisk, path).unwrap(),
             }
@@ -545,7 +545,7 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
         for (path, original) in &originals {
             let now = std::fs::read(path).unwrap();
             if path.extension().is_some_and(|extension| extension != "raft") {
-                assert!(now == *original, "{} differs after it was made anew ({name})", path.display());
+                assert!(now == *original, "{} differs after it was rebuilt ({name})", path.display());
             }
         }
     }
@@ -621,7 +621,7 @@ fn slices_of_a_purged_segment_keep_their_bytes() {
     node.purge(200);
     assert!(node.log.segments()[0].base_offset > segments[1].base_offset);
     assert!(!node.dir.join("00000000000000000000.log").exists());
-    assert_eq!(node.bytes(&before), bytes, "who holds a slice goes on reading");
+    assert_eq!(node.bytes(&before), bytes, "an existing slice stays readable");
     let gone = node.log.read(0, 100, true, end, Waiting::ForDisk);
     assert!(matches!(gone, Err(LogStoreError::OffsetOutOfRange { .. })), "{gone:?}");
     node.compare_entries();
@@ -639,8 +639,8 @@ fn the_pool_closes_deleted_segments() {
         node.log.state().segments.iter().map(|slot| Arc::clone(&slot.segment)).collect();
     let (_, files) = node.log.purge(node.last().unwrap()).unwrap();
     assert_eq!(node.pool.open_segments(), 0);
-    // the record of the purge is not durable yet, so a checkpoint still syncs these segments; a worker may unpin one at the
-    // same time
+    // the purge's WAL record is not durable yet, so a checkpoint still syncs these segments, possibly while a worker
+    // unpins one
     for segment in &gone {
         segment.sync().unwrap();
         segment.unpin();
@@ -700,8 +700,8 @@ fn leftovers_do_not_stop_a_log_from_opening() {
     }
     node.reopen();
     assert_eq!(query_results(&node), expected);
-    assert!(stale.iter().all(|name| !node.dir.join(name).exists()), "what is ours and needless goes");
-    assert!(foreign.iter().all(|name| node.dir.join(name).exists()), "what is not ours stays");
+    assert!(stale.iter().all(|name| !node.dir.join(name).exists()), "obsolete log files are deleted");
+    assert!(foreign.iter().all(|name| node.dir.join(name).exists()), "unknown files are kept");
 }
 
 /// A missing segment in the middle of the log is corruption, and no files are deleted.
@@ -839,7 +839,7 @@ fn a_deleted_segment_is_not_reopened() {
     assert!(std::fs::exists(segment.path()).unwrap(), "its name is still there");
     let error = segment.handle().unwrap_err();
     assert!(crate::partition_files::is_missing(&error), "{error}");
-    assert!(!segment.sync_placed().unwrap(), "and no round may name what is in it");
+    assert!(!segment.sync_placed().unwrap(), "the WAL must not refer to its batches");
 }
 
 /// Jitter shortens the roll interval, but never below zero.

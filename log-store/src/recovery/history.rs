@@ -35,7 +35,7 @@ pub(super) struct ReplicaHistory {
     pub(super) new: bool,
     /// The WAL refers to batches stored only in this replica's segments, which implies that its directory is durable.
     pub(super) placed: bool,
-    /// The lowest end that the log had since the checkpoint. Everything after it was written since.
+    /// The lowest log end since the checkpoint. All data after it is newer than the checkpoint.
     pub(super) unchecked: Option<LogEnd>,
     /// Truncations as (WAL record number, first Raft index removed).
     pub(super) cuts: Vec<(u64, u64)>,

@@ -10,7 +10,7 @@ use crate::{
 
 /// The files of the WAL ring, as found before recovery writes its checkpoint.
 pub(super) struct Ring {
-    /// Files of the right size. All of them are free once the checkpoint of a new ring is durable.
+    /// WAL files of the expected size. They can be reused once the next checkpoint is durable.
     usable: Vec<(u32, PathBuf)>,
     /// Files with the wrong size or beyond the maximum file count.
     surplus: Vec<PathBuf>,

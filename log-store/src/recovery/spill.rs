@@ -57,7 +57,7 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<WalRecord>, LogSt
     Ok(records)
 }
 
-/// Removes the rescued batches of a replica, once the replica is dropped.
+/// Deletes the `.rescued` file of a dropped replica.
 pub fn forget(disk: &dyn Disk, data: &Path, replica: ReplicaId) {
     if let Err(error) = remove_file(disk, &path(data, replica)) {
         tracing::warn!(%error, "failed to delete the .rescued file of a deleted partition");

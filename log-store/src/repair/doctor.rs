@@ -30,7 +30,8 @@ use crate::{
     batch::HEADER_BYTES,
     config::LogConfig,
     data_directory::{
-        DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, REJOINING, SUPERSEDED, identity, own_wal_dir,
+        DataDirectory, LOCK, META, Opener, PEER_PROGRESS_FILE, RECOVERING, REJOINING, SUPERSEDED, identity,
+        own_wal_dir,
     },
     disk::{Access, Disk, write_file_atomically},
     mutation::Mutation,
@@ -60,7 +61,6 @@ pub const START_NODE: &str = "the corrupt partitions have replicas on other node
 /// The data directory to check or repair, with callbacks for the metadata and Raft logic of higher crates.
 pub struct RepairTarget<'a> {
     pub disk: Arc<dyn Disk>,
-    /// The data directory.
     pub data: PathBuf,
     /// The WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -205,7 +205,7 @@ fn is_ours(name: &str) -> bool {
         CHECKPOINT,
         CHECKPOINT_COPY,
         LAST_ROUND,
-        PROMISES,
+        PEER_PROGRESS_FILE,
         RECOVERING,
         REJOINING,
         SUPERSEDED,
@@ -483,10 +483,10 @@ fn orphaned_replicas(
                 && !names.contains(state.topic.as_str())
         })
     };
-    let is_there = |state: &&GroupState| {
+    let exists = |state: &&GroupState| {
         is_directory_of(&*target.disk, &target.data.join(state.directory()), state.topic_id)
     };
-    let topics: HashSet<_> = unknown().filter(is_there).map(|state| state.topic_id).collect();
+    let topics: HashSet<_> = unknown().filter(exists).map(|state| state.topic_id).collect();
     unknown().filter(|state| topics.contains(&state.topic_id)).cloned().collect()
 }
 
@@ -611,8 +611,8 @@ impl RepairTarget<'_> {
                 .any(|state| (self.members)(state).iter().any(|it| *it != state.replica)));
         }
         // Without a checkpoint, this file is the only evidence that the node has had peers.
-        let promises = self.data.join(PROMISES);
-        self.disk.exists(&promises).map_err(LogStoreError::io("look for", &promises))
+        let peer_progress = self.data.join(PEER_PROGRESS_FILE);
+        self.disk.exists(&peer_progress).map_err(LogStoreError::io("look for", &peer_progress))
     }
 
     fn wal_path(&self) -> PathBuf {

@@ -39,7 +39,6 @@ pub struct Run {
     /// Byte range in the file.
     pub positions: Range<u64>,
     pub offsets: Range<i64>,
-    /// Number of batches.
     pub batches: u64,
     /// (leader epoch, ordinal of its first batch, start offset) for each epoch in the run.
     epochs: Vec<(i32, u64, i64)>,
@@ -255,7 +254,7 @@ impl SegmentScan {
         Ok(repaired)
     }
 
-    /// Writes segments without records for the lost offsets between runs and at the end, and returns the resulting log.
+    /// Fills the lost offset ranges with segments of empty batches, and returns the repaired log.
     fn fill_gaps(
         &self,
         disk: &dyn Disk,
@@ -302,7 +301,6 @@ impl SegmentScan {
     }
 }
 
-/// The repaired log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepairedLog {
     /// The new log start offset.
@@ -531,7 +529,7 @@ mod tests {
             let repaired = scan.rebuild(&RealDisk, &self.dir(), &backup_dir, END).unwrap();
             let before = GroupState::new(ReplicaId(3), Uuid::from_u128(1), "t".to_owned(), 0);
             let state = repaired.state(&before, Bytes::new());
-            assert_eq!(state.end.next_offset, END, "no offset is given out again");
+            assert_eq!(state.end.next_offset, END, "no offset is reused");
             let again = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
             assert!(again.damages.is_empty() && again.matches_state(&state), "{again:?} {state:?}");
             let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -610,7 +608,11 @@ mod tests {
             assert_eq!(partition.repaired(), without(&[(36, 39), (48, 51)]), "byte {position}");
             let backup_dir = fs::read(partition.folder.path().join("aside").join(log_name(36))).unwrap();
             assert_eq!(backup_dir.len() as u64, BATCHES as u64 * partition.batch_bytes, "as it was found");
-            assert_eq!(partition.repaired(), without(&[(36, 39), (48, 51)]), "once more changes nothing");
+            assert_eq!(
+                partition.repaired(),
+                without(&[(36, 39), (48, 51)]),
+                "a second repair changes nothing"
+            );
         }
     }
 }

@@ -22,7 +22,6 @@ use crate::{
     partition_files::remove_file,
 };
 
-/// The indexes of one segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentIndex {
     pub(crate) offsets: OffsetIndex,

@@ -134,11 +134,12 @@ pub fn send_file(
 /// A byte cannot be read.
 pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     to.reserve(from.len());
-    let room = libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
+    let destination =
+        libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
     let bytes = libc::iovec { iov_base: from.as_ptr().cast_mut().cast(), iov_len: from.len() };
     // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into the spare capacity of `to`,
     // which is exclusively borrowed.
-    let copied = unsafe { libc::process_vm_readv(libc::getpid(), &room, 1, &bytes, 1, 0) };
+    let copied = unsafe { libc::process_vm_readv(libc::getpid(), &destination, 1, &bytes, 1, 0) };
     match usize::try_from(copied) {
         Ok(copied) if copied == from.len() => {
             // SAFETY: the kernel has written this many bytes past the old length.

@@ -286,9 +286,9 @@ impl WalReader {
         let begins = |file: &ReadFile| {
             RoundHeader::decode(&file.first, self.salt).is_some_and(|header| header.number == number)
         };
-        let elsewhere =
+        let file_starts =
             self.files.iter().enumerate().filter(|(_, file)| begins(file)).map(|(index, _)| (index, 0));
-        std::iter::once(here).chain(elsewhere).collect()
+        std::iter::once(here).chain(file_starts).collect()
     }
 
     /// Reads the expected round at this location, if its header and records are intact. The payload is not verified.

@@ -42,7 +42,8 @@ fn a_ring_that_cannot_grow_checkpoints_sooner() {
     assert!(!writer.checkpoint_due(), "48 KiB of three files of 64");
     writer.add(None);
     assert!(writer.checkpoint_due(), "48 KiB of one");
-    let file = writer.next_file(false).expect("it is asked for again").make(&RealDisk, &|| true).unwrap();
+    let file =
+        writer.next_file(false).expect("the file is requested again").make(&RealDisk, &|| true).unwrap();
     writer.add(Some(file));
     assert!(!writer.checkpoint_due());
 }
@@ -86,7 +87,8 @@ fn write(writer: &mut WalWriter, records: &[WalRecord]) -> u64 {
         round.push(record);
     }
     while !writer.has_room(round.padded_len()) {
-        let file = writer.next_file(false).expect("a file may be made").make(&RealDisk, &|| true).unwrap();
+        let file =
+            writer.next_file(false).expect("a WAL file can be created").make(&RealDisk, &|| true).unwrap();
         writer.add(Some(file));
     }
     writer.write_round(&mut round).unwrap()
@@ -298,7 +300,7 @@ fn a_ring_that_shrank_is_read_back() {
     }
     let covered = writer.position();
     write(&mut writer, &[vote(1)]);
-    assert!(writer.shrink_to(1).is_empty() && files() == 3, "no checkpoint has set anything free");
+    assert!(writer.shrink_to(1).is_empty() && files() == 3, "no checkpoint has released a file");
     writer.release(covered.round);
     for path in writer.shrink_to(1) {
         fs::remove_file(path).unwrap();
@@ -379,7 +381,7 @@ fn a_lost_file_in_the_middle_is_damage() {
     assert!(matches!(read(dir.path(), SALT, start(0)), Err(LogStoreError::Rejected(_))));
     fs::remove_file(dir.path().join("0.wal")).unwrap();
     let Err(LogStoreError::Rejected(reason)) = read(dir.path(), SALT, start(0)) else {
-        panic!("not refused")
+        panic!("not rejected")
     };
     assert!(reason.contains("wal.dir"), "{reason}");
 }
@@ -503,9 +505,11 @@ fn rounds_of_another_version_are_rejected() {
         bytes[begin + 7] = 1;
     }
     fs::write(&path, &bytes).unwrap();
-    let Err(LogStoreError::Rejected(reason)) = read(dir.path(), SALT, covered) else { panic!("not refused") };
+    let Err(LogStoreError::Rejected(reason)) = read(dir.path(), SALT, covered) else {
+        panic!("not rejected")
+    };
     assert!(reason.contains("another version"), "{reason}");
-    // a round of another version that the checkpoint covers does no harm
+    // a round in another format version is ignored if it precedes the checkpoint
     bytes[BLOCK..2 * BLOCK].fill(0);
     fs::write(&path, &bytes).unwrap();
     assert_eq!(read(dir.path(), SALT, covered).unwrap(), []);

@@ -45,7 +45,7 @@ impl std::fmt::Debug for RoundBuilder {
 }
 
 impl RoundBuilder {
-    /// Initial memory of a builder: small, because most nodes have little to write.
+    /// The initial buffer size. It is small because most nodes write little.
     const INITIAL: usize = 256 << 10;
 
     /// Creates an empty round. `salt` must match the writer's.
@@ -53,7 +53,6 @@ impl RoundBuilder {
         Self { salt, buffer: sys::pages(Self::INITIAL), len: ROUND_HEADER, records: Vec::new(), placed: 0 }
     }
 
-    /// Whether the round has no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -73,13 +72,12 @@ impl RoundBuilder {
         self.placed
     }
 
-    /// Adds a record.
     pub fn push(&mut self, record: &WalRecord) {
         record.encode_head(&mut self.records);
         let payload = record.payload();
         let begin = self.len;
         self.len += payload.len();
-        self.make_room();
+        self.ensure_space();
         self.buffer[begin..self.len].copy_from_slice(payload);
         if let WalRecord::Placed { head, .. } = record {
             self.placed += BatchHeader::decode(head).size() as u64;
@@ -87,7 +85,7 @@ impl RoundBuilder {
     }
 
     /// Grows the buffer to the size of the round.
-    fn make_room(&mut self) {
+    fn ensure_space(&mut self) {
         let padded = self.padded_len();
         if padded > self.buffer.len() {
             let mut buffer = sys::pages(padded.next_power_of_two().max(sys::HUGE_PAGE));
@@ -153,7 +151,7 @@ impl NewWalFile {
     /// [`LogStoreError::Io`]; the ring continues without the file until another one is requested.
     pub fn make(self, disk: &dyn Disk, wants_zeros: &dyn Fn() -> bool) -> Result<WalFile, LogStoreError> {
         let temporary = temporary_name(&self.path);
-        if let Err(error) = self.make_as(disk, &temporary, wants_zeros) {
+        if let Err(error) = self.create_as(disk, &temporary, wants_zeros) {
             // Do not leave a partial file on a full disk. If deleting it fails too, the next startup deletes it.
             let _ = disk.remove_file(&temporary);
             return Err(error);
@@ -163,7 +161,7 @@ impl NewWalFile {
         WalFile::open(disk, self.number, self.path).map(|file| WalFile { used: 0..0, ..file })
     }
 
-    fn make_as(
+    fn create_as(
         &self,
         disk: &dyn Disk,
         temporary: &Path,

@@ -257,13 +257,13 @@ fn nothing_follows_a_failed_sync() {
     let mut node = Node::new(&disk, started, model_state.clone(), Bug::None);
     disk.fail_syncs_after(Some(0));
     assert!(matches!(node.append(&[(A, vec![300], false)], 4), Err(LogStoreError::Io { .. })));
-    assert_eq!(node.model_state, model_state, "a round was promised whose sync failed");
+    assert_eq!(node.model_state, model_state, "a round was acknowledged although its sync failed");
     disk.fail_syncs_after(None);
     assert!(matches!(node.append(&[(B, vec![300], false)], 5), Err(LogStoreError::Poisoned)));
     assert_eq!(node.model_state, model_state);
     let after = powered_off(&disk);
     let mut started = start(&after, 3, Mutation::None).unwrap();
-    compare(&after, &mut started, &model_state).expect("what was promised, and nothing else");
+    compare(&after, &mut started, &model_state).expect("exactly the acknowledged state");
 }
 
 /// The disk fills up during segment writes. The write fails with "out of space", and all acknowledged data survives,

@@ -93,7 +93,7 @@ enum Step {
 
 use Step::*;
 
-/// Sequences that broke earlier designs, and at least one of each operation.
+/// Regression scripts, which together use every operation.
 fn focused() -> Vec<Vec<Step>> {
     let a = |sizes: &[usize]| Append(vec![(0, sizes.to_vec(), false)]);
     let term = |sizes: &[usize]| Append(vec![(0, sizes.to_vec(), true)]);
@@ -426,7 +426,7 @@ struct Enumeration {
     /// the extra segment syncs hide other bugs.
     references_batches: bool,
     salt: u64,
-    /// The first illegal outcome.
+    /// The first recovery result that the model does not allow.
     failure: Option<String>,
 }
 
@@ -471,7 +471,7 @@ impl Enumeration {
                 Err(difference) => differences.push(difference),
             }
         }
-        Err(format!("none of the allowed worlds: {}", differences.join("; or ")))
+        Err(format!("matches no allowed state: {}", differences.join("; or ")))
     }
 
     /// Runs a script, and then explores all of its crash states.
@@ -855,8 +855,8 @@ fn compare_files(disk: &RecordingDisk, name: &str, state: &log_store::GroupState
     bases.sort_unstable();
     let floor = state.floor.map_or(0, |(_, offset)| offset);
     for (at, base) in bases.iter().enumerate() {
-        let needless = bases.get(at + 1).is_some_and(|next| *next <= floor);
-        if *base > state.end.segment || needless {
+        let obsolete = bases.get(at + 1).is_some_and(|next| *next <= floor);
+        if *base > state.end.segment || obsolete {
             return Err(format!(
                 "{name}: segment {base} of {bases:?} is left over (floor {floor}, end {:?})",
                 state.end
@@ -995,7 +995,7 @@ fn every_planted_bug_of_recovery_is_found() {
         Mutation::CheckpointBeforeSegments,
         Mutation::OnlyAfterTheLastCut,
         Mutation::CutTailsKept,
-        // `CutNotSynced` is omitted: opening a log truncates closed segments as well as the active one, so a lost
+        // No mutation skips the sync of a truncation: opening a log truncates closed and active segments, so a lost
         // truncation is always redone.
         Mutation::ForeignDirectoriesKept,
         Mutation::NewDirectoriesKept,

@@ -247,7 +247,7 @@ impl Node {
         for record in &pending.records {
             self.builder.push(record);
         }
-        self.make_room()?;
+        self.ensure_space()?;
         // Once the write starts, recovery may find this WAL round.
         self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.in_flight = Some(pending.next.clone());
@@ -266,7 +266,7 @@ impl Node {
         Ok(())
     }
 
-    fn make_room(&mut self) -> Result<(), LogStoreError> {
+    fn ensure_space(&mut self) -> Result<(), LogStoreError> {
         while !self.wal.has_room(self.builder.padded_len()) {
             match self.wal.next_file(false) {
                 Some(file) => {
@@ -394,7 +394,7 @@ impl Node {
         for record in &pending.records {
             self.builder.push(record);
         }
-        self.make_room()?;
+        self.ensure_space()?;
         self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.wal.write(&mut self.builder)?;
         for record in &pending.records {
@@ -410,7 +410,7 @@ impl Node {
         self.disk.allow(Allowed(worlds.map(|model_state| Arc::new(model_state.clone())).to_vec()));
         if !self.wal.has_room(self.builder.padded_len()) {
             self.wal.sync()?;
-            self.make_room()?;
+            self.ensure_space()?;
         }
         self.wal.write_overtaking(&mut self.builder)?;
         self.wal.sync()?;
@@ -562,7 +562,7 @@ impl Node {
         model.floor_offset = model.entries.get(keep + 1).map_or(model.next_offset(), |entry| entry.offset);
         model.entries.drain(..=keep);
         model.floor = Some(floor);
-        assert_eq!(offset, model.floor_offset, "the offset behind the floor");
+        assert_eq!(offset, model.floor_offset, "the offset after the purge floor");
         self.round(pending)?;
         self.unlinks.push(files);
         Ok(())

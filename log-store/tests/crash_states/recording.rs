@@ -411,7 +411,7 @@ impl RecordingDisk {
     /// Corrupts a file's durable contents, as a failing disk would.
     pub(crate) fn corrupt_file(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state();
-        let id = state.files.find(path).expect("the file to rot");
+        let id = state.files.find(path).expect("the file to corrupt");
         let Node::File { now, durable, .. } = &mut state.files.nodes[id] else { panic!("a directory") };
         change(Arc::make_mut(now));
         *durable = Arc::clone(now);

@@ -1,4 +1,4 @@
-//! Founds a cluster, or finds an existing one through the seeds.
+//! Bootstraps a new cluster, or finds an existing one through the seed nodes.
 //!
 //! ```text
 //!  first start   contact the other initial voters until a majority is up -> create the metadata Raft group on them
@@ -20,7 +20,7 @@ use crate::{
     ReplicationError,
     membership::heartbeat::HEARTBEAT_INTERVAL,
     metadata::{BrokerInfo, MetadataRecord},
-    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire, frame::Hello},
+    peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, frame::Hello},
 };
 
 /// How long a restarting node waits for the seeds to respond. A running node responds within milliseconds.
@@ -44,12 +44,12 @@ pub(crate) enum BootstrapQuorum {
 
 /// The requests that a starting node sends before it opens any replica.
 pub(crate) struct Bootstrap<'a> {
-    pub(crate) wire: &'a Arc<Wire>,
+    pub(crate) wire: &'a Arc<PeerTransport>,
 }
 
 impl Bootstrap<'_> {
     /// Waits until a seed belongs to a cluster, or enough initial voters are up, counting this node.
-    pub(crate) async fn meet(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
+    pub(crate) async fn wait_for_quorum(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
         let Hello { address, initial_voters, .. } = self.wire.book.own();
         let others: Vec<Arc<str>> = initial_voters
             .iter()
@@ -58,9 +58,9 @@ impl Bootstrap<'_> {
             .collect();
         let (mut last_logged, begun) = (None, Instant::now());
         loop {
-            let requested = others
-                .iter()
-                .map(|other| self.wire.ask(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT));
+            let requested = others.iter().map(|other| {
+                self.wire.send_request(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+            });
             let responses = join_all(requested).await;
             let mut reachable = 1;
             let mut missing = Vec::new();
@@ -84,7 +84,7 @@ impl Bootstrap<'_> {
                     "a seed that has the cluster's metadata, such as the first of 'recover --survivors'",
                 ),
             };
-            if is_enough || self.wire.book.has_met_cluster() {
+            if is_enough || self.wire.book.has_found_cluster() {
                 return Ok(());
             }
             let missing = missing.join("; ");
@@ -113,7 +113,8 @@ impl Bootstrap<'_> {
             let mut first = Some(first.clone());
             tokio::spawn(async move {
                 while !wire.is_stopped() {
-                    let response = wire.ask(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT).await;
+                    let response =
+                        wire.send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT).await;
                     // Keep polling a node that was force-recovered separately (split brain): the fault is reported for
                     // as long as it responds.
                     let has_responded = match &response {
@@ -163,7 +164,11 @@ impl Bootstrap<'_> {
         loop {
             let mut reasons = Vec::new();
             for address in self.wire.book.others() {
-                match self.wire.ask(&address, NodeRequest::Register, registration.clone(), TIMEOUT).await {
+                match self
+                    .wire
+                    .send_request(&address, NodeRequest::Register, registration.clone(), TIMEOUT)
+                    .await
+                {
                     Ok(mut response) => {
                         let (_, replica) = (response.try_get_i64(), response.try_get_u64());
                         return replica
@@ -184,9 +189,9 @@ impl Bootstrap<'_> {
 }
 
 /// Calls the logging closure at most once per `WAIT_LOG_INTERVAL`.
-pub(super) fn log_throttled(last_logged: &mut Option<Instant>, tell: impl FnOnce()) {
+pub(super) fn log_throttled(last_logged: &mut Option<Instant>, log: impl FnOnce()) {
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= WAIT_LOG_INTERVAL) {
         *last_logged = Some(Instant::now());
-        tell();
+        log();
     }
 }

@@ -42,8 +42,8 @@ pub(crate) struct Dispatcher {
 
 impl Dispatcher {
     /// Handles a request from another node.
-    pub(crate) async fn respond(&self, question: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
-        match question {
+    pub(crate) async fn respond(&self, node_request: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
+        match node_request {
             NodeRequest::NodeHeartbeat => Ok(self.membership.node_heartbeat()),
             NodeRequest::TakeOver => {
                 let replica = ReplicaId((&body[..]).try_get_u64().map_err(unreachable)?);
@@ -63,17 +63,17 @@ impl Dispatcher {
                     && let Ok(_one_at_a_time) = self.registering.try_lock()
                 {
                     let leader = self.controller_client.controller_address(wire)?;
-                    let response = wire.ask(&leader, question, body, TIMEOUT).await;
+                    let response = wire.send_request(&leader, node_request, body, TIMEOUT).await;
                     if matches!(response, Err(Failure::Rejected(_))) {
                         // The controller may have rejected this node's connection rather than the registration. A
                         // heartbeat request tells the two apart.
-                        wire.ask(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+                        wire.send_request(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                             .await
                             .map_err(unreachable)?;
                     }
                     return response;
                 }
-                if question == NodeRequest::Rejoin {
+                if node_request == NodeRequest::Rejoin {
                     return self.registration.handle_rejoin(body).await;
                 }
                 let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)?
@@ -147,8 +147,8 @@ impl Dispatcher {
 }
 
 impl RequestHandler for Dispatcher {
-    fn handle(&self, question: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>> {
-        self.respond(question, body).boxed()
+    fn handle(&self, node_request: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        self.respond(node_request, body).boxed()
     }
 
     fn is_alive(&self, node: i32) -> bool {

@@ -216,7 +216,7 @@ impl Elections {
             names(moves.iter().map(|(partition, _)| partition)),
         );
         let moved = join_all(moves.into_iter().map(async |(partition, to)| {
-            self.hand_over(Arc::clone(&partition), to).await;
+            self.transfer_leadership(Arc::clone(&partition), to).await;
             while partition.leader().is_none() {
                 tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
             }
@@ -234,7 +234,7 @@ impl Elections {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
-    /// `Node::successors`, followed by replicas whose nodes are on probation after a stall. For a leader that must step
+    /// `Self::successors`, followed by replicas whose nodes are on probation after a stall. For a leader that must step
     /// down.
     pub(crate) fn any_successors<'a>(
         &'a self,
@@ -247,7 +247,7 @@ impl Elections {
         self.successors(partition, topic).chain(on_probation)
     }
 
-    /// The same as [`Elections::successors`], whether or not their nodes reach this one.
+    /// Like [`Elections::successors`], but includes replicas whose nodes cannot reach this one.
     fn willing_successors<'a>(
         &'a self,
         partition: &Partition,
@@ -299,8 +299,12 @@ impl Elections {
 
     /// Transfers a partition's leadership to another replica. Writes are rejected during the transfer, and clients
     /// retry them.
-    pub(crate) async fn hand_over(&self, partition: Arc<Partition>, (node, replica): (i32, ReplicaId)) {
-        let Some(core) = partition.core() else { return };
+    pub(crate) async fn transfer_leadership(
+        &self,
+        partition: Arc<Partition>,
+        (node, replica): (i32, ReplicaId),
+    ) {
+        let Some(raft_handle) = partition.raft_handle() else { return };
         // Let running metadata changes finish. Later ones wait and are then forwarded to the new controller.
         let _no_decisions = match partition.replica() == self.context.metadata.replica() {
             true => tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok(),
@@ -310,7 +314,7 @@ impl Elections {
         let (runtime, is_unreachable) =
             (partition.lane().runtime().clone(), self.membership.is_unreachable());
         let moves = async move {
-            let _ = core.trigger().transfer_leader(replica.0).await;
+            let _ = raft_handle.trigger().transfer_leader(replica.0).await;
             let led_here = async || {
                 while partition.offsets().is_ok() {
                     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -328,7 +332,7 @@ impl Elections {
                     "a leader transfer timed out; asking its target to start an election"
                 );
                 let replica = replica.0.to_be_bytes().to_vec().into();
-                let _ = wire.ask(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT).await;
+                let _ = wire.send_request(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT).await;
             }
             if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
                 // After a transfer attempt, openraft rejects writes until the next election.
@@ -362,7 +366,7 @@ impl Elections {
             let here = self.context.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
             let successor =
                 self.successors(&here, topic).find(|(node, _)| *node == to).ok_or(NotMoved::CannotLead)?;
-            self.hand_over(here, successor).await;
+            self.transfer_leadership(here, successor).await;
             return Ok(());
         }
         let wire = self.context.wire.as_ref().ok_or(NotMoved::CannotLead)?;
@@ -371,8 +375,9 @@ impl Elections {
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
         body.put_i32(to);
-        let moved =
-            wire.ask(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT).await;
+        let moved = wire
+            .send_request(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT)
+            .await;
         moved.map(drop).map_err(|_| NotMoved::CannotLead)
     }
 
@@ -421,13 +426,13 @@ impl ElectionQueue {
 pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
     let mut needs: HashMap<ReplicaId, ElectionTimer> = HashMap::new();
     let mut seen = None;
-    let line = Arc::new(ElectionQueue {
+    let queue = Arc::new(ElectionQueue {
         waiting: Mutex::default(),
         turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
     });
     loop {
         // Scan less often while many elections are queued: scanning thousands of Raft groups slows them down.
-        let ahead = lock(&line.waiting).len() / MAX_CONCURRENT_ELECTIONS;
+        let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS;
         tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
         let now = (elections.membership.leaders_version(), elections.membership.views());
@@ -479,28 +484,29 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
                     ELECTION_STAGGER * place * backoff + LEADERLESS_TIMEOUT * (backoff / 4).max(1)
                 }
             };
-            let is_in_line = lock(&line.waiting).contains(&partition.replica());
-            let stands = since.elapsed() >= delay || is_in_line;
-            start_election.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
+            let is_queued = lock(&queue.waiting).contains(&partition.replica());
+            let should_campaign = since.elapsed() >= delay || is_queued;
+            start_election
+                .extend((should_campaign && !is_queued).then(|| (Arc::clone(&partition), vote, nodes)));
             // Delay the next attempt, in case this election has no winner.
-            let since = if stands { Instant::now() + LEADERLESS_TIMEOUT } else { since };
+            let since = if should_campaign { Instant::now() + LEADERLESS_TIMEOUT } else { since };
             needs.insert(partition.replica(), ElectionTimer { since, need, vote, step, terms });
         }
         elections.membership.set_leaderless(needs.keys().copied());
         if start_election.is_empty() {
             continue;
         }
-        lock(&line.waiting).extend(start_election.iter().map(|(partition, ..)| partition.replica()));
-        let line = Arc::clone(&line);
+        lock(&queue.waiting).extend(start_election.iter().map(|(partition, ..)| partition.replica()));
+        let queue = Arc::clone(&queue);
         tokio::spawn(async move {
-            let standing = start_election
+            let campaigns = start_election
                 .into_iter()
-                .map(|(partition, vote, nodes)| line.start_election(&elections, partition, vote, nodes));
-            let stood: Vec<_> = join_all(standing).await.into_iter().flatten().collect();
-            if !stood.is_empty() {
+                .map(|(partition, vote, nodes)| queue.start_election(&elections, partition, vote, nodes));
+            let campaigned: Vec<_> = join_all(campaigns).await.into_iter().flatten().collect();
+            if !campaigned.is_empty() {
                 elections
                     .context
-                    .note("leader elections started for partitions without a leader", names(&stood));
+                    .note("leader elections started for partitions without a leader", names(&campaigned));
             }
         });
     }

@@ -46,9 +46,9 @@ impl IsrTracker {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
         let is_needed = nodes.any(|node| self.membership.is_alive(node));
-        if is_needed && let Some(core) = partition.core() {
+        if is_needed && let Some(raft_handle) = partition.raft_handle() {
             // Do not block other Raft groups if this Raft task has exited or its queue is full. The next check retries.
-            let _ = tokio::task::unconstrained(core.trigger().heartbeat()).now_or_never();
+            let _ = tokio::task::unconstrained(raft_handle.trigger().heartbeat()).now_or_never();
         }
         is_needed
     }

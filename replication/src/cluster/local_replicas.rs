@@ -69,18 +69,18 @@ pub(crate) async fn restart_groups(
     let mut requests = requests.lock().await;
     while let Some(replica) = requests.recv().await {
         let Some(context) = context.upgrade() else { return };
-        revive(&context, replica).await;
+        restart_replica(&context, replica).await;
     }
 }
 
 /// Restarts a stopped Raft group. Holds the metadata change lock, so that the topic cannot be deleted meanwhile.
-async fn revive(context: &NodeContext, replica: ReplicaId) {
+async fn restart_replica(context: &NodeContext, replica: ReplicaId) {
     let _change_lock = context.store.change_lock().await;
     let partition = match replica == context.metadata.replica() {
         true => Some(Arc::clone(&context.metadata)),
         false => context.replicas.by_replica(replica),
     };
     if let Some(partition) = partition {
-        context.replicas.revive(partition, &context.metadata()).await;
+        context.replicas.restart_replica(partition, &context.metadata()).await;
     }
 }

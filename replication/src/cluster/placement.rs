@@ -54,7 +54,7 @@ pub struct Move {
     pub pinning: Pinning,
 }
 
-/// What a [`Move`] means for the balancer.
+/// Whether the balancer may later undo a [`Move`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pinning {
     /// Pin the assignment, so that the balancer leaves it alone.
@@ -82,7 +82,7 @@ impl MetadataImage {
     /// # Errors
     /// `MetadataError::Limit` if too few nodes would remain.
     pub fn may_leave(&self, node: i32) -> Result<(), MetadataError> {
-        let left = self.eligible_nodes().into_iter().filter(|taker| *taker != node).count();
+        let left = self.eligible_nodes().into_iter().filter(|recipient| *recipient != node).count();
         if left == 0 {
             return Err(MetadataError::Limit("no other node would be left".to_owned()));
         }
@@ -108,7 +108,7 @@ enum PlanOutcome {
     /// More moves may be possible soon.
     Busy,
     /// Replicas would move, but the disks of these nodes are too full.
-    NoRoom(BTreeSet<i32>),
+    DisksFull(BTreeSet<i32>),
 }
 
 /// The names of the partitions whose assignment `records` change.
@@ -206,7 +206,7 @@ impl Placement {
         }
         let survey = self.measure(presence, meter).await;
         if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey, meter) {
-            return Ok(if full.is_empty() { PlanOutcome::Busy } else { PlanOutcome::NoRoom(full) });
+            return Ok(if full.is_empty() { PlanOutcome::Busy } else { PlanOutcome::DisksFull(full) });
         }
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
@@ -252,7 +252,7 @@ pub(crate) async fn place(placement: Weak<Placement>) {
     let mut done: Option<(Arc<MetadataImage>, Presence)> = None;
     let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
     // The nodes whose full disks last blocked moves, and when.
-    let mut no_room: Option<(BTreeSet<i32>, Instant)> = None;
+    let mut blocked_by_full_disks: Option<(BTreeSet<i32>, Instant)> = None;
     let Some(mut meter) =
         placement.upgrade().map(|placement| Meter::new(placement.context.options.internal_topics))
     else {
@@ -286,22 +286,22 @@ pub(crate) async fn place(placement: Weak<Placement>) {
             Arc::ptr_eq(image, &now.0) && *presence == now.1
         };
         let is_disk_check_due =
-            no_room.as_ref().is_some_and(|(_, at)| at.elapsed() >= DISK_FULL_PLAN_INTERVAL);
+            blocked_by_full_disks.as_ref().is_some_and(|(_, at)| at.elapsed() >= DISK_FULL_PLAN_INTERVAL);
         if done.as_ref().is_some_and(is_done) && !is_disk_check_due {
             continue;
         }
         match placement.place_replicas(&now.1, &mut meter).await {
-            Ok(PlanOutcome::Done) => (done, no_room) = (Some(now), None),
+            Ok(PlanOutcome::Done) => (done, blocked_by_full_disks) = (Some(now), None),
             Ok(PlanOutcome::Busy) => done = None,
-            Ok(PlanOutcome::NoRoom(full)) => {
-                if no_room.is_none_or(|(before, _)| before != full) {
+            Ok(PlanOutcome::DisksFull(full)) => {
+                if blocked_by_full_disks.is_none_or(|(before, _)| before != full) {
                     let reason = "are fuller than replica.moves.disk.max.percent";
                     placement.context.note(
                         &format!("replica moves are blocked: the disks of nodes {full:?} {reason}"),
                         Vec::new(),
                     );
                 }
-                (done, no_room) = (Some(now), Some((full, Instant::now())));
+                (done, blocked_by_full_disks) = (Some(now), Some((full, Instant::now())));
             }
             Err(error) => tracing::warn!(%error, "failed to plan replica moves; will retry"),
         }

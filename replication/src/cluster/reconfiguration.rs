@@ -131,7 +131,6 @@ fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
 /// The state of the metadata quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// The leader epoch.
     pub epoch: i32,
     /// Offset after the last committed record.
     pub high_watermark: i64,
@@ -250,7 +249,7 @@ impl Reconfiguration {
         })
     }
 
-    /// Sets the nodes that have been down for too long to stay voters of the metadata.
+    /// Sets the nodes that have been down for too long to stay in the metadata quorum.
     pub(crate) fn set_lost_nodes(&self, nodes: BTreeSet<i32>) {
         *lock(&self.lost) = nodes;
     }
@@ -268,9 +267,9 @@ impl Reconfiguration {
         if lock(&self.groups).contains(&replica) {
             return None;
         }
-        let core = partition.core()?;
+        let raft_handle = partition.raft_handle()?;
         let (members, is_committed) = {
-            let metrics = core.metrics();
+            let metrics = raft_handle.metrics();
             let metrics = metrics.borrow_watched();
             let set_by = metrics.membership_config.log_id().as_ref().map(|log_id| log_id.index);
             let is_committed = set_by <= metrics.cluster_committed.as_ref().map(|log_id| log_id.index);
@@ -280,15 +279,15 @@ impl Reconfiguration {
             let progress = partition.progress().map(|(progress, _)| progress).unwrap_or_default();
             let up_to_date = progress.iter().filter(|(_, index)| *index >= committed).map(|(id, _)| id.0);
             let others = || progress.iter().map(|(id, _)| *id).filter(|id| *id != replica);
-            let where_not = |holds: &dyn Fn(i32) -> bool| {
+            let replicas_failing = |holds: &dyn Fn(i32) -> bool| {
                 others()
                     .filter(|id| !self.context.node_of_replica(partition, *id).is_some_and(holds))
                     .map(|id| id.0)
                     .collect()
             };
             let members = Members {
-                offline: where_not(&|node| self.membership.is_alive(node)),
-                unfit: where_not(&|node| self.membership.accepts_leadership(node)),
+                offline: replicas_failing(&|node| self.membership.is_alive(node)),
+                unfit: replicas_failing(&|node| self.membership.accepts_leadership(node)),
                 learners,
                 is_joint: membership.get_joint_config().len() > 1,
                 own: partition.replica().0,
@@ -318,7 +317,7 @@ impl Reconfiguration {
         if replica == self.context.metadata.replica() {
             // Raft timers are off while there is a single voter. Enable them, or new voters would get no heartbeats and
             // time out.
-            core.runtime_config().tick(true);
+            raft_handle.runtime_config().tick(true);
         }
         let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
         partition.lane().runtime().clone().spawn(async move {
@@ -328,7 +327,7 @@ impl Reconfiguration {
                     let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
                     let successor_ids = [successor].into_iter().chain(others.map(ReplicaId)).collect();
                     if let Some(to) = reconfiguration.intact_successor(&partition, successor_ids).await {
-                        reconfiguration.elections.hand_over(Arc::clone(&partition), to).await;
+                        reconfiguration.elections.transfer_leadership(Arc::clone(&partition), to).await;
                     }
                 }
                 Ok(ChangeMembers::ReplaceAllVoters(voters))
@@ -345,7 +344,7 @@ impl Reconfiguration {
                     let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
                         || replica == reconfiguration.context.metadata.replica();
                     // Without a majority the change would hang and occupy a slot that other Raft groups need.
-                    let changed = tokio::time::timeout(CHANGE_TIMEOUT, core.change_membership(change, retain)).await;
+                    let changed = tokio::time::timeout(CHANGE_TIMEOUT, raft_handle.change_membership(change, retain)).await;
                     let reason = match changed {
                         Ok(Ok(_)) => None,
                         Ok(Err(error)) => Some(error.to_string()),
@@ -361,7 +360,7 @@ impl Reconfiguration {
         None
     }
 
-    /// `Node::tend` for a partition that is being reassigned.
+    /// `Self::reconfigure_group` for a partition that is being reassigned.
     pub(crate) fn reconfigure_partition(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
@@ -385,8 +384,9 @@ impl Reconfiguration {
                 gone(**it).filter(is_out).is_some_and(|gone| self.membership.is_alive(gone.node))
                     && !members.up_to_date.contains(it)
             };
-            let informed = members.learners.iter().filter(reaches).copied();
-            let learners = others.iter().copied().chain(informed).filter(|it| !voters.contains(it)).collect();
+            let reachable_learners = members.learners.iter().filter(reaches).copied();
+            let learners =
+                others.iter().copied().chain(reachable_learners).filter(|it| !voters.contains(it)).collect();
             TargetMembers { voters, learners }
         });
     }
@@ -431,7 +431,7 @@ impl Reconfiguration {
             (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
         });
         let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
-        let told = match self.context.is_metadata_leader() {
+        let result = match self.context.is_metadata_leader() {
             true => self.complete_reassignments(settled).await,
             false => self
                 .controller_client
@@ -439,7 +439,7 @@ impl Reconfiguration {
                 .await
                 .map(drop),
         };
-        if let Err(error) = told {
+        if let Err(error) = result {
             tracing::debug!(%error, "failed to report completed reassignments; will retry");
         }
     }

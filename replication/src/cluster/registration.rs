@@ -20,7 +20,7 @@ use crate::{
         BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, controller::Controller,
         controller_client::ControllerClient,
     },
-    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire, cannot_return, frame::Hello, unreachable},
+    peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };
 
 /// Returns an error message if a new node's listeners conflict with another node's. A loopback address alone is no
@@ -72,7 +72,7 @@ impl Registration {
     }
 
     /// Registers this node, waits for the local metadata to catch up, then reconciles the local replicas with it.
-    pub(crate) async fn join(&self, wire: &Wire, own: BrokerInfo) -> Result<(), ReplicationError> {
+    pub(crate) async fn join(&self, wire: &PeerTransport, own: BrokerInfo) -> Result<(), ReplicationError> {
         let registration = MetadataRecord::Broker(own).encode().freeze();
         let mut last_logged = None;
         let registered = loop {
@@ -107,7 +107,7 @@ impl Registration {
             )));
         }
         self.context.directory.join(&image.cluster_id)?;
-        wire.book.tell(|own| own.cluster.clone_from(&image.cluster_id));
+        wire.book.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
         if let Err(error) = self.context.replicas.reconcile(&image).await.serve().await {
             tracing::error!(%error, "failed to open a partition; will retry at the next start");
@@ -117,7 +117,11 @@ impl Registration {
 
     /// Asks the controller to register this node. After an address change the controller cannot contact this node to
     /// make itself known, so the request also goes to the other nodes.
-    async fn request_registration(&self, wire: &Wire, registration: &Bytes) -> Result<Bytes, Failure> {
+    async fn request_registration(
+        &self,
+        wire: &PeerTransport,
+        registration: &Bytes,
+    ) -> Result<Bytes, Failure> {
         let requested = self
             .controller_client
             .request_controller(wire, NodeRequest::Register, registration.clone(), TIMEOUT)
@@ -135,7 +139,7 @@ impl Registration {
         let others = wire.book.others();
         let mut responses: FuturesUnordered<_> = others
             .iter()
-            .map(|at| wire.ask(at, NodeRequest::Register, registration.clone(), TIMEOUT))
+            .map(|at| wire.send_request(at, NodeRequest::Register, registration.clone(), TIMEOUT))
             .collect();
         while let Some(response) = responses.next().await {
             if response.is_ok() {

@@ -177,7 +177,7 @@ impl Repair {
         if requested.is_empty() {
             return;
         }
-        let told = match self.context.is_metadata_leader() {
+        let result = match self.context.is_metadata_leader() {
             true => self.renew(put_damaged(&requested)).await,
             false => self
                 .controller_client
@@ -185,7 +185,7 @@ impl Repair {
                 .await
                 .map(drop),
         };
-        if let Err(error) = told {
+        if let Err(error) = result {
             tracing::info!(%error, "failed to request replacement of corrupt replicas; will retry");
         }
     }
@@ -248,7 +248,7 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
         let Some(repair) = repair.upgrade() else { return };
         // Poll for crashed Raft tasks, since an idle partition has no requests that would detect them.
         for partition in repair.context.replicas.partitions().iter().chain([&repair.context.metadata]) {
-            partition.core().inspect(|core| partition.check(core));
+            partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
         }
         repair.request_repairs().await;
         let image = repair.context.metadata();

@@ -47,7 +47,6 @@ const FAULTS: [(NodeFault, i32); 7] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
     pub node: i32,
-    /// The leader epoch.
     pub epoch: i32,
     /// The node IDs of the ISR, including the leader.
     pub in_sync: Vec<i32>,
@@ -66,11 +65,11 @@ pub(super) struct PeerStatus {
     ahead_ms: i64,
     /// The peer's leadership change counter when `leads` was fetched.
     version: u64,
-    leads: Leads,
+    leads: LedPartitions,
 }
 
 /// The leader epoch and ISR bitmask of each leader replica on a node.
-type Leads = HashMap<ReplicaId, (i32, u32)>;
+type LedPartitions = HashMap<ReplicaId, (i32, u32)>;
 
 impl PeerStatus {
     pub(crate) fn is_alive(&self) -> bool {
@@ -81,28 +80,28 @@ impl PeerStatus {
 impl ClusterView {
     /// Uses a mutex rather than an `RwLock`, so that recursive locking deadlocks in every test, not only when a writer
     /// intervenes.
-    fn heard(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
-        crate::lock(&self.heard)
+    fn peer_status(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
+        crate::lock(&self.peer_status)
     }
 
     pub(crate) fn is_alive(&self, node: i32) -> bool {
-        self.heard().get(&node).is_some_and(PeerStatus::is_alive)
+        self.peer_status().get(&node).is_some_and(PeerStatus::is_alive)
     }
 
     /// Whether a heartbeat has been received from the node since startup.
     pub(super) fn has_seen_node(&self, node: i32) -> bool {
-        self.heard().contains_key(&node)
+        self.peer_status().contains_key(&node)
     }
 
     /// The addresses of directly reachable nodes that can reach the node at `address`.
     pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
         let Some(target) = self.wire.book.node_at(address) else { return Vec::new() };
-        let heard = self.heard();
-        let relays = heard
+        let peer_status = self.peer_status();
+        let relays = peer_status
             .iter()
             .filter(|(node, it)| **node != target && it.is_alive() && it.reaches.contains(&target));
         let mut relays: Vec<_> = relays.map(|(_, it)| Arc::clone(&it.address)).collect();
-        drop(heard);
+        drop(peer_status);
         relays.retain(|relay| self.wire.relay_of(relay).is_none());
         relays
     }
@@ -157,7 +156,7 @@ impl Membership {
         let requested = Instant::now();
         let response = cluster
             .wire
-            .ask(
+            .send_request(
                 address,
                 NodeRequest::NodeHeartbeat,
                 cluster.wire.durable_position(&self.context.replicas),
@@ -165,11 +164,11 @@ impl Membership {
             )
             .await;
         if response == Err(Failure::Down) {
-            let mut heard = cluster.heard();
-            heard
+            let mut peer_status = cluster.peer_status();
+            peer_status
                 .values_mut()
-                .filter(|heard| heard.address == *address)
-                .for_each(|heard| heard.ended = heard.at.take().or(heard.ended));
+                .filter(|peer_status| peer_status.address == *address)
+                .for_each(|peer_status| peer_status.ended = peer_status.at.take().or(peer_status.ended));
         }
         let mut node_heartbeat = response?;
         if requested.elapsed() > LIVENESS_TIMEOUT {
@@ -186,9 +185,9 @@ impl Membership {
         while let Ok(node) = node_heartbeat.try_get_i32() {
             reaches.push(node);
         }
-        let heard = |cluster: &ClusterView, told: Option<(u64, Leads)>| {
-            let mut heard = cluster.heard();
-            let last = heard.entry(node).or_insert_with(|| PeerStatus {
+        let peer_status = |cluster: &ClusterView, reported: Option<(u64, LedPartitions)>| {
+            let mut peer_status = cluster.peer_status();
+            let last = peer_status.entry(node).or_insert_with(|| PeerStatus {
                 at,
                 ended: None,
                 address: Arc::clone(address),
@@ -202,33 +201,35 @@ impl Membership {
             last.address = Arc::clone(address);
             let was_full = last.reaches.contains(&DISK_IS_FULL);
             last.reaches.clone_from(&reaches);
-            if let Some((version, leads)) = told {
+            if let Some((version, leads)) = reported {
                 if version.abs_diff(last.version) >= CHANGES_PER_START_MS {
                     cluster.starts.fetch_add(1, Ordering::Relaxed);
                 }
                 (last.version, last.leads) = (version, leads);
-                cluster.told.fetch_add(1, Ordering::Relaxed);
+                cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
             }
             let version = last.version;
             if was_full != reaches.contains(&DISK_IS_FULL) {
-                let is_any_full = heard.values().any(|it| it.reaches.contains(&DISK_IS_FULL));
+                let is_any_full = peer_status.values().any(|it| it.reaches.contains(&DISK_IS_FULL));
                 cluster.has_full_peers.store(is_any_full, Ordering::Relaxed);
             }
             version
         };
         // Mark a returning node alive only after fetching the partitions that it leads: it may have replaced local
         // leaders.
-        let is_known = cluster.heard().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
-        if is_known && heard(cluster, None) == version {
+        let is_known =
+            cluster.peer_status().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
+        if is_known && peer_status(cluster, None) == version {
             return Ok(());
         }
-        let mut told = cluster.wire.ask(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
-        let version = told.try_get_u64().map_err(unreachable)?;
-        let mut leads = HashMap::with_capacity(told.len() / 16);
-        while told.len() >= 16 {
-            leads.insert(ReplicaId(told.get_u64()), (told.get_i32(), told.get_u32()));
+        let mut reported =
+            cluster.wire.send_request(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
+        let version = reported.try_get_u64().map_err(unreachable)?;
+        let mut leads = HashMap::with_capacity(reported.len() / 16);
+        while reported.len() >= 16 {
+            leads.insert(ReplicaId(reported.get_u64()), (reported.get_i32(), reported.get_u32()));
         }
-        heard(cluster, Some((version, leads)));
+        peer_status(cluster, Some((version, leads)));
         Ok(())
     }
 
@@ -239,14 +240,14 @@ impl Membership {
 
     /// Time since a node's process exited. `None` if it is running or its host is unreachable.
     pub(crate) fn ended_ago(&self, node: i32) -> Option<Duration> {
-        Some(self.cluster.as_ref()?.heard().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
+        Some(self.cluster.as_ref()?.peer_status().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
     }
 
     /// Whether this node reaches neither a majority of nodes nor a majority of metadata voters, so the cluster may be
     /// making progress without it.
     pub(crate) fn is_cut_off(&self) -> bool {
         let image = self.context.metadata();
-        let (heard, all) = self.count_alive(image.brokers.keys().copied());
+        let (peer_status, all) = self.count_alive(image.brokers.keys().copied());
         let reaches_quorum = || {
             let voters = self.context.metadata.voters();
             let nodes = voters
@@ -254,7 +255,7 @@ impl Membership {
                 .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
             2 * self.count_alive(nodes).0 > voters.len()
         };
-        self.cluster.is_some() && 2 * heard <= all && !reaches_quorum()
+        self.cluster.is_some() && 2 * peer_status <= all && !reaches_quorum()
     }
 
     /// Whether a local leader may have been deposed: a majority of its Raft group is unreachable, another node reports
@@ -264,20 +265,22 @@ impl Membership {
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         topic.is_some_and(|topic| {
-            let (heard, all) = self.count_alive(topic.counted_nodes(partition.index()));
+            let (peer_status, all) = self.count_alive(topic.counted_nodes(partition.index()));
             let epoch = partition.offsets().map_or(i32::MAX, |offsets| offsets.epoch);
             let leads_later = |other: &PeerStatus| {
                 let mut led =
                     topic.replicas_of(partition.index()).iter().filter_map(|it| other.leads.get(it));
                 led.any(|(led, _)| *led > epoch)
             };
-            2 * heard < all || self.has_withdrawn() || cluster.heard().values().any(leads_later)
+            2 * peer_status < all || self.has_withdrawn() || cluster.peer_status().values().any(leads_later)
         })
     }
 
     /// Returns (live, total) counts for `nodes`. The local node counts as live.
     fn count_alive(&self, nodes: impl Iterator<Item = i32>) -> (usize, usize) {
-        nodes.fold((0, 0), |(heard, all), node| (heard + usize::from(self.is_alive(node)), all + 1))
+        nodes.fold((0, 0), |(peer_status, all), node| {
+            (peer_status + usize::from(self.is_alive(node)), all + 1)
+        })
     }
 
     /// Whether leadership may be transferred to a node: it is alive, can connect to this node, and does not decline
@@ -309,7 +312,7 @@ impl Membership {
     /// Whether another node is alive and the node IDs and flags in its last heartbeat satisfy the predicate.
     fn peer_reports(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.heard().get(&node).is_some_and(|it| it.is_alive() && holds(&it.reaches))
+        cluster.peer_status().get(&node).is_some_and(|it| it.is_alive() && holds(&it.reaches))
     }
 
     /// Whether this node reaches a majority of a partition's nodes, counting itself, over uncongested links. Congestion
@@ -394,8 +397,9 @@ impl Membership {
     /// The IDs of the other live nodes, sorted.
     pub(crate) fn live_peers(&self) -> Vec<i32> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
-        let heard = cluster.heard();
-        let mut live: Vec<_> = heard.iter().filter(|(_, it)| it.is_alive()).map(|(node, _)| *node).collect();
+        let peer_status = cluster.peer_status();
+        let mut live: Vec<_> =
+            peer_status.iter().filter(|(_, it)| it.is_alive()).map(|(node, _)| *node).collect();
         live.sort_unstable();
         live
     }
@@ -403,18 +407,18 @@ impl Membership {
     /// How far the local clock is behind the median of the live nodes' clocks.
     pub(crate) fn behind_ms(&self) -> i64 {
         let Some(cluster) = &self.cluster else { return 0 };
-        let heard = cluster.heard();
-        let others = heard.values().filter(|it| it.is_alive()).map(|it| it.ahead_ms);
+        let peer_status = cluster.peer_status();
+        let others = peer_status.values().filter(|it| it.is_alive()).map(|it| it.ahead_ms);
         let mut ahead: Vec<i64> = others.chain([0]).collect();
         ahead.sort_unstable();
         ahead[(ahead.len() - 1) / 2]
     }
 
-    /// Maps each live peer to the nodes that it can reach. Changes whenever the result of `Node::is_gone` may change.
+    /// Maps each live peer to the nodes that it can reach. Changes whenever the result of `Self::is_gone` may change.
     pub(crate) fn views(&self) -> BTreeMap<i32, Vec<i32>> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
-        let heard = cluster.heard();
-        let live = heard.iter().filter(|(_, it)| it.is_alive());
+        let peer_status = cluster.peer_status();
+        let live = peer_status.iter().filter(|(_, it)| it.is_alive());
         live.map(|(node, it)| (*node, it.reaches.clone())).collect()
     }
 
@@ -422,12 +426,12 @@ impl Membership {
     pub(crate) fn is_gone(&self, node: i32, nodes: &[i32]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let own = self.context.node_id();
-        let heard = cluster.heard();
+        let peer_status = cluster.peer_status();
         let reaches = |by: &&i32| {
             let by = **by;
             by == node
-                || by == own && heard.get(&node).is_some_and(PeerStatus::is_alive)
-                || heard.get(&by).is_some_and(|it| it.is_alive() && it.reaches.contains(&node))
+                || by == own && peer_status.get(&node).is_some_and(PeerStatus::is_alive)
+                || peer_status.get(&by).is_some_and(|it| it.is_alive() && it.reaches.contains(&node))
         };
         node != own && 2 * nodes.iter().filter(reaches).count() <= nodes.len()
     }
@@ -435,15 +439,16 @@ impl Membership {
     /// Whether `node` has reported that `replica` is leader in `epoch` or later.
     pub(crate) fn is_reported_leader(&self, node: i32, replica: ReplicaId, epoch: i32) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        let heard = cluster.heard();
-        let lead = heard.get(&node).and_then(|heard| heard.leads.get(&replica));
+        let peer_status = cluster.peer_status();
+        let lead = peer_status.get(&node).and_then(|peer_status| peer_status.leads.get(&replica));
         lead.is_some_and(|(led, _)| *led >= epoch)
     }
 
     /// A counter that changes whenever any partition's leader or ISR may have changed.
     pub(crate) fn leaders_version(&self) -> u64 {
-        let told = self.cluster.as_ref().map_or(0, |cluster| cluster.told.load(Ordering::Relaxed));
-        self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(told)
+        let reported =
+            self.cluster.as_ref().map_or(0, |cluster| cluster.leader_updates.load(Ordering::Relaxed));
+        self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(reported)
     }
 
     /// The leader of a partition. A failed leader is still returned for the duration of an election, so that clients
@@ -477,18 +482,20 @@ impl Membership {
             return Some(Leader { node: self.context.node_id(), epoch: offsets.epoch, in_sync });
         }
         let cluster = self.cluster.as_ref()?;
-        let heard = cluster.heard();
-        let told = nodes.iter().filter_map(|node| {
-            let (epoch, in_sync) = heard.get(node)?.leads.get(&topic.replica(partition, *node)?)?;
+        let peer_status = cluster.peer_status();
+        let reported = nodes.iter().filter_map(|node| {
+            let (epoch, in_sync) = peer_status.get(node)?.leads.get(&topic.replica(partition, *node)?)?;
             Some(Leader { node: *node, epoch: *epoch, in_sync: among(*node, *in_sync) })
         });
-        let told = told.max_by_key(|leader| leader.epoch);
-        drop(heard);
+        let reported = reported.max_by_key(|leader| leader.epoch);
+        drop(peer_status);
         // The local replica may learn of a new leader through Raft before heartbeats report it.
         let seen =
             here.filter(|here| here.is_online()).and_then(|here| Some((here.replica(), here.leader()?)));
         match seen {
-            Some((own, (replica, epoch))) if told.as_ref().is_none_or(|told| told.epoch < epoch) => {
+            Some((own, (replica, epoch)))
+                if reported.as_ref().is_none_or(|reported| reported.epoch < epoch) =>
+            {
                 if cluster.liveness.is_leaderless(own) {
                     return None;
                 }
@@ -501,7 +508,7 @@ impl Membership {
                     .collect();
                 Some(Leader { node, epoch, in_sync })
             }
-            _ => told,
+            _ => reported,
         }
     }
 
@@ -566,7 +573,7 @@ pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
                     .context
                     .flusher
                     .files()
-                    .add(Job::Run(Box::new(move |disk| book.promises.save(disk, &data, commits))));
+                    .add(Job::Run(Box::new(move |disk| book.lost_writes.save(disk, &data, commits))));
                 cluster.wire.book.others()
             }
             None => return,

@@ -130,14 +130,15 @@ impl Watch {
                 tracing::warn!(address, "node {id} is down: it sends no heartbeats");
             }
         }
-        let is_heard_by_others = |id: &i32| membership.views().values().any(|reaches| reaches.contains(id));
+        let is_reachable_by_others =
+            |id: &i32| membership.views().values().any(|reaches| reaches.contains(id));
         let silent = self.silent.iter().filter(|(_, (since, _))| since.elapsed() >= ELECTION_TIME);
         let silent: BTreeSet<i32> = silent.map(|(id, _)| *id).collect();
-        let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_heard_by_others(id)).collect();
+        let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_reachable_by_others(id)).collect();
         *lock(&cluster.liveness.silent) = silent;
         if down != **cluster.liveness.down.load() {
             cluster.liveness.down.store(Arc::new(down));
-            cluster.told.fetch_add(1, Ordering::Relaxed);
+            cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -150,7 +151,7 @@ impl Watch {
         {
             return;
         }
-        cluster.told.fetch_add(1, Ordering::Relaxed);
+        cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
         match controller {
             Some(id) => tracing::info!("node {id} is the active controller"),
             None => {

@@ -196,7 +196,7 @@ impl Membership {
     /// was demoted to learner send heartbeats forever. A transfer stops them, so the voters hold an election even if
     /// the target does not exist.
     fn check_controller(&self, is_stalled: bool) {
-        let (own, core) = (self.context.metadata.replica(), self.context.metadata.core());
+        let (own, raft_handle) = (self.context.metadata.replica(), self.context.metadata.raft_handle());
         let is_intact = |replica| {
             let node = self
                 .context
@@ -211,7 +211,9 @@ impl Membership {
         if self.context.is_metadata_leader() && !is_unfit {
             return;
         }
-        let (Some(core), Some((progress, _))) = (core, self.context.metadata.progress()) else { return };
+        let (Some(raft_handle), Some((progress, _))) = (raft_handle, self.context.metadata.progress()) else {
+            return;
+        };
         let voters = self.context.metadata.voters();
         if !is_unfit && voters.contains(&own.0) {
             return;
@@ -228,7 +230,7 @@ impl Membership {
                 self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
             // If the Raft task's queue is full, the next check tries again.
-            let _ = core.trigger().transfer_leader(to.0).now_or_never();
+            let _ = raft_handle.trigger().transfer_leader(to.0).now_or_never();
         }
     }
 }

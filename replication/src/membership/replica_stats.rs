@@ -66,13 +66,17 @@ impl Membership {
     pub(crate) async fn survey(&self, requested: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
         let responses = requested.into_iter().filter(|(node, _)| self.is_alive(*node)).map(
             |(node, replicas)| async move {
-                let question: Bytes = replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
+                let node_request: Bytes =
+                    replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
                 if node == self.context.node_id() {
-                    return Some((node, self.encode_replica_stats(question)));
+                    return Some((node, self.encode_replica_stats(node_request)));
                 }
                 let wire = &self.cluster.as_ref()?.wire;
                 let address = wire.book.address_of_node(node)?;
-                Some((node, wire.ask(&address, NodeRequest::Survey, question, TIMEOUT).await.ok()?))
+                Some((
+                    node,
+                    wire.send_request(&address, NodeRequest::Survey, node_request, TIMEOUT).await.ok()?,
+                ))
             },
         );
         let mut survey = Survey::default();
@@ -98,11 +102,11 @@ impl Membership {
     }
 
     /// Handles a statistics request. Omits unknown and offline replicas.
-    pub(crate) fn encode_replica_stats(&self, mut question: Bytes) -> Bytes {
+    pub(crate) fn encode_replica_stats(&self, mut node_request: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         // Ignore errors: a failing disk is reported by the next write.
         out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
-        while let Ok(replica) = question.try_get_u64() {
+        while let Ok(replica) = node_request.try_get_u64() {
             let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica)) else { continue };
             let (Ok(Some(offsets)), Some(log)) = (partition.applied_offsets(), partition.open_log()) else {
                 continue;

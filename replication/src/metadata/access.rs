@@ -86,7 +86,7 @@ pub struct Credential {
     pub salt: Secret,
     /// The iteration count of the password hash.
     pub iterations: u32,
-    /// Checks the client's proof.
+    /// The SCRAM StoredKey, which verifies the client's proof.
     pub stored_key: Secret,
     /// Used to compute the server signature.
     pub server_key: Secret,
@@ -95,7 +95,7 @@ pub struct Credential {
 /// One component of a quota `Entity`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
-    /// The entity does not have this part.
+    /// The quota entity does not include this component.
     #[default]
     Absent,
     /// Matches every name that has no quota of its own.

@@ -23,7 +23,7 @@ use super::{
 use crate::{ReplicationError, context::NodeContext, membership::Membership};
 
 /// How long topic creation waits for leaders to be elected.
-const LEADERS_WAIT: Duration = Duration::from_secs(10);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
@@ -64,7 +64,7 @@ impl Controller {
             drop(change_lock);
             if !validate_only {
                 let created: Vec<_> = results.iter().flatten().cloned().collect();
-                controller.membership.led(&created, LEADERS_WAIT).await;
+                controller.membership.led(&created, LEADER_WAIT_TIMEOUT).await;
             }
             Ok(results)
         });
@@ -234,7 +234,7 @@ impl Controller {
         .await
     }
 
-    /// Like `Node::alter_broker`, for a group's configs. The first use enables the `GROUPS` feature.
+    /// Like `Self::alter_broker`, for a group's configs. The first use enables the `GROUPS` feature.
     ///
     /// # Errors
     /// `change` failed, or the feature could not be enabled.
@@ -303,7 +303,7 @@ impl Controller {
             }
             drop(change_lock);
             let larger = Arc::new(larger);
-            controller.membership.led(std::slice::from_ref(&larger), LEADERS_WAIT).await;
+            controller.membership.led(std::slice::from_ref(&larger), LEADER_WAIT_TIMEOUT).await;
             tracing::info!(topic = %topic.name, before, now = total, "partitions added");
             Ok(larger)
         })
@@ -361,14 +361,14 @@ impl Controller {
         }
     }
 
-    /// Whether metadata changes are handled locally. If not, `Node::pass_on` forwards them to the controller. Always
-    /// true on a standalone node, even while its metadata log is unavailable.
+    /// Whether metadata changes are handled locally. If not, `Node::forward_to_controller` forwards them to the
+    /// controller. Always true on a standalone node, even while its metadata log is unavailable.
     pub(crate) fn handles_metadata_changes(&self) -> bool {
         self.context.wire.is_none() || self.context.is_metadata_leader()
     }
 
-    /// Like `Node::decides`, but returns a guard that blocks a transfer of the controller role, so that a transfer
-    /// cannot fail a change in progress.
+    /// Like `Self::handles_metadata_changes`, but returns a guard that blocks a transfer of the controller role, so
+    /// that a transfer cannot fail a change in progress.
     pub(crate) async fn controller_guard(&self) -> Option<impl Drop + '_> {
         let kept = self.controller_guard.read().await;
         // A controller without a quorum returns `None`, so the request waits for a quorum as it would on any other

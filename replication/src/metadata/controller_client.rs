@@ -8,7 +8,7 @@ use crate::{
     ReplicationError,
     context::{CATCH_UP, NodeContext},
     membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
-    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire},
+    peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT},
     raft::transport::Target,
 };
 
@@ -81,7 +81,7 @@ impl ControllerClient {
         };
         let mut response = tokio::select! {
             biased;
-            response = wire.ask(&address, NodeRequest::Client, request, timeout) => {
+            response = wire.send_request(&address, NodeRequest::Client, request, timeout) => {
                 response.map_err(|_| ReplicationError::NotLeader)?
             }
             () = is_down => return Err(ReplicationError::NotLeader),
@@ -120,14 +120,14 @@ impl ControllerClient {
     /// Sends a request to the controller, retrying until the timeout.
     pub(crate) async fn request_controller_with_retry(
         &self,
-        question: NodeRequest,
+        node_request: NodeRequest,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
         let Some(wire) = &self.context.wire else { return Err(ReplicationError::NotLeader) };
         let requested = async {
             loop {
-                match self.request_controller(wire, question, body.clone(), timeout).await {
+                match self.request_controller(wire, node_request, body.clone(), timeout).await {
                     Ok(response) => return response,
                     Err(failure) => tracing::debug!(%failure, "controller request failed; retrying"),
                 }
@@ -140,17 +140,17 @@ impl ControllerClient {
     /// Sends a request to the controller, which may be this node.
     pub(crate) async fn request_controller(
         &self,
-        wire: &Wire,
-        question: NodeRequest,
+        wire: &PeerTransport,
+        node_request: NodeRequest,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         if self.context.is_metadata_leader() {
-            return wire.ask_locally(question, body).await;
+            return wire.handle_locally(node_request, body).await;
         }
         let address = self.controller_address(wire)?;
         // A client request must not run twice, so wait for the client's full timeout unless the controller is replaced.
-        let timeout = if question == NodeRequest::Client { timeout } else { TIMEOUT };
+        let timeout = if node_request == NodeRequest::Client { timeout } else { TIMEOUT };
         let leader = self.context.controller();
         let is_replaced = async {
             while leader.is_none_or(|node| self.membership.is_alive(node))
@@ -160,13 +160,13 @@ impl ControllerClient {
             }
         };
         tokio::select! {
-            response = wire.ask(&address, question, body, timeout) => response,
+            response = wire.send_request(&address, node_request, body, timeout) => response,
             () = is_replaced => Err(Failure::Unreachable("the controller is down and has been replaced".to_owned())),
         }
     }
 
     /// The controller's address. Fails if the controller is unknown or is this node.
-    pub(crate) fn controller_address(&self, wire: &Wire) -> Result<Arc<str>, Failure> {
+    pub(crate) fn controller_address(&self, wire: &PeerTransport) -> Result<Arc<str>, Failure> {
         let unknown = || Failure::Unreachable("no controller has been elected yet".to_owned());
         let (replica, _) = self
             .context

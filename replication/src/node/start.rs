@@ -35,9 +35,9 @@ use crate::{
         controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
     },
     options::NodeOptions,
-    partition::replicas::{Fate, Replicas, stop_raft_tasks},
+    partition::replicas::{FileDisposition, Replicas, stop_raft_tasks},
     peers::{
-        Wire, cannot_return,
+        PeerTransport, cannot_return,
         frame::Hello,
         known_loss,
         lost_writes::{LostWriteDetector, Run},
@@ -59,7 +59,7 @@ pub(crate) struct Unopened {
     pub(crate) flusher: Arc<Flusher>,
     space: Arc<Space>,
     pub(crate) replicas: Arc<Replicas>,
-    wire: Option<Arc<Wire>>,
+    wire: Option<Arc<PeerTransport>>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
     /// After `alluvium recover`: the local metadata replica, if another survivor's metadata supersedes it. Not included
@@ -116,9 +116,9 @@ impl Unopened {
                 is_suspect: Some(false),
                 ..Hello::default()
             };
-            let promises = LostWriteDetector::read(&*options.disk, &options.data_dir);
+            let lost_writes = LostWriteDetector::read(&*options.disk, &options.data_dir);
             let (net, runtime) = (Arc::clone(&cluster.net), options.runtimes[0].clone());
-            Wire::new(hello, options.cluster_id.clone(), promises, net, runtime)
+            PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtime)
         });
         let transport = wire.as_ref().map_or(transport, |wire| Arc::clone(wire) as _);
         let space = Arc::new(Space::new(
@@ -145,15 +145,15 @@ impl Unopened {
         .map_err(|error| {
             ReplicationError::Storage(format!("failed to start the flusher threads: {error}"))
         })?;
-        let (revive, revived) = mpsc::unbounded_channel();
+        let (restart_requests, revived) = mpsc::unbounded_channel();
         let replicas = Replicas::new(
             options.clone(),
             pool,
             Arc::clone(&flusher),
             Arc::clone(&space),
             transport,
-            revive,
-            wire.as_ref().map(|it| it.book.promises.saved_commits()).unwrap_or_default(),
+            restart_requests,
+            wire.as_ref().map(|it| it.book.lost_writes.saved_commits()).unwrap_or_default(),
         )?;
         let (groups, lost) = (recovered.groups, recovered.lost);
         Ok(Self {
@@ -187,7 +187,7 @@ impl Unopened {
         wire.book.block_former_addresses(seeds);
         wire.register_initial_voters();
         wire.listen(&self.replicas);
-        let founding = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
+        let bootstrap_quorum = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
             BootstrapQuorum::Never
         } else if *requires_all_seeds || self.options.cluster_id.is_some() {
             BootstrapQuorum::All
@@ -195,7 +195,11 @@ impl Unopened {
             BootstrapQuorum::Majority
         };
         let bootstrap = Bootstrap { wire };
-        let contacted = if is_new { bootstrap.meet(founding).await } else { bootstrap.contact_seeds().await };
+        let contacted = if is_new {
+            bootstrap.wait_for_quorum(bootstrap_quorum).await
+        } else {
+            bootstrap.contact_seeds().await
+        };
         let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
         let contacted = contacted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
         let contacted = wire.book.reported_loss().map_or(contacted, Err);
@@ -205,11 +209,11 @@ impl Unopened {
             self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
             recover::remove(&self.options, REJOINING)?;
             self.joins = true;
-        } else if contacted.map(|()| is_new)? && wire.book.has_met_cluster() {
+        } else if contacted.map(|()| is_new)? && wire.book.has_found_cluster() {
             let Hello { address, directory, .. } = wire.book.own();
             let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
             let own = bootstrap.register_new_node(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
-            wire.book.tell(|hello| hello.replica = own);
+            wire.book.update_hello(|hello| hello.replica = own);
             (self.own, self.joins) = (own, true);
         }
         self.drop_superseded().await
@@ -223,7 +227,9 @@ impl Unopened {
                 self.groups.push(held);
                 self.joins = false;
             }
-            Some(held) => self.replicas.remove_replica(self.replicas.unopened(&held), Fate::Replaced).await?,
+            Some(held) => {
+                self.replicas.remove_replica(self.replicas.unopened(&held), FileDisposition::Replaced).await?
+            }
             None if !recover::is_superseded(&self.options) => return Ok(()),
             None => {}
         }

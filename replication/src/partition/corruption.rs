@@ -13,18 +13,18 @@ use crate::{lock, storage::background::Check};
 /// tail the log.
 const REPEATED_AFTER: Duration = Duration::from_secs(1);
 /// How long an offset stays tracked before a read at a higher offset replaces it.
-const WATCHED_FOR: Duration = Duration::from_secs(3);
+const TRACKING_WINDOW: Duration = Duration::from_secs(3);
 
 /// The lowest recently read offset, and when tracking it began.
 #[derive(Default)]
 pub(super) struct RepeatedReads(Option<(i64, Instant)>);
 
 impl RepeatedReads {
-    /// Notes a read, and returns whether to check it.
+    /// Records a fetch, and returns whether to verify its CRCs.
     fn note(&mut self, offset: i64, now: Instant) -> bool {
         match self.0 {
             Some((watched, since)) if offset == watched && now - since < REPEATED_AFTER => false,
-            Some((watched, since)) if offset > watched && now - since < WATCHED_FOR => false,
+            Some((watched, since)) if offset > watched && now - since < TRACKING_WINDOW => false,
             _ => self.0.replace((offset, now)).is_some_and(|(watched, _)| watched == offset),
         }
     }

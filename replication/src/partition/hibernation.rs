@@ -40,7 +40,7 @@ impl Drop for User<'_> {
 
 /// A Raft handle that prevents hibernation while it is held.
 pub(crate) struct Awake<'a> {
-    core: RaftHandle,
+    raft_handle: RaftHandle,
     _user: User<'a>,
 }
 
@@ -48,7 +48,7 @@ impl Deref for Awake<'_> {
     type Target = RaftHandle;
 
     fn deref(&self) -> &RaftHandle {
-        &self.core
+        &self.raft_handle
     }
 }
 
@@ -57,8 +57,8 @@ impl Partition {
     pub(crate) async fn awake(self: &Arc<Self>) -> Option<Awake<'_>> {
         self.rest.users.fetch_add(1, SeqCst);
         let user = User(&self.rest);
-        if let Some(core) = self.core() {
-            return Some(Awake { core, _user: user });
+        if let Some(raft_handle) = self.raft_handle() {
+            return Some(Awake { raft_handle, _user: user });
         }
         let this = Arc::clone(self);
         let starts = self.lane.runtime().spawn(async move {
@@ -72,12 +72,12 @@ impl Partition {
             }
         });
         starts.await.ok()?;
-        Some(Awake { core: self.core()?, _user: user })
+        Some(Awake { raft_handle: self.raft_handle()?, _user: user })
     }
 
     /// Whether this is an awake follower that has been idle since the last call.
     pub(crate) fn was_idle(&self) -> bool {
-        self.rest.is_idle.swap(true, SeqCst) && self.core().is_some() && self.has_nothing_to_do()
+        self.rest.is_idle.swap(true, SeqCst) && self.raft_handle().is_some() && self.has_nothing_to_do()
     }
 
     /// Whether this is a follower whose whole log is durable and applied.
@@ -95,9 +95,9 @@ impl Partition {
         let mut next = self.rest.next.lock().await;
         let is_unused =
             |_: &mut RaftHandle| self.rest.users.load(SeqCst) == 0 && self.rest.is_idle.load(SeqCst);
-        let Some(core) = lock(&self.core).take_if(is_unused) else { return };
+        let Some(raft_handle) = lock(&self.raft_handle).take_if(is_unused) else { return };
         // The Raft task may have exited already.
-        let _ = core.shutdown().await;
+        let _ = raft_handle.shutdown().await;
         let (sender, written) = oneshot::channel();
         self.lane.push(Work::barrier(sender));
         *next = written.await.ok().map(|()| setup);
@@ -107,10 +107,10 @@ impl Partition {
     pub(crate) async fn stop_raft_task(&self) {
         let mut next = self.rest.next.lock().await;
         *next = None;
-        let core = lock(&self.core).take();
-        if let Some(core) = core {
+        let raft_handle = lock(&self.raft_handle).take();
+        if let Some(raft_handle) = raft_handle {
             // The Raft task may have exited already.
-            let _ = core.shutdown().await;
+            let _ = raft_handle.shutdown().await;
         }
     }
 }

@@ -40,7 +40,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
 const VERIFICATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of rejected first batches tracked per partition.
-const MAX_REFUSED: usize = 1024;
+const MAX_REJECTED_PRODUCERS: usize = 1024;
 
 /// The result of checking a batch.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(crate) enum Admission {
     New,
     /// The batch duplicates a committed one.
     Duplicate {
-        /// Offset of the original.
+        /// The base offset of the batch that this one duplicates.
         base_offset: i64,
         /// The original's max timestamp. Kafka returns it for duplicates regardless of the topic's timestamp type.
         timestamp: i64,
@@ -58,7 +58,6 @@ pub(crate) enum Admission {
     Joined,
 }
 
-/// A batch in flight.
 #[derive(Debug)]
 struct InFlight {
     epoch: i16,
@@ -116,9 +115,9 @@ impl VerificationState {
         if header.is_transactional() == is_open {
             return Ok(());
         }
-        let responded = verification
+        let verified = verification
             .filter(|verification| self.verifications.get(&(producer, epoch)) == Some(&verification.number));
-        let Some(verification) = responded.filter(|_| header.is_transactional()) else {
+        let Some(verification) = verified.filter(|_| header.is_transactional()) else {
             // INVALID_TXN_STATE is fatal to a producer. If the verification was merely dropped, return a retriable
             // error, so that the retry is verified again.
             return Err(
@@ -177,7 +176,7 @@ impl Producers {
             return;
         }
         let now = Instant::now();
-        if self.rejected.len() >= MAX_REFUSED && !self.rejected.contains_key(&(producer, epoch)) {
+        if self.rejected.len() >= MAX_REJECTED_PRODUCERS && !self.rejected.contains_key(&(producer, epoch)) {
             self.rejected.clear();
             self.untracked_until = Some(now);
         }
@@ -396,7 +395,7 @@ impl Producers {
         }
     }
 
-    /// How many producers are committed or being verified.
+    /// The number of producers with committed state or a pending transaction verification.
     pub(crate) fn count(&self) -> usize {
         self.committed.len() + self.entries.verifications.len()
     }

@@ -38,8 +38,6 @@ impl Partition {
     /// Creates an offline partition that has lost acknowledged data. Every request fails with a storage error.
     pub(crate) fn offline(setup: PartitionSetup<'_>, reason: &str) -> Arc<Self> {
         let mut marks = Marks::new(setup.state, None);
-        // the role's error adds this prefix again
-        let reason = reason.strip_prefix("storage: ").unwrap_or(reason);
         marks.role = Role::Failed(reason.to_owned());
         Self::assemble(setup, None, marks, Producers::default())
     }
@@ -50,8 +48,17 @@ impl Partition {
         marks: Marks,
         producers: Producers,
     ) -> Arc<Self> {
-        let PartitionSetup { state, internal, lane, space, files, now, max_batch_bytes, revive, changes } =
-            setup;
+        let PartitionSetup {
+            state,
+            internal,
+            lane,
+            space,
+            files,
+            now,
+            max_batch_bytes,
+            restart_requests,
+            changes,
+        } = setup;
         Arc::new(Self {
             topic: Arc::from(state.topic.as_str()),
             topic_id: state.topic_id,
@@ -63,9 +70,9 @@ impl Partition {
             space,
             now,
             max_batch_bytes,
-            revive,
+            restart_requests,
             submit: Mutex::new(None),
-            core: Mutex::new(None),
+            raft_handle: Mutex::new(None),
             rest: Default::default(),
             producers: Arc::new(Mutex::new(producers)),
             marks: Mutex::new(marks),

@@ -75,13 +75,13 @@ impl Partition {
     }
 
     /// The Raft handle, if a Raft task is running.
-    pub(crate) fn core(&self) -> Option<RaftHandle> {
-        lock(&self.core).clone()
+    pub(crate) fn raft_handle(&self) -> Option<RaftHandle> {
+        lock(&self.raft_handle).clone()
     }
 
     /// Sets the Raft handle.
-    pub(crate) fn attach(&self, core: RaftHandle) {
-        *lock(&self.core) = Some(core);
+    pub(crate) fn attach(&self, raft_handle: RaftHandle) {
+        *lock(&self.raft_handle) = Some(raft_handle);
     }
 
     /// Whether this replica is the only voter of its group.
@@ -238,7 +238,7 @@ impl Partition {
     pub(crate) fn durable(&self, last: LogId, next_offset: i64) -> Result<(), Violation> {
         {
             let mut marks = lock(&self.marks);
-            marks.invariants.told(last)?;
+            marks.invariants.reported_durable(last)?;
             // The log may have been truncated before an earlier append's completion arrived.
             marks.durable = marks.durable.max(Some(last));
             marks.durable_end = marks.durable_end.max(next_offset);
@@ -344,7 +344,7 @@ impl Partition {
             if !self.is_alone() {
                 lock(&self.producers).elected();
             }
-            *lock(&self.submit) = self.core();
+            *lock(&self.submit) = self.raft_handle();
             self.in_sync.store(u32::MAX, Ordering::Relaxed);
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
@@ -489,10 +489,10 @@ impl Partition {
             return false;
         }
         self.leave(role);
-        if let Some(core) = self.core() {
+        if let Some(raft_handle) = self.raft_handle() {
             // Shutting down unblocks callers that are waiting on the Raft task.
             self.lane.runtime().spawn(async move {
-                let _ = core.shutdown().await;
+                let _ = raft_handle.shutdown().await;
             });
         }
         true
@@ -571,7 +571,7 @@ impl Partition {
     pub(super) async fn persist_producers(
         self: &Arc<Self>,
         at: Boundary,
-        told: Option<Bytes>,
+        received_producers: Option<Bytes>,
     ) -> Result<(), ReplicationError> {
         test_hook! {
             if planted::has(Bug::ProducersNotKept) {
@@ -581,7 +581,7 @@ impl Partition {
         let (sender, kept) = oneshot::channel();
         let this = Arc::clone(self);
         let keep = move |log: &Log| {
-            let bytes = match told {
+            let bytes = match received_producers {
                 Some(bytes) => bytes,
                 None => this.producers_at(at, log)?,
             };
@@ -632,7 +632,8 @@ impl Partition {
         let at = Boundary { log_id: last, next_offset: contents.next_offset };
         let known = match std::mem::take(&mut contents.producers) {
             none if none.is_empty() => ProducerState::default(),
-            told => ProducerState::from_snapshot(&told, self.now_ms()).map_err(std::io::Error::other)?,
+            received_producers => ProducerState::from_snapshot(&received_producers, self.now_ms())
+                .map_err(std::io::Error::other)?,
         };
         self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
         let replica = self.replica;

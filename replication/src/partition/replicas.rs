@@ -10,7 +10,7 @@
 //! ```
 //! *Open* does not mean *serving*: `reconcile` returns once every replica is open, with the list of those that are not serving yet.
 //!
-//! `Fate::of` decides what happens to a removed replica's files.
+//! `FileDisposition::of` decides what happens to a removed replica's files.
 //!
 //! `raft_task` starts a replica's Raft task, `requests` passes Raft requests to it, and `removal` ends the replica.
 
@@ -38,7 +38,7 @@ use uuid::Uuid;
 
 pub(crate) use self::{
     raft_task::{RaftSetup, stop_raft_tasks},
-    removal::{Fate, Removal},
+    removal::{FileDisposition, Removal},
 };
 use self::{
     raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
@@ -62,7 +62,6 @@ use crate::{
 /// share values.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
-/// The replicas of this node.
 pub(crate) struct Replicas {
     options: NodeOptions,
     pool: Arc<SegmentPool>,
@@ -75,7 +74,7 @@ pub(crate) struct Replicas {
     transport: Arc<dyn Transport>,
     throttle: Arc<Throttle>,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
-    revive: mpsc::UnboundedSender<ReplicaId>,
+    restart_requests: mpsc::UnboundedSender<ReplicaId>,
     /// Counts leadership and ISR changes. Heartbeats carry it, so that peers know when to refresh their view.
     changes: Arc<AtomicU64>,
     /// The image that the replicas were last reconciled with.
@@ -129,7 +128,6 @@ impl Opening {
     }
 }
 
-/// The result of a reconciliation.
 #[derive(Default)]
 pub(crate) struct Reconciled {
     /// The replicas that were created.
@@ -167,7 +165,7 @@ impl Replicas {
         flusher: Arc<Flusher>,
         space: Arc<Space>,
         transport: Arc<dyn Transport>,
-        revive: mpsc::UnboundedSender<ReplicaId>,
+        restart_requests: mpsc::UnboundedSender<ReplicaId>,
         committed_before: LastCommits,
     ) -> Result<Arc<Self>, ReplicationError> {
         let start = |runtime: &tokio::runtime::Handle| {
@@ -194,7 +192,7 @@ impl Replicas {
             metadata_timers,
             transport,
             throttle: Arc::default(),
-            revive,
+            restart_requests,
             // Seed from the clock, so that values never repeat across restarts and peers do not keep a stale list of
             // leaders.
             changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
@@ -221,7 +219,6 @@ impl Replicas {
         &self.throttle
     }
 
-    /// The pool of open segments.
     #[cfg(test)]
     pub(crate) fn pool(&self) -> &Arc<SegmentPool> {
         &self.pool
@@ -299,7 +296,12 @@ impl Replicas {
                         "partition is offline: acknowledged data is damaged; nothing was removed: restore its \
                          directory from a backup or delete the topic"
                     );
-                    Partition::offline(self.setup(&state, self.lane()), &error.to_string())
+                    // Requests fail with `Storage(reason)`, so avoid nesting one storage error in another.
+                    let reason = match error {
+                        ReplicationError::Storage(reason) => reason,
+                        other => other.to_string(),
+                    };
+                    Partition::offline(self.setup(&state, self.lane()), &reason)
                 }
             };
             found.open.insert(state.replica, partition);
@@ -407,8 +409,8 @@ impl Replicas {
             }
             let taken = write(&self.partitions).remove(&(former.id, partition));
             if let Some(partition) = taken {
-                let fate = Fate::of(image, &partition);
-                drop(self.remove_replica(partition, fate));
+                let disposition = FileDisposition::of(image, &partition);
+                drop(self.remove_replica(partition, disposition));
             }
         }
     }
@@ -441,20 +443,26 @@ impl Replicas {
     fn remove_unassigned_recovered(&self, image: &MetadataImage) {
         let found = std::mem::take(&mut *lock(&self.found));
         for partition in found.open.into_values() {
-            let fate = if found.may_be_newer { Fate::Kept } else { Fate::of(image, &partition) };
-            match fate {
-                Fate::Removed => tracing::info!(
+            let disposition = if found.may_be_newer {
+                FileDisposition::Kept
+            } else {
+                FileDisposition::of(image, &partition)
+            };
+            match disposition {
+                FileDisposition::Removed => tracing::info!(
                     ?partition,
                     "removing the files of a partition that was deleted before the last shutdown"
                 ),
-                Fate::Kept if !image.is_replica_id_allocated(partition.replica()) => tracing::error!(
-                    ?partition,
-                    "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
+                FileDisposition::Kept if !image.is_replica_id_allocated(partition.replica()) => {
+                    tracing::error!(
+                        ?partition,
+                        "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
                      the partition. Its files are kept"
-                ),
-                Fate::Kept | Fate::Replaced => {}
+                    )
+                }
+                FileDisposition::Kept | FileDisposition::Replaced => {}
             }
-            drop(self.remove_replica(partition, fate));
+            drop(self.remove_replica(partition, disposition));
         }
         for replica in found.lost {
             // Forget only deleted replicas. Unknown ones stay in checkpoints, which protects their files from removal.
@@ -537,7 +545,7 @@ impl Replicas {
             now: Arc::clone(&self.options.now),
             files: Arc::clone(self.flusher.files()),
             max_batch_bytes: self.flusher.max_batch_bytes(),
-            revive: self.revive.clone(),
+            restart_requests: self.restart_requests.clone(),
             changes: Arc::clone(&self.changes),
         }
     }
@@ -581,8 +589,8 @@ impl Replicas {
         }
     }
 
-    /// Restarts a group that a failed write or a crash stopped, at its durable end.
-    pub(crate) async fn revive(&self, partition: Arc<Partition>, image: &MetadataImage) {
+    /// Restarts a replica from its durable log end, after a failed write or a crash of its Raft task.
+    pub(crate) async fn restart_replica(&self, partition: Arc<Partition>, image: &MetadataImage) {
         if partition.restart_begins() {
             partition.restart_ended(self.reopen(Arc::clone(&partition), image).await);
         }
@@ -621,8 +629,8 @@ impl Replicas {
 
     /// Removes a replica: requests now fail with `TopicDeleted`. Its files are deleted or moved aside in the
     /// background, even if the returned future is dropped.
-    pub(crate) fn remove_replica(&self, partition: Arc<Partition>, fate: Fate) -> Removal {
-        self.leaving.remove_replica(partition, fate)
+    pub(crate) fn remove_replica(&self, partition: Arc<Partition>, disposition: FileDisposition) -> Removal {
+        self.leaving.remove_replica(partition, disposition)
     }
 
     /// Deletes the files of replaced replicas that `image` shows to be no longer needed, and those of the `dispensable` partitions.

@@ -40,11 +40,12 @@ impl Partition {
     }
 
     /// Restarts the partition if its Raft task has panicked or exited with an error.
-    pub(crate) fn check(&self, core: &RaftHandle) {
-        if ended(core).now_or_never().is_none() || self.core().is_none() || !self.is_online() {
+    pub(crate) fn check(&self, raft_handle: &RaftHandle) {
+        if ended(raft_handle).now_or_never().is_none() || self.raft_handle().is_none() || !self.is_online() {
             return;
         }
-        let cause = core.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
+        let cause =
+            raft_handle.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
         let crashes = {
             let mut crashes = lock(&self.restart.crashes);
             crashes.retain(|at| at.elapsed() < CRASH_WINDOW);
@@ -63,8 +64,10 @@ impl Partition {
     /// For fault tests: makes the Raft task panic.
     #[doc(hidden)]
     pub async fn crash_raft_task(self: &Arc<Self>) {
-        if let Some(core) = self.awake().await {
-            let _ = core.with_raft_state(|_| -> bool { panic!("a fault test crashes this Raft task") }).await;
+        if let Some(raft_handle) = self.awake().await {
+            let _ = raft_handle
+                .with_raft_state(|_| -> bool { panic!("a fault test crashes this Raft task") })
+                .await;
         }
     }
 
@@ -72,7 +75,7 @@ impl Partition {
     pub(crate) fn reject(&self) -> ReplicationError {
         if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
             // The send fails only during shutdown.
-            let _ = self.revive.send(self.replica);
+            let _ = self.restart_requests.send(self.replica);
         }
         self.rejection()
     }
@@ -114,15 +117,16 @@ impl Partition {
         if self.restart.is_scheduled.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (space, revive, replica) = (Arc::clone(&self.space), self.revive.clone(), self.replica);
+        let (space, restart_requests, replica) =
+            (Arc::clone(&self.space), self.restart_requests.clone(), self.replica);
         let is_scheduled = Arc::clone(&self.restart.is_scheduled);
         self.lane.runtime().spawn(async move {
             tokio::select! {
                 () = space.freed() => {
                     is_scheduled.store(false, Ordering::Release);
-                    revive.send(replica).unwrap_or_default();
+                    restart_requests.send(replica).unwrap_or_default();
                 }
-                () = revive.closed() => {}
+                () = restart_requests.closed() => {}
             }
         });
     }

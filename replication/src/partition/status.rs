@@ -87,8 +87,9 @@ impl Partition {
         if self.is_alone() {
             return self.offsets().map(drop);
         }
-        let core = self.core().ok_or(ReplicationError::NotLeader)?;
-        let confirmed = timeout(READ_INDEX_TIMEOUT, core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+        let raft_handle = self.raft_handle().ok_or(ReplicationError::NotLeader)?;
+        let confirmed =
+            timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await;
         // Without the timeout, unresponsive replicas could block this forever.
         confirmed.is_ok_and(|confirmed| confirmed.is_ok()).then_some(()).ok_or(ReplicationError::NotLeader)
     }
@@ -127,13 +128,13 @@ impl Partition {
         if self.offsets().map_err(|_| self.reject())?.epoch != epoch {
             return Err(ReplicationError::NotLeader);
         }
-        let core = self.core().ok_or(ReplicationError::NotLeader)?;
+        let raft_handle = self.raft_handle().ok_or(ReplicationError::NotLeader)?;
         let (sender, receiver) = oneshot::channel();
         let ticket = Ticket::new(Completion::Once(sender), Acks::All);
         let responder = Responder::new(ticket, Ticket::finish_write);
-        let write = core.write(Proposal::Batch { batch, ticket: None }).responder(responder);
+        let write = raft_handle.write(Proposal::Batch { batch, ticket: None }).responder(responder);
         if write.with_leader(Committed::new(u64::from(epoch.unsigned_abs()))).await.is_err() {
-            self.check(&core);
+            self.check(&raft_handle);
         }
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
@@ -262,19 +263,19 @@ impl Partition {
 
     /// The voter sets that each need a majority: two during joint consensus, otherwise one.
     pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
-        let Some(core) = self.core() else {
+        let Some(raft_handle) = self.raft_handle() else {
             // A hibernating replica has applied its whole log, so the applied membership is current.
             return lock(&self.marks).membership.membership().get_joint_config().clone();
         };
-        let metrics = core.metrics();
+        let metrics = raft_handle.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
     /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
-        let Some(core) = self.core() else { return Vec::new() };
-        let metrics = core.metrics();
+        let Some(raft_handle) = self.raft_handle() else { return Vec::new() };
+        let metrics = raft_handle.metrics();
         let metrics = metrics.borrow_watched();
         let responses = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.replica().0);
         let silent = responses.filter(|(_, at)| at.as_ref().is_none_or(|at| at.elapsed() > time));
@@ -284,8 +285,8 @@ impl Partition {
     /// On the leader: whether a follower has replicated an entry of the current epoch. Stricter than the ISR, which
     /// initially includes all followers.
     pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
-        let Some(core) = self.core() else { return false };
-        let metrics = core.metrics();
+        let Some(raft_handle) = self.raft_handle() else { return false };
+        let metrics = raft_handle.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.replication.as_ref().and_then(|it| it.get(&follower.0)?.as_ref());
         last.is_some_and(|last| from_raft(last).term == metrics.current_term)
@@ -293,8 +294,8 @@ impl Partition {
 
     /// On the leader: each replica's match index, and the commit index.
     pub(crate) fn progress(&self) -> Option<(Vec<(ReplicaId, u64)>, u64)> {
-        let core = self.core()?;
-        let metrics = core.metrics();
+        let raft_handle = self.raft_handle()?;
+        let metrics = raft_handle.metrics();
         let metrics = metrics.borrow_watched();
         let replicas = metrics.replication.as_ref()?.iter();
         let replicas =

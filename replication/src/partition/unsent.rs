@@ -24,7 +24,7 @@ struct Kept {
     batch: RecordBatch,
     /// The number of followers that still need the batch.
     followers: usize,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Unsent {
@@ -35,7 +35,7 @@ impl Unsent {
         log_id: LogId,
         batch: &RecordBatch,
         followers: usize,
-        room: &Arc<Semaphore>,
+        budget: &Arc<Semaphore>,
     ) {
         // a leader never replaces an entry of its own term, but those of its earlier terms may have been replaced since
         if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
@@ -43,8 +43,8 @@ impl Unsent {
         }
         let bytes = u32::try_from(batch.size().max(MIN_BYTES)).unwrap_or(u32::MAX);
         loop {
-            if let Ok(_room) = Arc::clone(room).try_acquire_many_owned(bytes) {
-                return self.0.push_back(Kept { log_id, batch: batch.clone(), followers, _room });
+            if let Ok(_permit) = Arc::clone(budget).try_acquire_many_owned(bytes) {
+                return self.0.push_back(Kept { log_id, batch: batch.clone(), followers, _permit });
             }
             if self.0.pop_front().is_none() {
                 return;
@@ -88,21 +88,21 @@ mod tests {
     use crate::tests::one_record_batch;
 
     #[test]
-    fn batches_stay_until_all_have_them_or_room_is_needed() {
-        let room = Arc::new(Semaphore::new(3 * MIN_BYTES));
+    fn batches_are_cached_until_sent_or_evicted() {
+        let budget = Arc::new(Semaphore::new(3 * MIN_BYTES));
         let mut unsent = Unsent::default();
         for index in [1, 2, 3, 5] {
-            unsent.keep(LogId { term: 7, index }, &one_record_batch(), 2, &room);
+            unsent.keep(LogId { term: 7, index }, &one_record_batch(), 2, &budget);
         }
         let mut take = |term, start, max_bytes| -> Vec<u64> {
             unsent.take(term, start..9, max_bytes).iter().map(|(id, _)| id.index).collect()
         };
-        assert!(take(7, 1, 1000).is_empty(), "it made way");
+        assert!(take(7, 1, 1000).is_empty(), "the batch was evicted");
         assert!(take(8, 2, 1000).is_empty(), "a later leader may have other entries there");
         assert_eq!(take(7, 2, 1000), [2, 3], "no entry is left out");
         assert_eq!(take(7, 2, 1), [2]);
-        assert_eq!(room.available_permits(), MIN_BYTES, "both followers have taken one");
+        assert_eq!(budget.available_permits(), MIN_BYTES, "both followers have taken one");
         unsent.forget(5);
-        assert_eq!(room.available_permits(), 3 * MIN_BYTES);
+        assert_eq!(budget.available_permits(), 3 * MIN_BYTES);
     }
 }

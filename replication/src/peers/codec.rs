@@ -16,7 +16,7 @@
 //!  snapshot      vote | u32 bytes | `SnapshotContents` | producer state
 //!   response     vote
 //! ```
-//! Each response ends with u64 run ID | u64 last durable WAL round (see `Promises`); older versions omit these.
+//! Each response ends with u64 run ID | u64 last durable WAL round (see `LostWriteDetector`); older versions omit these.
 //! Batch records are not copied: they are sent as the log's slices and received as slices of the frame.
 
 use std::io;
@@ -45,7 +45,7 @@ const BATCH: u8 = 1;
 const SMALLEST_ENTRY: usize = 21;
 
 /// A message as a sequence of buffers.
-pub(super) type Pieces = Vec<Bytes>;
+pub(super) type Chunks = Vec<Bytes>;
 
 pub(super) fn malformed(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
@@ -84,7 +84,7 @@ pub(super) fn take(bytes: &mut Bytes, len: usize) -> io::Result<Bytes> {
     Ok(bytes.split_to(len))
 }
 
-pub(super) fn put_append(request: AppendEntriesRequest<TypeConfig>) -> io::Result<Pieces> {
+pub(super) fn put_append(request: AppendEntriesRequest<TypeConfig>) -> io::Result<Chunks> {
     let mut pieces = Vec::with_capacity(2 * request.entries.len() + 1);
     let mut out = BytesMut::with_capacity(64 + 96 * request.entries.len());
     let mut crc = Crc32c::default();
@@ -168,7 +168,7 @@ pub(super) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<Ty
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Chunks {
     let mut out = BytesMut::with_capacity(18);
     match response {
         AppendEntriesResponse::Success => out.put_u8(0),
@@ -195,7 +195,7 @@ pub(super) fn get_appended(bytes: &mut Bytes) -> io::Result<AppendEntriesRespons
     })
 }
 
-pub(super) fn put_vote_request(request: &VoteRequest<TypeConfig>) -> Pieces {
+pub(super) fn put_vote_request(request: &VoteRequest<TypeConfig>) -> Chunks {
     let mut out = BytesMut::with_capacity(35);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
@@ -209,7 +209,7 @@ pub(super) fn get_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeC
     Ok(VoteRequest { vote, last_log_id, leadership_transfer: bytes.try_get_u8()? != 0 })
 }
 
-pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Chunks {
     let mut out = BytesMut::with_capacity(35);
     put_vote(&mut out, &response.vote);
     out.put_u8(response.vote_granted.into());
@@ -222,7 +222,7 @@ pub(super) fn get_voted(bytes: &mut Bytes) -> io::Result<VoteResponse<TypeConfig
     Ok(VoteResponse { vote, vote_granted, last_log_id: get_log_id(bytes)? })
 }
 
-pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -> Pieces {
+pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -> Chunks {
     let mut out = BytesMut::with_capacity(42);
     put_vote(&mut out, request.from_leader());
     out.put_u64(*request.to_node_id());
@@ -239,7 +239,7 @@ pub(super) fn get_transfer_leader(mut bytes: Bytes) -> io::Result<TransferLeader
 pub(super) fn put_snapshot(
     vote: &VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
-) -> Pieces {
+) -> Chunks {
     let contents = snapshot.snapshot.encode();
     let mut out = BytesMut::with_capacity(21 + contents.len());
     put_vote(&mut out, vote);
@@ -259,7 +259,7 @@ pub(super) fn get_snapshot(
     Ok((vote, SnapshotOf::<TypeConfig, SnapshotContents> { meta: snapshot.meta(), snapshot }))
 }
 
-pub(super) fn put_installed(response: &SnapshotResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_installed(response: &SnapshotResponse<TypeConfig>) -> Chunks {
     let mut out = BytesMut::with_capacity(17);
     put_vote(&mut out, &response.vote);
     vec![out.freeze()]
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use crate::tests::batch;
 
-    fn joined(pieces: Pieces) -> Bytes {
+    fn joined(pieces: Chunks) -> Bytes {
         Bytes::from(pieces.concat())
     }
 
@@ -314,8 +314,8 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         let bytes = joined(put_append(append()).unwrap());
-        let told = |request: AppendEntriesRequest<TypeConfig>| format!("{request:?}");
-        assert_eq!(told(get_append(bytes.clone()).unwrap()), told(append()));
+        let debug = |request: AppendEntriesRequest<TypeConfig>| format!("{request:?}");
+        assert_eq!(debug(get_append(bytes.clone()).unwrap()), debug(append()));
         for len in 0..bytes.len() {
             assert!(get_append(bytes.slice(..len)).is_err(), "cut to {len}");
         }

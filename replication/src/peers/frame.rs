@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use uuid::Uuid;
 
 use super::{
-    codec::{Pieces, malformed, take},
+    codec::{Chunks, malformed, take},
     lost_writes::Run,
 };
 use crate::metadata::features::Levels;
@@ -327,7 +327,7 @@ impl Outgoing {
         }
     }
 
-    pub(super) fn extend(&mut self, pieces: Pieces) {
+    pub(super) fn extend(&mut self, pieces: Chunks) {
         pieces.into_iter().for_each(|piece| self.push(piece));
     }
 }
@@ -418,7 +418,7 @@ mod tests {
         let mut outgoing = Outgoing::default();
         let bodies: Vec<Vec<u8>> = [0, 1, 70_000, 5].map(|len| vec![len as u8; len]).into();
         for (number, body) in (0..).zip(&bodies) {
-            let body: Pieces = body.chunks(30_000).map(Bytes::copy_from_slice).collect();
+            let body: Chunks = body.chunks(30_000).map(Bytes::copy_from_slice).collect();
             outgoing.push(request_head(7, number, ReplicaId(number + 100), &body).unwrap());
             outgoing.extend(body);
         }
@@ -460,7 +460,7 @@ mod tests {
         for at in 0..response.len() {
             let mut damaged = response.clone();
             damaged[at] ^= 1;
-            assert!(decode_response(damaged.into()).is_err(), "byte {at} of an answer");
+            assert!(decode_response(damaged.into()).is_err(), "byte {at} of a response");
         }
     }
 }

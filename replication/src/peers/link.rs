@@ -24,7 +24,7 @@ use tokio::{
 
 use super::{
     Failure, NodeRequest, PeerRegistry, Status,
-    codec::Pieces,
+    codec::Chunks,
     frame::{
         Hello, Messages, Outgoing, decode_response, read_hello, read_rejection, request_head, write_hello,
     },
@@ -57,13 +57,13 @@ const RECENT_RESPONSE: Duration = Duration::from_secs(2);
 /// Maximum number of requests per write.
 const MAX_REQUESTS_PER_WRITE: usize = 64;
 
-type Answer = Result<Bytes, Failure>;
+type LinkResult = Result<Bytes, Failure>;
 
 /// A handle to one outbound peer connection.
 #[derive(Debug)]
 pub(super) struct Link {
     queue: mpsc::UnboundedSender<QueuedRequest>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Whether the last connection attempt failed.
     down: watch::Receiver<bool>,
     last_response: Mutex<Option<Instant>>,
@@ -73,20 +73,20 @@ pub(super) struct Link {
 struct QueuedRequest {
     kind: u8,
     replica: ReplicaId,
-    body: Pieces,
+    body: Chunks,
     waiting: PendingResponse,
 }
 
 impl QueuedRequest {
     /// A heartbeat request whose response is discarded. `before` lists the in-flight requests ahead of it.
     fn ping<'a>(before: impl Iterator<Item = &'a PendingResponse>) -> Self {
-        let kib: usize = before.flat_map(|it| &it.room).map(OwnedSemaphorePermit::num_permits).sum();
+        let kib: usize = before.flat_map(|it| &it.permits).map(OwnedSemaphorePermit::num_permits).sum();
         let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_READ_TIMEOUT } else { READ_TIMEOUT });
         let waiting = PendingResponse {
             response: oneshot::channel().0,
             silence,
             requested: Instant::now(),
-            room: None,
+            permits: None,
         };
         Self { kind: NodeRequest::NodeHeartbeat.kind(), replica: ReplicaId(0), body: Vec::new(), waiting }
     }
@@ -95,17 +95,17 @@ impl QueuedRequest {
 /// An in-flight request and its share of `MAX_IN_FLIGHT_KIB`.
 #[derive(Debug)]
 struct PendingResponse {
-    response: oneshot::Sender<Answer>,
+    response: oneshot::Sender<LinkResult>,
     /// The read timeout while this request is pending; `None` for forwarded client requests.
     silence: Option<Duration>,
     requested: Instant,
-    room: Option<OwnedSemaphorePermit>,
+    permits: Option<OwnedSemaphorePermit>,
 }
 
 impl PendingResponse {
     /// Excludes pings: one may be stuck behind an undeliverable request while real heartbeats still get through.
     fn is_heartbeat(&self) -> bool {
-        self.silence == Some(HEARTBEAT_READ_TIMEOUT) && self.room.is_some()
+        self.silence == Some(HEARTBEAT_READ_TIMEOUT) && self.permits.is_some()
     }
 
     fn is_overdue(&self, silent: Duration) -> bool {
@@ -141,7 +141,7 @@ impl Link {
         runtime.spawn(connection.run());
         Self {
             queue,
-            room: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)),
+            permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)),
             down,
             last_response: Mutex::default(),
         }
@@ -157,7 +157,7 @@ impl Link {
 
     /// Whether requests queue up although responses arrive: the link works, and is too slow for its load.
     pub(super) fn is_congested(&self) -> bool {
-        MAX_IN_FLIGHT_KIB - self.room.available_permits() >= BACKLOG
+        MAX_IN_FLIGHT_KIB - self.permits.available_permits() >= BACKLOG
             && lock(&self.last_response).is_some_and(|at| at.elapsed() < RECENT_RESPONSE)
     }
 
@@ -168,22 +168,32 @@ impl Link {
     }
 
     /// Sends a request and waits for the response, up to the timeout.
-    pub(super) async fn ask(&self, kind: u8, replica: ReplicaId, body: Pieces, max_wait: Duration) -> Answer {
+    pub(super) async fn send_request(
+        &self,
+        kind: u8,
+        replica: ReplicaId,
+        body: Chunks,
+        max_wait: Duration,
+    ) -> LinkResult {
         let bytes: usize = body.iter().map(Bytes::len).sum();
         let kib = (bytes >> 10).min(MAX_IN_FLIGHT_KIB - 1) as u32 + 1;
         let requested = async {
             let ended = || Failure::Unreachable("this node is stopping".to_owned());
-            let room = Arc::clone(&self.room).acquire_many_owned(kib).await.map_err(|_| ended())?;
-            let (reply, responded) = oneshot::channel();
+            let permits = Arc::clone(&self.permits).acquire_many_owned(kib).await.map_err(|_| ended())?;
+            let (reply, receiver) = oneshot::channel();
             let silence = match NodeRequest::of(kind) {
                 Some(NodeRequest::Client) => None,
                 Some(NodeRequest::NodeHeartbeat) => Some(HEARTBEAT_READ_TIMEOUT),
                 _ => Some(READ_TIMEOUT),
             };
-            let waiting =
-                PendingResponse { response: reply, silence, requested: Instant::now(), room: Some(room) };
+            let waiting = PendingResponse {
+                response: reply,
+                silence,
+                requested: Instant::now(),
+                permits: Some(permits),
+            };
             self.queue.send(QueuedRequest { kind, replica, body, waiting }).map_err(|_| ended())?;
-            let response = responded.await.unwrap_or_else(|_| Err(ended()))?;
+            let response = receiver.await.unwrap_or_else(|_| Err(ended()))?;
             *lock(&self.last_response) = Some(Instant::now());
             Ok(response)
         };
@@ -261,7 +271,7 @@ impl Dialer {
                 self.book.leaves();
             }
             if other.lost > 0 {
-                self.book.disown(&own, &rejection, &other);
+                self.book.record_reported_loss(&own, &rejection, &other);
             }
             return Err(Failure::Rejected(rejection));
         }

@@ -9,7 +9,7 @@
 //!                        leads every partition sends no Raft responses
 //!  peers                 keep the highest round seen, and save it in the file `promises`
 //!  a starting node       reports the last round that it recovered; if a peer has seen a later one, the node is rejected and
-//!                        must rejoin (`Cluster::rejoin`)
+//!                        must rejoin (`Bootstrap::rejoin`)
 //!  each replica          saves its last committed entry in the same file, and lets no leader truncate that entry, in case a
 //!                        loss went undetected while its node was down (`Partition::check_leader`)
 //!
@@ -29,7 +29,7 @@ use bytes::{Buf, BufMut};
 use log_store::{
     LogId, ReplicaId,
     batch::crc32c,
-    data_directory::PROMISES,
+    data_directory::PEER_PROGRESS_FILE,
     disk::{Access, Disk},
 };
 use uuid::Uuid;
@@ -96,7 +96,7 @@ pub(crate) struct LostWriteDetector {
 impl LostWriteDetector {
     /// Loads the state saved before the last restart.
     pub(crate) fn read(disk: &dyn Disk, data: &Path) -> Self {
-        let file = disk.open(&data.join(PROMISES), Access::Read);
+        let file = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Read);
         let saved = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
         let saved = saved.unwrap_or_default();
         Self { rounds: Mutex::new(saved.0.clone()), saved: Mutex::new(saved) }
@@ -114,7 +114,7 @@ impl LostWriteDetector {
         if now == *saved {
             return;
         }
-        let file = disk.open(&data.join(PROMISES), Access::Write);
+        let file = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Write);
         match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&now.0, &now.1))], 0)) {
             Ok(()) => *saved = now,
             Err(error) => {
@@ -154,7 +154,7 @@ impl LostWriteDetector {
     }
 
     /// Records a peer's report that a WAL round is durable.
-    pub(super) fn heard(&self, run: u64, round: u64) {
+    pub(super) fn record_durable_round(&self, run: u64, round: u64) {
         let mut rounds = lock(&self.rounds);
         if let Some(known) = rounds.values_mut().find(|known| known.run == run) {
             known.round = round.max(known.round);
@@ -241,20 +241,20 @@ mod tests {
     #[test]
     fn lost_writes_are_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let promises = LostWriteDetector::read(&RealDisk, dir.path());
-        assert_eq!(promises.lost(&node(1, 5)), None, "nothing was heard of it");
-        promises.met(&node(1, 5));
-        promises.heard(1, 9);
-        promises.heard(1, 8);
-        promises.heard(2, 100);
-        assert_eq!(promises.lost(&node(1, 5)), None, "it still runs");
-        promises.save(&RealDisk, dir.path(), Vec::new());
-        for promises in [promises, LostWriteDetector::read(&RealDisk, dir.path())] {
-            assert_eq!(promises.lost(&node(3, 8)), Some(9));
-            assert_eq!(promises.lost(&node(3, 9)), None);
-            assert_eq!(promises.lost(&Hello::default()), None, "an earlier program does not say it");
-            promises.met(&node(3, 12));
-            assert_eq!(promises.lost(&node(4, 11)), Some(12));
+        let lost_writes = LostWriteDetector::read(&RealDisk, dir.path());
+        assert_eq!(lost_writes.lost(&node(1, 5)), None, "the peer has reported nothing");
+        lost_writes.met(&node(1, 5));
+        lost_writes.record_durable_round(1, 9);
+        lost_writes.record_durable_round(1, 8);
+        lost_writes.record_durable_round(2, 100);
+        assert_eq!(lost_writes.lost(&node(1, 5)), None, "it still runs");
+        lost_writes.save(&RealDisk, dir.path(), Vec::new());
+        for lost_writes in [lost_writes, LostWriteDetector::read(&RealDisk, dir.path())] {
+            assert_eq!(lost_writes.lost(&node(3, 8)), Some(9));
+            assert_eq!(lost_writes.lost(&node(3, 9)), None);
+            assert_eq!(lost_writes.lost(&Hello::default()), None, "an older version does not report it");
+            lost_writes.met(&node(3, 12));
+            assert_eq!(lost_writes.lost(&node(4, 11)), Some(12));
         }
     }
 
@@ -262,20 +262,20 @@ mod tests {
     fn a_rejoined_node_is_judged_by_its_new_run_only() {
         let rejoined = |id, after| Hello { replica: ReplicaId(5), ..node(id, after) };
         for is_met_first in [false, true] {
-            let promises = LostWriteDetector::default();
-            promises.met(&node(1, 5));
-            promises.heard(1, 96);
+            let lost_writes = LostWriteDetector::default();
+            lost_writes.met(&node(1, 5));
+            lost_writes.record_durable_round(1, 96);
             if is_met_first {
-                promises.met(&rejoined(2, 65));
+                lost_writes.met(&rejoined(2, 65));
             }
-            promises.reset_after_rejoin(Uuid::nil(), ReplicaId(5));
-            promises.heard(1, 97);
-            assert_eq!(promises.lost(&rejoined(2, 65)), None, "a late message of the old run");
+            lost_writes.reset_after_rejoin(Uuid::nil(), ReplicaId(5));
+            lost_writes.record_durable_round(1, 97);
+            assert_eq!(lost_writes.lost(&rejoined(2, 65)), None, "a late message of the old run");
             if !is_met_first {
-                promises.met(&rejoined(2, 65));
+                lost_writes.met(&rejoined(2, 65));
             }
-            promises.heard(2, 70);
-            assert_eq!(promises.lost(&rejoined(3, 69)), Some(70));
+            lost_writes.record_durable_round(2, 70);
+            assert_eq!(lost_writes.lost(&rejoined(3, 69)), Some(70));
         }
     }
 
@@ -283,14 +283,14 @@ mod tests {
     #[test]
     fn an_old_file_makes_no_node_rejoin_twice() {
         let dir = tempfile::tempdir().unwrap();
-        let promises = LostWriteDetector::default();
-        promises.met(&node(1, 96));
-        promises.save(&RealDisk, dir.path(), Vec::new());
-        let (promises, rejoined) =
+        let lost_writes = LostWriteDetector::default();
+        lost_writes.met(&node(1, 96));
+        lost_writes.save(&RealDisk, dir.path(), Vec::new());
+        let (lost_writes, rejoined) =
             (LostWriteDetector::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
-        assert_eq!((promises.lost(&node(2, 65)), promises.lost(&rejoined)), (Some(96), None));
-        promises.met(&rejoined);
-        assert_eq!(promises.lost(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
+        assert_eq!((lost_writes.lost(&node(2, 65)), lost_writes.lost(&rejoined)), (Some(96), None));
+        lost_writes.met(&rejoined);
+        assert_eq!(lost_writes.lost(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
     }
 
     proptest! {

@@ -27,13 +27,13 @@ pub(crate) async fn probe(
             return Ok(None);
         }
         let mut stream = Tcp::new(None, encryption).connect(address).await?;
-        let nobody = Hello {
+        let anonymous = Hello {
             node: PROBE_NODE_ID,
             run: Some(Run::default()),
             is_suspect: Some(true),
             ..Hello::default()
         };
-        write_hello(&mut stream, &nobody).await?;
+        write_hello(&mut stream, &anonymous).await?;
         read_hello(&mut stream).await.map(Some)
     };
     timeout(PROBE_TIMEOUT, handshake).await.unwrap_or(Ok(None))

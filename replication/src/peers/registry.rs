@@ -1,8 +1,8 @@
 //! The peer registry: node identities, addresses and admission checks.
 //!
 //! A node ID belongs to one data directory at one address. A node that connects with a different directory or address
-//! is a *claimant*: it may only ask the controller for the ID (see `Node::check_claim`). While there is no controller,
-//! a new address is accepted immediately, because a majority of nodes may have moved.
+//! is a *claimant*: it may only ask the controller for the ID (see `Registration::check_claim`). While there is no
+//! controller, a new address is accepted immediately, because a majority of nodes may have moved.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -41,7 +41,7 @@ pub(crate) struct PeerRegistry {
     has_controller: AtomicBool,
     places: Mutex<PeerAddresses>,
     image: ArcSwap<MetadataImage>,
-    pub(crate) promises: LostWriteDetector,
+    pub(crate) lost_writes: LostWriteDetector,
     /// Set when a peer reports that this node lost acknowledged writes.
     disowned: watch::Sender<Option<ReplicationError>>,
     /// Whether this node was decommissioned.
@@ -56,7 +56,7 @@ struct PeerAddresses {
     /// Addresses by metadata replica ID, which are needed before a metadata image exists.
     voters: HashMap<ReplicaId, Arc<str>>,
     /// Whether any contacted peer already belongs to a cluster.
-    met_cluster: bool,
+    found_cluster: bool,
     /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
     /// See [`PeerRegistry::block_former_addresses`].
@@ -81,14 +81,14 @@ pub(crate) fn cannot_return(node: i32) -> String {
 }
 
 impl PeerRegistry {
-    pub(super) fn new(own: Hello, pinned_cluster: Option<String>, promises: LostWriteDetector) -> Self {
+    pub(super) fn new(own: Hello, pinned_cluster: Option<String>, lost_writes: LostWriteDetector) -> Self {
         Self {
             own: Mutex::new(own),
             pinned_cluster,
             has_controller: AtomicBool::new(false),
             places: Mutex::default(),
             image: ArcSwap::default(),
-            promises,
+            lost_writes,
             disowned: watch::Sender::default(),
             is_gone: watch::Sender::default(),
             split: Mutex::default(),
@@ -100,7 +100,7 @@ impl PeerRegistry {
     }
 
     /// Updates this node's handshake message.
-    pub(crate) fn tell(&self, change: impl FnOnce(&mut Hello)) {
+    pub(crate) fn update_hello(&self, change: impl FnOnce(&mut Hello)) {
         change(&mut lock(&self.own));
     }
 
@@ -298,16 +298,16 @@ impl PeerRegistry {
             "node {} lost records or votes: it had written round {} of its write-ahead log, according to node {}, but \
              started with round {}. Its disk lost writes, or an old copy of its data directory was restored",
             other.node,
-            self.promises.lost(other)?,
+            self.lost_writes.lost(other)?,
             self.own().node,
             other.run?.after
         ))
     }
 
     /// Records a peer's report that this node lost acknowledged writes.
-    pub(super) fn disown(&self, greeted_as: &Hello, loss: &str, by: &Hello) {
+    pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str, by: &Hello) {
         let own = lock(&self.own);
-        if (own.replica, own.is_suspect) != (greeted_as.replica, greeted_as.is_suspect) {
+        if (own.replica, own.is_suspect) != (sent_hello.replica, sent_hello.is_suspect) {
             // Ignore a stale response to a handshake from before the rejoin began.
             return;
         }
@@ -355,13 +355,13 @@ impl PeerRegistry {
         let has_replica = has_replica
             && other.replica != NO_REPLICA
             && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
-        self.promises.met(&other);
+        self.lost_writes.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
         if places.blocked.contains(address) {
             places.blocked.clear();
         }
-        places.met_cluster |= !other.cluster.is_empty();
+        places.found_cluster |= !other.cluster.is_empty();
         places.nodes.insert(other.node, Arc::clone(address));
         if has_replica {
             places.voters.insert(other.replica, Arc::clone(address));
@@ -369,8 +369,8 @@ impl PeerRegistry {
     }
 
     /// Whether any contacted peer already belongs to a cluster.
-    pub(crate) fn has_met_cluster(&self) -> bool {
-        lock(&self.places).met_cluster
+    pub(crate) fn has_found_cluster(&self) -> bool {
+        lock(&self.places).found_cluster
     }
 
     /// A node's supported feature levels; `None` before the first handshake.
@@ -419,7 +419,7 @@ impl PeerRegistry {
             if let Some(peer) = &broker.peer {
                 let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
                 if former.is_some_and(|former| former.replica < peer.replica) {
-                    self.promises.reset_after_rejoin(peer.directory, peer.replica);
+                    self.lost_writes.reset_after_rejoin(peer.directory, peer.replica);
                 }
                 if peer.address.is_empty() {
                     continue;

@@ -10,7 +10,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
-use super::{HANDSHAKE_TIMEOUT, Wire, net::Stream};
+use super::{HANDSHAKE_TIMEOUT, PeerTransport, net::Stream};
 use crate::lock;
 
 /// Bytes that are copied at a time in each direction.
@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// How long the direct link has to stay up before it is used again.
 const STABLE: Duration = Duration::from_millis(500);
 
-impl Wire {
+impl PeerTransport {
     /// The address of the node that relays the connections to `address`.
     pub(crate) fn relay_of(&self, address: &str) -> Option<Arc<str>> {
         lock(&self.links).get(address)?.relay.borrow().clone()

@@ -130,7 +130,6 @@ impl Applied {
     }
 }
 
-/// The contents of an entry.
 #[derive(Debug)]
 pub(crate) enum Payload {
     /// The no-op entry that a new leader appends.

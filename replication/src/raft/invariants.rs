@@ -98,7 +98,7 @@ pub(crate) struct Invariants {
     committed: Option<LogId>,
     applied: Option<LogId>,
     /// The last entry that was reported as durable.
-    told: Option<LogId>,
+    reported_durable: Option<LogId>,
     /// (entry, checksum) of all entries that were appended and not applied yet, and of the entry applied last. No gaps,
     /// oldest first.
     checksums: VecDeque<(LogId, u32)>,
@@ -124,7 +124,7 @@ impl Invariants {
             vote,
             committed,
             applied,
-            told: None,
+            reported_durable: None,
             checksums: VecDeque::new(),
             #[cfg(test)]
             gaps_allowed: false,
@@ -181,13 +181,13 @@ impl Invariants {
     }
 
     /// Checks the report that everything up to `last` is durable.
-    pub(crate) fn told(&mut self, last: LogId) -> Result<(), Violation> {
+    pub(crate) fn reported_durable(&mut self, last: LogId) -> Result<(), Violation> {
         test_hook! {
             if self.gaps_allowed {
                 return Ok(());
             }
         }
-        match self.told.replace(last) {
+        match self.reported_durable.replace(last) {
             Some(before) if last < before => Err(Violation::DurableOutOfOrder { last: before, next: last }),
             _ => Ok(()),
         }
@@ -211,7 +211,7 @@ impl Invariants {
 
     /// Records that the log was truncated after `last`. Waiters for later entries have already been notified.
     pub(crate) fn cut(&mut self, last: Option<LogId>) {
-        self.told = last;
+        self.reported_durable = last;
     }
 
     /// Checks a new commit index. If this replica is the only voter, `durable` is its last durable entry.
@@ -332,12 +332,12 @@ mod tests {
         group.entry(id(5, 123), 8).unwrap();
         assert_eq!(group.entry(id(5, 122), 7), two(id(5, 122), 8, 7));
 
-        group.told(id(4, 121)).unwrap();
-        group.told(id(4, 123)).unwrap();
+        group.reported_durable(id(4, 121)).unwrap();
+        group.reported_durable(id(4, 123)).unwrap();
         group.cut(Some(id(4, 121)));
-        group.told(id(5, 122)).unwrap();
+        group.reported_durable(id(5, 122)).unwrap();
         assert_eq!(
-            group.told(id(4, 123)),
+            group.reported_durable(id(4, 123)),
             Err(Violation::DurableOutOfOrder { last: id(5, 122), next: id(4, 123) })
         );
 

@@ -342,7 +342,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // tickets of batches with `acks` below `all`, by their position in this append
+        // the completions of batches with acks=0 or acks=1, by position in this append
         let mut tickets = Vec::new();
         let log = self.partition.log();
         let mut end = (log.last_log_id(), log.next_offset());

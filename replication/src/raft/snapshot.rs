@@ -25,7 +25,6 @@ pub(crate) type Members = StoredMembership<Committed, u64, openraft::EmptyNode>;
 /// openraft's description of a snapshot.
 pub(crate) type Meta = SnapshotMeta<Committed, u64, openraft::EmptyNode>;
 
-/// The contents of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SnapshotContents {
     /// The last entry that the snapshot covers.

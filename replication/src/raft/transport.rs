@@ -1,7 +1,7 @@
 //! Implements openraft's network layer on top of `Transport`.
 //!
-//! `Transport` is the seam that simulations replace, as `Disk` is for files. `Wire` implements it over TCP. `NoPeers`,
-//! for a standalone node, reports every peer as unreachable.
+//! `Transport` is the seam that simulations replace, as `Disk` is for files. `PeerTransport` implements it over TCP.
+//! `NoPeers`, for a standalone node, reports every peer as unreachable.
 
 use std::{
     fmt,
@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// A peer's response, or the reason why it is unreachable.
-pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T, Unreachable<TypeConfig>>>;
+pub(crate) type RpcFuture<'a, T> = BoxFuture<'a, Result<T, Unreachable<TypeConfig>>>;
 
 /// A replica on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         &self,
         peer: Target,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Answer<'_, AppendEntriesResponse<TypeConfig>>;
+    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>>;
 
     /// Sends a vote request, or a pre-vote request if `is_pre_vote` is set.
     fn vote(
@@ -70,7 +70,7 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         peer: Target,
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
-    ) -> Answer<'_, VoteResponse<TypeConfig>>;
+    ) -> RpcFuture<'_, VoteResponse<TypeConfig>>;
 
     /// If the peer's node is unreachable, returns a future that completes when a retry is worthwhile.
     fn absence(&self, _peer: Target) -> Option<BoxFuture<'static, ()>> {
@@ -78,7 +78,11 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
     }
 
     /// Notifies the peer of a leadership transfer.
-    fn hand_over(&self, peer: Target, _request: TransferLeaderRequest<TypeConfig>) -> Answer<'_, ()> {
+    fn transfer_leadership(
+        &self,
+        peer: Target,
+        _request: TransferLeaderRequest<TypeConfig>,
+    ) -> RpcFuture<'_, ()> {
         no_route(peer)
     }
 
@@ -88,14 +92,14 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         peer: Target,
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
-    ) -> Answer<'_, SnapshotResponse<TypeConfig>>;
+    ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>>;
 }
 
 /// The transport of a node without peers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoPeers;
 
-fn no_route<T: Send + 'static>(peer: Target) -> Answer<'static, T> {
+fn no_route<T: Send + 'static>(peer: Target) -> RpcFuture<'static, T> {
     let error = AnyError::error(format!("no route to replica {}", peer.replica));
     async move { Err(Unreachable::new(&error)) }.boxed()
 }
@@ -105,7 +109,7 @@ impl Transport for NoPeers {
         &self,
         peer: Target,
         _request: AppendEntriesRequest<TypeConfig>,
-    ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>> {
         no_route(peer)
     }
 
@@ -114,7 +118,7 @@ impl Transport for NoPeers {
         peer: Target,
         _request: VoteRequest<TypeConfig>,
         _is_pre_vote: bool,
-    ) -> Answer<'_, VoteResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, VoteResponse<TypeConfig>> {
         no_route(peer)
     }
 
@@ -123,7 +127,7 @@ impl Transport for NoPeers {
         peer: Target,
         _vote: VoteOf<TypeConfig>,
         _snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
-    ) -> Answer<'_, SnapshotResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>> {
         no_route(peer)
     }
 }
@@ -208,15 +212,18 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// In a two-voter group, lets the leader resend entries that the follower has already acknowledged. Such a follower
-    /// keeps its replica even after losing writes (see `Cluster::rejoin`), and openraft otherwise never moves a match
+    /// keeps its replica even after losing writes (see `Bootstrap::rejoin`), and openraft otherwise never moves a match
     /// index back.
     async fn allow_log_revert(&self) {
-        let core = self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.core());
-        if let Some(core) = core {
+        let raft_handle =
+            self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.raft_handle());
+        if let Some(raft_handle) = raft_handle {
             // Use a timeout to avoid a deadlock: the Raft task may be waiting for this stream to end.
-            let _ =
-                timeout(RAFT_TASK_TIMEOUT, core.trigger().allow_next_revert(&self.target.replica.0, true))
-                    .await;
+            let _ = timeout(
+                RAFT_TASK_TIMEOUT,
+                raft_handle.trigger().allow_next_revert(&self.target.replica.0, true),
+            )
+            .await;
         }
     }
 
@@ -360,7 +367,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.transport.hand_over(self.target, request).await.map(Ok).map_err(RPCError::Unreachable)
+        self.transport.transfer_leadership(self.target, request).await.map(Ok).map_err(RPCError::Unreachable)
     }
 
     async fn full_snapshot(

@@ -152,7 +152,7 @@ struct Syncing {
     wake_at: Option<u64>,
     request: Option<Request>,
     /// Disables throttling, because the flusher is blocked on a checkpoint or on the next WAL file.
-    hurry: bool,
+    unthrottled: bool,
     stopping: bool,
 }
 
@@ -174,7 +174,7 @@ impl Syncing {
             pause: WRITE_BACK_PAUSE,
             wake_at: None,
             request: None,
-            hurry: false,
+            unthrottled: false,
             stopping: false,
         }
     }
@@ -220,7 +220,7 @@ impl Syncing {
     }
 
     fn is_unthrottled(&self) -> bool {
-        self.hurry || self.stopping
+        self.unthrottled || self.stopping
     }
 
     fn wake_at(&mut self, written: u64) {
@@ -244,7 +244,7 @@ pub(crate) struct Files {
     syncing: Mutex<Syncing>,
     sync: Condvar,
     /// The idle callback: runs when a write burst ends, and for scheduled idle checks.
-    rested: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    idle_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
     jobs: Mutex<Jobs>,
     job: Condvar,
     checks: Mutex<Checks>,
@@ -282,7 +282,7 @@ impl Files {
             fatal,
             syncing: Mutex::new(Syncing::new(idle_after)),
             sync: Condvar::new(),
-            rested: OnceLock::new(),
+            idle_callback: OnceLock::new(),
             jobs: Mutex::default(),
             job: Condvar::new(),
             checks: Mutex::default(),
@@ -333,7 +333,6 @@ impl Files {
         }
     }
 
-    /// Queues a job.
     pub(crate) fn add(&self, job: Job) {
         test_hook! {
             if self.at_once.load(std::sync::atomic::Ordering::Relaxed) {
@@ -409,9 +408,9 @@ impl Files {
 
     /// Installs the idle callback, which runs when a write burst ends and when scheduled by `Files::schedule_idle_check`. Call
     /// only once.
-    pub(crate) fn set_idle_callback(&self, rested: impl Fn() + Send + Sync + 'static) {
+    pub(crate) fn set_idle_callback(&self, idle_callback: impl Fn() + Send + Sync + 'static) {
         // Cannot be set already: the flusher is the only caller.
-        let _ = self.rested.set(Box::new(rested));
+        let _ = self.idle_callback.set(Box::new(idle_callback));
     }
 
     /// Whether the write rate is high enough that early writeback is skipped.
@@ -441,8 +440,8 @@ impl Files {
 
     /// Turns throttling off while the flusher is blocked on a checkpoint or a new WAL file. The flusher must reset the
     /// flag itself, because the work may finish just before it starts waiting.
-    pub(crate) fn hurry(&self, hurry: bool) {
-        lock(&self.syncing).hurry = hurry;
+    pub(crate) fn set_unthrottled(&self, unthrottled: bool) {
+        lock(&self.syncing).unthrottled = unthrottled;
         self.sync.notify_all();
     }
 
@@ -471,7 +470,7 @@ impl Files {
     ///
     /// # Errors
     /// The thread could not be started; `done` is not called then.
-    pub(crate) fn make_wal_file(
+    pub(crate) fn create_wal_file(
         self: &Arc<Self>,
         file: NewWalFile,
         for_bursts: bool,
@@ -550,10 +549,10 @@ impl Files {
             loop {
                 let is_due = syncing.is_due();
                 if syncing.take_idle_check()
-                    && let Some(rested) = self.rested.get()
+                    && let Some(idle_callback) = self.idle_callback.get()
                 {
                     drop(syncing);
-                    rested();
+                    idle_callback();
                     syncing = lock(&self.syncing);
                     continue;
                 }
@@ -638,10 +637,10 @@ impl Files {
     /// because the flusher is waiting.
     pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
-        let rested = Instant::now() + syncing.pause;
+        let idle_callback = Instant::now() + syncing.pause;
         while syncing.allowance == 0 {
             let at = syncing.written_at_refill + MIN_CHUNK / WRITE_BACK_RATIO;
-            let pause = rested.saturating_duration_since(Instant::now());
+            let pause = idle_callback.saturating_duration_since(Instant::now());
             if syncing.written < at && !pause.is_zero() && !syncing.is_unthrottled() {
                 syncing.wake_at(at);
                 syncing = wait_for(&self.sync, syncing, pause);

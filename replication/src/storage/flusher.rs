@@ -84,7 +84,7 @@ struct Durable {
     /// When the last checkpoint was begun.
     checkpoint_begun: Duration,
     /// A round is waiting for a free WAL file.
-    waits_for_room: bool,
+    waits_for_space: bool,
     /// Total WAL bytes written at the last idle check, and whether the node was idle.
     bytes_at_idle_check: u64,
     is_idle: bool,
@@ -113,7 +113,7 @@ pub(crate) struct Flusher {
     queue: Arc<Queue>,
     durable: Mutex<Durable>,
     /// Notified when a WAL file is created or a checkpoint frees some.
-    room: Condvar,
+    space_available: Condvar,
     lanes: Mutex<Vec<Arc<Lane>>>,
     partitions: Mutex<HashMap<ReplicaId, Arc<Partition>>>,
     files: Arc<Files>,
@@ -130,7 +130,7 @@ pub(crate) struct Flusher {
     /// Sequence number of the last durable WAL round.
     durable_round: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Rounds that a planted bug wrote but did not sync yet.
+    /// WAL rounds left unsynced by an injected bug.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
     /// A completion that a planted bug delays.
@@ -187,11 +187,11 @@ impl Flusher {
                 checkpoint_after: None,
                 grow_after: None,
                 checkpoint_begun,
-                waits_for_room: false,
+                waits_for_space: false,
                 bytes_at_idle_check: 0,
                 is_idle: false,
             }),
-            room: Condvar::new(),
+            space_available: Condvar::new(),
             lanes: Mutex::default(),
             partitions: Mutex::default(),
             files: Files::start(disk, data_dir, damaged, tuning.idle_after, Arc::clone(&faults.fatal))?,
@@ -222,7 +222,7 @@ impl Flusher {
         flusher.files.set_idle_callback(move || {
             if let Some(this) = this.upgrade().filter(|this| !this.is_ending()) {
                 let mut durable = lock(&this.durable);
-                this.make_room(&mut durable);
+                this.ensure_space(&mut durable);
                 this.shrink_if_idle(&mut durable);
             }
         });

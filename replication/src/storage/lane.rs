@@ -34,7 +34,7 @@ pub(crate) struct Lane {
     runtime: Handle,
     queue: Arc<Queue>,
     queued: Mutex<Queued>,
-    hand_over: Notify,
+    transfer_leadership: Notify,
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
     unsent_budget: Arc<Semaphore>,
@@ -57,7 +57,7 @@ impl Lane {
             runtime: runtime.clone(),
             queue,
             queued: Mutex::default(),
-            hand_over: Notify::new(),
+            transfer_leadership: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
             unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES)),
@@ -89,7 +89,7 @@ impl Lane {
             !std::mem::replace(&mut queued.announced, true)
         };
         if announce {
-            self.hand_over.notify_one();
+            self.transfer_leadership.notify_one();
         }
     }
 
@@ -121,7 +121,7 @@ impl Lane {
 
     async fn run_submissions(self: Arc<Self>) {
         loop {
-            self.hand_over.notified().await;
+            self.transfer_leadership.notified().await;
             tokio::task::yield_now().await;
             let mut queued = lock(&self.queued);
             queued.announced = false;

@@ -128,7 +128,7 @@ impl Space {
     }
 
     /// Whether there is enough free space for the WAL to grow beyond its minimum size.
-    pub(crate) fn is_ample(&self) -> bool {
+    pub(crate) fn has_space_for_wal_growth(&self) -> bool {
         self.disk.free_bytes(&self.dir).is_ok_and(|free| free / AMPLE >= self.reserve)
     }
 

@@ -50,7 +50,7 @@ use tracing_subscriber::{
 use uuid::Uuid;
 
 use self::{
-    network::{Network, Wire},
+    network::{Network, SimulatedTransport},
     wires::{Port, address},
 };
 use super::{
@@ -301,7 +301,7 @@ impl Cluster {
             };
             Duration::from_micros(50 + syncs.below(longest))
         }));
-        let wire = Wire { node: member.id, network: Arc::clone(&self.network) };
+        let wire = SimulatedTransport { node: member.id, network: Arc::clone(&self.network) };
         let node = Node::start_with(options, faults, Arc::new(wire)).await?;
         self.network.join(member.id, &node.context.replicas);
         lock(&self.running).insert(member.id, Arc::downgrade(&node));
@@ -358,9 +358,10 @@ impl Cluster {
     async fn fault(&mut self) {
         let count = self.members.len();
         // With some seeds, nodes stay offline long enough to need a snapshot.
-        let away = if self.seed % 5 < 2 { 8 } else { 2 };
-        let back: Vec<usize> =
-            (0..count).filter(|at| self.members[*at].node.is_none() && self.chance.one_in(away)).collect();
+        let restart_one_in = if self.seed % 5 < 2 { 8 } else { 2 };
+        let back: Vec<usize> = (0..count)
+            .filter(|at| self.members[*at].node.is_none() && self.chance.one_in(restart_one_in))
+            .collect();
         self.start_nodes(back).await;
         if self.uses_peer_protocol && count > 3 && self.chance.one_in(3) {
             self.reassign().await;
@@ -422,7 +423,7 @@ impl Cluster {
                 None => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }
-        panic!("no node leads the metadata");
+        panic!("no active controller");
     }
 
     /// Starts or cancels a random partition reassignment.

@@ -97,7 +97,8 @@ impl TestDisk {
         }
     }
 
-    /// Calls `look` while nothing on the disk changes, as after a power cut. A blocked sync has changed nothing yet.
+    /// Calls `look` with all disk changes paused, so that it sees what a power cut would leave. A blocked sync has not
+    /// taken effect yet.
     pub(crate) fn at_one_instant<R>(&self, look: impl FnOnce() -> R) -> R {
         let _nothing_changes = self.shared.changing.write().unwrap_or_else(PoisonError::into_inner);
         look()

@@ -129,7 +129,7 @@ impl Bench {
         }
         let mut options = options_on(Arc::new(RealDisk), left.path(), &Clock::new());
         options.wal_file_bytes = SMALL_FILE;
-        let node = Node::start(options).await.map_err(|error| format!("no start: {error}"))?;
+        let node = Node::start(options).await.map_err(|error| format!("startup failed: {error}"))?;
         let missing = acknowledged.iter().find_map(|(topic, value)| {
             let partition = reopened(&node, topic);
             match partition.offsets() {
@@ -203,7 +203,7 @@ fn is_wal(path: &Path) -> bool {
 }
 
 /// Rule 1: a WAL round's callbacks run only after the round is durable.
-async fn answers_wait_for_the_sync(mutation: Mutation) -> RuleResult {
+async fn acks_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
@@ -234,7 +234,7 @@ async fn answers_wait_for_the_sync(mutation: Mutation) -> RuleResult {
 }
 
 /// Rule 1: callbacks run in log index order. Otherwise the replica stops and acknowledges nothing more.
-async fn answers_come_in_order(mutation: Mutation) -> RuleResult {
+async fn acks_are_ordered(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
@@ -367,7 +367,7 @@ async fn votes_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     bench.disk.release_syncs();
     saving.await.unwrap().map_err(|error| error.to_string())?;
     bench.node.abandon();
-    if early { Err("a vote was answered before its round was durable".to_owned()) } else { Ok(()) }
+    if early { Err("a vote was acknowledged before its round was durable".to_owned()) } else { Ok(()) }
 }
 
 /// Creates a partition with `count` single-record batches and no Raft task.
@@ -514,7 +514,7 @@ async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Ru
 }
 
 /// Rule 5: a file is deleted only after the WAL record that makes it obsolete is durable.
-async fn files_go_after_their_purge(mutation: Mutation) -> RuleResult {
+async fn files_are_deleted_after_their_purge(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 20).await;
     let files = bench.log_files(&group);
@@ -554,7 +554,7 @@ async fn a_directory_stays_until_its_deletion_is_durable(mutation: Mutation) -> 
     dropping.await.unwrap().map_err(|error| error.to_string())?;
     assert!(!there(), "it is gone in the end");
     bench.node.abandon();
-    if early { Err("it is gone before its end was durable".to_owned()) } else { Ok(()) }
+    if early { Err("it was removed before its deletion was durable".to_owned()) } else { Ok(()) }
 }
 
 /// Rule 2: installing a snapshot returns only once its WAL record is durable.
@@ -579,7 +579,7 @@ async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleRe
     bench.node.abandon();
     match (early, files) {
         (true, _) => Err("a snapshot was installed before its round was durable".to_owned()),
-        (_, 0) => Err("its files went before its round was durable".to_owned()),
+        (_, 0) => Err("its files were deleted before its round was durable".to_owned()),
         _ => Ok(()),
     }
 }
@@ -667,21 +667,21 @@ async fn a_failed_sync_is_final(mutation: Mutation) -> RuleResult {
     if finished.iter().any(|(_, result)| result.is_ok()) {
         return Err(format!("acknowledged after a failed sync: {finished:?}"));
     }
-    if fatal == 0 { Err("nobody was told of the failed sync".to_owned()) } else { Ok(()) }
+    if fatal == 0 { Err("the failed sync was not reported".to_owned()) } else { Ok(()) }
 }
 
 /// Proves: durability rule 1, fault P02 (order): acknowledging before the sync is detected.
 #[tokio::test]
-async fn rule_1_answers_wait_for_the_sync() {
-    answers_wait_for_the_sync(Mutation::None).await.unwrap();
-    answers_wait_for_the_sync(Mutation::AckBeforeSync).await.unwrap_err();
+async fn rule_1_acks_wait_for_the_sync() {
+    acks_wait_for_the_sync(Mutation::None).await.unwrap();
+    acks_wait_for_the_sync(Mutation::AckBeforeSync).await.unwrap_err();
 }
 
 /// Proves: durability rule 1, fault R03: out-of-order acknowledgements are detected, in release builds too.
 #[tokio::test]
-async fn rule_1_answers_come_in_order() {
-    answers_come_in_order(Mutation::None).await.unwrap();
-    let seen = answers_come_in_order(Mutation::AcksOutOfOrder).await.unwrap_err();
+async fn rule_1_acks_are_ordered() {
+    acks_are_ordered(Mutation::None).await.unwrap();
+    let seen = acks_are_ordered(Mutation::AcksOutOfOrder).await.unwrap_err();
     assert!(seen.contains("was reported durable after"), "{seen}");
 }
 
@@ -704,7 +704,7 @@ async fn rule_1_placed_batches_are_durable_first() {
 /// Batches are copied into the WAL when one WAL sync is cheaper than syncing each segment: when there are few bytes per
 /// segment, or few in total.
 #[tokio::test]
-async fn small_rounds_hold_their_batches() {
+async fn small_rounds_inline_their_batches() {
     for (bytes, is_held) in [(40 << 10, true), (63 << 10, true), (80 << 10, false), (200 << 10, false)] {
         let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
         let (_, written) = append_in_one_round(&bench, bytes).await;
@@ -712,7 +712,10 @@ async fn small_rounds_hold_their_batches() {
         let orders = reopened(&bench.node, "orders");
         let before = bench.node.context.flusher.stats().bytes;
         orders.append_committed(batch(&[&"v".repeat(200 << 10)])).await.unwrap();
-        assert!(bench.node.context.flusher.stats().bytes - before > 200 << 10, "a batch alone is held");
+        assert!(
+            bench.node.context.flusher.stats().bytes - before > 200 << 10,
+            "a single batch is stored inline in the WAL"
+        );
         bench.node.shutdown().await;
     }
 }
@@ -780,9 +783,9 @@ async fn rule_4_a_checkpoint_is_clamped() {
 
 /// Proves: durability rule 5: unlinking a file before its purge is durable is detected.
 #[tokio::test]
-async fn rule_5_files_go_after_their_purge() {
-    files_go_after_their_purge(Mutation::None).await.unwrap();
-    files_go_after_their_purge(Mutation::UnlinkedBeforePurge).await.unwrap_err();
+async fn rule_5_files_are_deleted_after_their_purge() {
+    files_are_deleted_after_their_purge(Mutation::None).await.unwrap();
+    files_are_deleted_after_their_purge(Mutation::UnlinkedBeforePurge).await.unwrap_err();
 }
 
 /// Proves: durability rule 5: renaming a directory before the replica's deletion is durable is detected.
@@ -869,7 +872,7 @@ async fn merged_appends_fit_into_the_ring() {
 /// Segment data is written back in chunks, leaving little for the final sync, so a concurrent WAL sync waits for at
 /// most one chunk.
 #[tokio::test]
-async fn segments_go_to_the_disk_in_pieces() {
+async fn segments_are_written_back_in_chunks() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     let value = "v".repeat(INLINED_VALUE_BYTES);
@@ -893,7 +896,7 @@ async fn segments_go_to_the_disk_in_pieces() {
 
 /// Segment data is written back long before the sync. Otherwise the OS would flush it all in one burst.
 #[tokio::test]
-async fn segments_go_to_the_disk_long_before_their_sync() {
+async fn segments_are_written_back_before_their_sync() {
     // Use a large WAL file, so that creating another one does not take priority over the write-back.
     let bench = Bench::on(TestDisk::default(), 16 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
@@ -922,7 +925,7 @@ fn is_log_of_orders(path: &Path) -> bool {
 /// Background write-back is limited to twice the bytes that the node writes, plus a small allowance after a pause. It
 /// is unlimited while the flusher is waiting.
 #[test]
-fn the_pace_follows_what_the_node_writes() {
+fn writeback_follows_the_write_rate() {
     let dir = tempfile::tempdir().unwrap();
     let fatal: crate::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
     let files = Files::start(
@@ -934,16 +937,16 @@ fn the_pace_follows_what_the_node_writes() {
     )
     .unwrap();
     let allowed = |bytes: u64| files.next_chunk(bytes);
-    assert_eq!(allowed(1 << 20), Some(256 << 10), "after a rest");
+    assert_eq!(allowed(1 << 20), Some(256 << 10), "after an idle period");
     files.wrote(Vec::new(), 1 << 20);
     assert_eq!(allowed(1 << 20), Some(1 << 20));
     assert_eq!(allowed(100), Some(100));
     assert_eq!(allowed(8 << 20), Some((1 << 20) - 100));
     files.wrote(Vec::new(), 1 << 30);
     assert_eq!(allowed(8 << 20), Some(4 << 20), "the largest piece");
-    files.hurry(true);
+    files.set_unthrottled(true);
     assert_eq!(allowed(8 << 20), None);
-    files.hurry(false);
+    files.set_unthrottled(false);
     assert!(allowed(8 << 20).is_some());
     files.stop();
 }
@@ -962,7 +965,7 @@ async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     bench.node.context.space.forget();
     let rejected = orders.append_committed(one_record_batch()).await;
     assert!(matches!(rejected, Err(ReplicationError::DiskFull { .. })), "{rejected:?}");
-    assert_eq!(crate::tests::values(&orders, 0).len(), 1, "reading goes on");
+    assert_eq!(crate::tests::values(&orders, 0).len(), 1, "reads still succeed");
     // Internal topics may use the disk reserve. A client topic with an internal-looking name may not.
     assert!(bench.node.next_producer_id().await.is_ok());
     assert_eq!(offsets.append_committed(one_record_batch()).await.unwrap().base_offset, 0);
@@ -970,7 +973,10 @@ async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     assert!(matches!(rejected, Err(ReplicationError::DiskFull { .. })), "{rejected:?}");
     bench.disk.set_free(reserve + 1);
     bench.node.context.space.forget();
-    assert!(orders.append_committed(one_record_batch()).await.is_err(), "a little more does not flutter");
+    assert!(
+        orders.append_committed(one_record_batch()).await.is_err(),
+        "slightly more free space causes no flapping"
+    );
     bench.disk.set_free(reserve * 2);
     bench.node.context.space.forget();
     assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, 1);
@@ -989,7 +995,7 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
     // Before advancing the clock, wait until the flusher has seen the checkpoint fail and has read the time.
     let rejected =
         |count| bench.disk.rejected_writes() == count && !bench.node.context.flusher.is_checkpointing();
-    until("a checkpoint finds no room", || rejected(1)).await;
+    until("a checkpoint fails on the full disk", || rejected(1)).await;
     bench.seconds.store(1, Ordering::SeqCst);
     until("the next one, too", || rejected(2)).await;
     APPENDED
@@ -998,7 +1004,7 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
 /// Proves: fault D04: a checkpoint that fails on a full disk is not fatal. The previous checkpoint stays valid, and
 /// appends wait while the WAL is full and resume once a checkpoint succeeds.
 #[tokio::test]
-async fn a_checkpoint_without_room_is_tried_again() {
+async fn a_checkpoint_is_retried_after_a_full_disk() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
     let queue = Arc::new(CompletionQueue::default());
     let appended = fill_the_ring(&bench, &queue).await;
@@ -1020,7 +1026,7 @@ async fn a_checkpoint_without_room_is_tried_again() {
 /// Proves: fault D04: a node can shut down even if the WAL is full and there is no space for a checkpoint. Acknowledged
 /// records survive the restart.
 #[tokio::test]
-async fn a_node_without_room_for_a_checkpoint_stops() {
+async fn a_node_without_space_for_a_checkpoint_stops() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
     let queue = Arc::new(CompletionQueue::default());
     let appended = fill_the_ring(&bench, &queue).await;
@@ -1237,7 +1243,7 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
 async fn a_committed_change_applies_even_if_reported_as_failed() {
     let bench = Bench::new(Mutation::None).await;
     let image = bench.node.metadata();
-    let told_failed = TopicInfo {
+    let reported_failed = TopicInfo {
         name: "b".into(),
         id: uuid::Uuid::from_u128(7),
         replicas: image.number(&[vec![1]]),
@@ -1245,7 +1251,7 @@ async fn a_committed_change_applies_even_if_reported_as_failed() {
         configs: Default::default(),
         moves: Default::default(),
     };
-    let record = MetadataRecord::Topic(told_failed);
+    let record = MetadataRecord::Topic(reported_failed);
     bench.node.context.metadata.append_committed(MetadataRecord::batch(&[record], 0)).await.unwrap();
     let orders = partition(&bench.node, "a").await;
     let found = reopened(&bench.node, "b");
@@ -1311,7 +1317,7 @@ async fn a_raft_task_that_crashes_is_restarted() {
     for offset in 0..4 {
         until("it serves", || orders.offsets().is_ok()).await;
         assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, offset);
-        orders.core().unwrap().shutdown().await.unwrap();
+        orders.raft_handle().unwrap().shutdown().await.unwrap();
         orders.append_committed(one_record_batch()).await.unwrap_err();
         assert!(matches!(orders.offsets(), Err(ReplicationError::Storage(_))));
     }
@@ -1342,10 +1348,15 @@ fn a_panic_of_an_indispensable_thread_is_final() {
     let dir = tempfile::tempdir().unwrap();
     let fatal = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&fatal);
-    let tell: Fatal = Arc::new(move |_| _ = counted.fetch_add(1, Ordering::SeqCst));
-    let files =
-        Files::start(Arc::new(RealDisk), dir.path().to_owned(), Vec::new(), super::TUNING.idle_after, tell)
-            .unwrap();
+    let on_fatal: Fatal = Arc::new(move |_| _ = counted.fetch_add(1, Ordering::SeqCst));
+    let files = Files::start(
+        Arc::new(RealDisk),
+        dir.path().to_owned(),
+        Vec::new(),
+        super::TUNING.idle_after,
+        on_fatal,
+    )
+    .unwrap();
     files.add(Job::Run(Box::new(|_| panic!("planted"))));
     files.stop();
     assert_eq!(fatal.load(Ordering::SeqCst), 1);

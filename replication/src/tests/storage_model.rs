@@ -36,7 +36,6 @@ use crate::{
     },
 };
 
-/// An operation on the storage.
 #[derive(Clone, Debug)]
 enum Op {
     /// Raises the term by `raise`, then appends `entries`: each is a batch's record count, or 0 for a control entry.
@@ -166,7 +165,7 @@ impl Storage {
             now: Arc::clone(&options.now),
             files: Arc::clone(flusher.files()),
             max_batch_bytes: usize::MAX,
-            revive: mpsc::unbounded_channel().0,
+            restart_requests: mpsc::unbounded_channel().0,
             changes: Arc::default(),
         };
         let partition = Partition::new(setup, log).unwrap();
@@ -350,8 +349,8 @@ fn openraft_oneshot(
     use openraft::type_config::TypeConfigExt;
     let (raft_sender, raft_receiver) = crate::raft::entry::TypeConfig::oneshot();
     tokio::spawn(async move {
-        let told: Result<Result<(), std::io::Error>, _> = raft_receiver.await;
-        if matches!(told, Ok(Ok(()))) {
+        let result: Result<Result<(), std::io::Error>, _> = raft_receiver.await;
+        if matches!(result, Ok(Ok(()))) {
             let _ = sender.send(());
         }
     });

@@ -133,7 +133,7 @@ async fn a_late_batch_opens_no_transaction() {
     end(&orders, (PRODUCER, 1), true, true).await.unwrap();
     let late = append(&orders, in_transaction(PRODUCER, 0, 2), orders.start_verification(PRODUCER, 0)).await;
     assert!(matches!(late, Err(ReplicationError::ProducerFenced { .. })), "{late:?}");
-    end(&orders, (PRODUCER, 1), true, true).await.expect("a marker that comes again");
+    end(&orders, (PRODUCER, 1), true, true).await.expect("a repeated marker");
     write(&orders, PRODUCER, 1, 0).await;
     let repeated = end(&orders, (PRODUCER, 1), true, true).await;
     assert!(matches!(repeated, Err(ReplicationError::ProducerFenced { .. })), "{repeated:?}");

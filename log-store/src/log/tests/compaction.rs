@@ -87,7 +87,7 @@ fn read_all(node: &Node) -> BTreeMap<Vec<u8>, Vec<Kept>> {
     let (mut records, mut next) = (BTreeMap::<Vec<u8>, Vec<Kept>>::new(), None);
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
         assert!(batch.is_crc_valid());
-        assert!(next.is_none_or(|next| next == batch.base_offset()), "readers go on by the last offset");
+        assert!(next.is_none_or(|next| next == batch.base_offset()), "consumers resume from the last offset");
         next = Some(batch.next_offset());
         let mut stream = batch.stream().unwrap();
         while let Some(record) = stream.next_record() {
@@ -230,7 +230,9 @@ fn check(node: &Node, newest: &BTreeMap<Vec<u8>, Kept>) {
     for (key, expected) in newest.iter().filter(|(_, kept)| kept.0 >= start) {
         match found.get(key).and_then(|kept| kept.last()) {
             Some(kept) => assert_eq!(kept, expected, "the newest of {key:?}"),
-            None => assert!(expected.2.is_none(), "only a deletion may be gone, and {key:?} is {expected:?}"),
+            None => {
+                assert!(expected.2.is_none(), "only a tombstone may be removed, but {key:?} is {expected:?}")
+            }
         }
     }
     // Compaction must preserve every Raft entry, because lagging replicas still need them.

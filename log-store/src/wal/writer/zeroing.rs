@@ -30,9 +30,9 @@ impl WalWriter {
 
     /// Whether any file may hold records that were written before the last call. None does if rounds have overwritten the whole ring since.
     pub fn needs_wiping(&mut self) -> bool {
-        let has_turned_over = std::mem::take(&mut self.files_begun) > self.files();
+        let has_wrapped = std::mem::take(&mut self.files_begun) > self.files();
         let is_used = |file: &WalFile| !file.used.is_empty();
-        !has_turned_over && (!self.full.is_empty() || self.free.iter().chain([&self.current]).any(is_used))
+        !has_wrapped && (!self.full.is_empty() || self.free.iter().chain([&self.current]).any(is_used))
     }
 
     /// An upper bound on the `WalWriter::wipe_chunk` calls needed to wipe the current ring.

@@ -51,7 +51,7 @@ impl Elections {
                 names(moves.iter().map(|(partition, _)| partition)),
             );
         }
-        join_all(moves.into_iter().map(|(partition, to)| self.hand_over(partition, to))).await.len()
+        join_all(moves.into_iter().map(|(partition, to)| self.transfer_leadership(partition, to))).await.len()
     }
 
     /// Transfers leadership away when no peer can reach this node. Its leaders still replicate, but receive no

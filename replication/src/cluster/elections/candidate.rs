@@ -42,10 +42,10 @@ pub(crate) struct Candidacy(AtomicBool);
 impl Partition {
     /// Starts an election.
     pub(super) async fn start_election(self: &Arc<Self>) {
-        if let Some(core) = self.awake().await {
+        if let Some(raft_handle) = self.awake().await {
             tracing::debug!(partition = ?self, replica = %self.replica(), "starting election");
             // Ignore the error: a stopped Raft task cannot campaign.
-            let _ = core.trigger().elect(false).await;
+            let _ = raft_handle.trigger().elect(false).await;
         }
     }
 
@@ -99,13 +99,13 @@ impl Partition {
 
     /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
     async fn enter_term(&self, term: u64) {
-        let Some(core) = self.core() else { return };
+        let Some(raft_handle) = self.raft_handle() else { return };
         // Claim a last log entry in the new term, so that the request passes Raft's up-to-date check.
         let vote = Vote { term, node: NO_REPLICA.0, committed: false };
         let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
         request.leadership_transfer = true;
         // Ignore the error: a stopped Raft task cannot vote.
-        let _ = core.vote(request).await;
+        let _ = raft_handle.vote(request).await;
     }
 
     /// Runs a pre-vote, which changes no state. Returns `None` unless a quorum grants it. Otherwise returns the term,

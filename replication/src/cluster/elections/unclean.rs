@@ -157,7 +157,7 @@ impl Partition {
     pub(crate) async fn lead_alone(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let failed =
             |error: String| ReplicationError::Storage(format!("unclean election of {self:?}: {error}"));
-        let core = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.reject())?;
+        let raft_handle = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.reject())?;
         // Raft cannot change the voters without a majority, so inject the membership entry as if a leader of a later
         // term had sent it.
         let last = self.log().last_log_id();
@@ -176,14 +176,14 @@ impl Partition {
             entries: vec![RaftEntry { log_id, payload }],
             leader_commit: Some(log_id),
         };
-        match core.append_entries(request).await.map_err(|error| failed(error.to_string()))? {
+        match raft_handle.append_entries(request).await.map_err(|error| failed(error.to_string()))? {
             AppendEntriesResponse::Success => {}
             other => return Err(failed(other.to_string())),
         }
         while self.is_online() && self.applied().0.is_none_or(|applied| applied.term < term) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        core.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
+        raft_handle.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
         self.serving().await
     }
 }
@@ -262,16 +262,16 @@ impl UncleanElections {
     /// IDs.
     async fn request_for_replicas(
         &self,
-        question: NodeRequest,
+        node_request: NodeRequest,
         head: &[u8],
         replicas: impl Iterator<Item = (i32, ReplicaId)>,
     ) -> BTreeMap<i32, Result<Bytes, Failure>> {
         let mut bodies: BTreeMap<i32, BytesMut> = BTreeMap::new();
         replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
-        let timeout = if question == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
-        let ask = async |node: i32, body: Bytes| {
+        let timeout = if node_request == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
+        let send_request = async |node: i32, body: Bytes| {
             let Some(wire) = self.context.wire.as_ref().filter(|_| node != self.context.node_id()) else {
-                return match question {
+                return match node_request {
                     NodeRequest::LeadAlone => {
                         self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
                     }
@@ -279,12 +279,16 @@ impl UncleanElections {
                 };
             };
             let address = wire.book.address_of_node(node).ok_or(Failure::Down)?;
-            wire.ask(&address, question, body, timeout).await
+            wire.send_request(&address, node_request, body, timeout).await
         };
-        join_all(bodies.into_iter().map(|(node, body)| ask(node, body.freeze()).map(move |it| (node, it))))
-            .await
-            .into_iter()
-            .collect()
+        join_all(
+            bodies
+                .into_iter()
+                .map(|(node, body)| send_request(node, body.freeze()).map(move |it| (node, it))),
+        )
+        .await
+        .into_iter()
+        .collect()
     }
 
     /// Holds unclean elections for those of these partitions that have lost their majority. A `preview` changes nothing.
@@ -323,8 +327,8 @@ impl UncleanElections {
         for (node, response) in
             self.request_for_replicas(NodeRequest::LogEnds, &[], requested.into_iter()).await
         {
-            if let Some(told) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
-                ends.extend(told);
+            if let Some(reported) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
+                ends.extend(reported);
                 responding.insert(node);
             }
         }

@@ -49,8 +49,8 @@ pub(crate) struct Plan {
     incoming: BTreeMap<i32, usize>,
     /// The next replica ID to allocate.
     next: u64,
-    /// How many more partitions may begin to move.
-    room: usize,
+    /// How many more reassignments may start.
+    remaining_moves: usize,
 }
 
 impl Plan {
@@ -69,7 +69,7 @@ impl Plan {
             large: large.map(|(replica, _)| *replica).collect(),
             incoming: BTreeMap::new(),
             next: image.next_replica(),
-            room: MAX_CONCURRENT_MOVES,
+            remaining_moves: MAX_CONCURRENT_MOVES,
         };
         for topic in image.topics.values() {
             for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
@@ -78,7 +78,7 @@ impl Plan {
                     && !plan.is_stuck(topic, partition)
                     && plan.can_move(topic, partition)
                 {
-                    plan.room = plan.room.saturating_sub(1);
+                    plan.remaining_moves = plan.remaining_moves.saturating_sub(1);
                     if plan.is_large(topic, partition) {
                         plan.expect(&topic.moving(partition).0);
                     }
@@ -191,10 +191,10 @@ impl Plan {
     /// Whether a replica is being added to a node that is lost or being decommissioned.
     fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
         let (joining, leaving) = topic.moving(partition);
-        let comes = |node: &i32| {
+        let cannot_join = |node: &i32| {
             self.presence.lost.contains(node) || self.image.node_state(*node) == NodeState::Leaves
         };
-        joining.iter().any(|node| !leaving.contains(node) && comes(node))
+        joining.iter().any(|node| !leaving.contains(node) && cannot_join(node))
     }
 
     /// Whether a majority of the original replicas is alive, which a membership change requires.
@@ -290,7 +290,7 @@ impl Plan {
 
     /// Plans an automatic move and unpins the partition. Returns `false` if a concurrency limit is reached.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
-        let (Ok(partition), 1..) = (usize::try_from(index), self.room) else { return false };
+        let (Ok(partition), 1..) = (usize::try_from(index), self.remaining_moves) else { return false };
         if self.is_large(topic, index) {
             let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
             if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
@@ -301,7 +301,7 @@ impl Plan {
         self.count(topic.id, placed, -1);
         self.count(topic.id, wanted, 1);
         self.place(topic, partition, wanted).moves.pinned.remove(&index);
-        self.room -= 1;
+        self.remaining_moves -= 1;
         true
     }
 
@@ -309,7 +309,7 @@ impl Plan {
     fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
         for topic in self.image.clone().topics.values() {
             for index in topic.indexes() {
-                if self.room == 0 {
+                if self.remaining_moves == 0 {
                     return;
                 }
                 let placed: Vec<i32> = topic.wanted_nodes(index).collect();
@@ -348,11 +348,11 @@ impl Plan {
     /// Moves replicas off decommissioning nodes and, with `also_lost`, off lost nodes.
     fn empty(&mut self, also_lost: bool) {
         let brokers = self.image.brokers.keys().copied();
-        let goes = |node: &i32| {
+        let must_drain = |node: &i32| {
             self.image.node_state(*node) == NodeState::Leaves
                 || also_lost && self.presence.lost.contains(node)
         };
-        let leaves: BTreeSet<i32> = brokers.filter(goes).collect();
+        let leaves: BTreeSet<i32> = brokers.filter(must_drain).collect();
         if leaves.is_empty() {
             return;
         }
@@ -532,7 +532,7 @@ mod tests {
 
     #[test]
     fn a_node_gets_four_large_replicas_at_a_time_and_none_on_a_full_disk() {
-        let coming = |bytes, used| {
+        let incoming = |bytes, used| {
             let holding = ReplicaStats { offsets: 0..1, bytes, compacted_upto: 0 };
             let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
             let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas };
@@ -540,8 +540,8 @@ mod tests {
             (0..3).for_each(|_| _ = plan_moves(&mut image, &survey));
             (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
         };
-        assert_eq!([coming(1 << 30, 80), coming(1 << 30, 81), coming(1000, 81)], [INCOMING, 0, 0]);
-        assert!(coming(1000, 80) >= 20);
+        assert_eq!([incoming(1 << 30, 80), incoming(1 << 30, 81), incoming(1000, 81)], [INCOMING, 0, 0]);
+        assert!(incoming(1000, 80) >= 20);
     }
 
     #[test]
@@ -627,9 +627,9 @@ mod tests {
     fn stuck_moves_do_not_use_a_slot() {
         let mut image = image();
         assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
-        let room = |presence| Plan::new(&image, presence, &Survey::default()).room;
-        assert_eq!(room(presence(&[1, 2, 3, 4, 5], &[])), MAX_CONCURRENT_MOVES - 1);
-        assert_eq!(room(presence(&[1, 2, 3, 5], &[4])), MAX_CONCURRENT_MOVES);
-        assert_eq!(room(presence(&[1, 4, 5], &[])), MAX_CONCURRENT_MOVES);
+        let remaining_moves = |presence| Plan::new(&image, presence, &Survey::default()).remaining_moves;
+        assert_eq!(remaining_moves(presence(&[1, 2, 3, 4, 5], &[])), MAX_CONCURRENT_MOVES - 1);
+        assert_eq!(remaining_moves(presence(&[1, 2, 3, 5], &[4])), MAX_CONCURRENT_MOVES);
+        assert_eq!(remaining_moves(presence(&[1, 4, 5], &[])), MAX_CONCURRENT_MOVES);
     }
 }

@@ -11,7 +11,7 @@ const MOVES: &str = "replica.moves.enable";
 const PAUSE: &str = "replica.moves.paused";
 const MAX_DISK_PERCENT: &str = "replica.moves.disk.max.percent";
 const RATE: &str = "leader.replication.throttled.rate";
-const ABSENCE: &str = "replica.absence.max.ms";
+const MAX_ABSENCE_SETTING: &str = "replica.absence.max.ms";
 const CHECKS: &str = "log.check.interval.ms";
 const CLEANER_BACKOFF: &str = "log.cleaner.backoff.ms";
 const CLEANER_MEMORY: &str = "log.cleaner.dedupe.buffer.size";
@@ -56,7 +56,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         "No replica moves automatically to a broker whose disk is fuller than this, in percent",
     ),
     TopicSetting::new(
-        ABSENCE,
+        MAX_ABSENCE_SETTING,
         SettingKind::Long { min: 1 },
         "900000",
         "Milliseconds that a broker may be down before its replicas and its metadata voter role move to other brokers",
@@ -136,7 +136,7 @@ impl MetadataImage {
 
     /// How long a node may be down before its replicas are reassigned.
     pub(super) fn max_absence(&self) -> Duration {
-        self.duration(None, ABSENCE)
+        self.duration(None, MAX_ABSENCE_SETTING)
     }
 
     /// How often closed segments are scrubbed for corruption.

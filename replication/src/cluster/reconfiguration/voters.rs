@@ -21,7 +21,7 @@ pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i
     if candidates.iter().filter(|it| is_present(it)).count() >= 3 {
         candidates.retain(is_present);
     }
-    // an even number of voters is no safer than one less
+    // an even number of voters tolerates no more failures than the odd number below it
     let count = match candidates.len() {
         5.. => 5,
         3.. => 3,

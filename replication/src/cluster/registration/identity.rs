@@ -60,7 +60,7 @@ impl Registration {
         self.membership.down_nodes().contains(&node).then_some(()).ok_or_else(|| too_early(node))
     }
 
-    /// Fails if a node's registered address gives a response that `is_holder` accepts.
+    /// Probes a node's registered address, and fails if `is_holder` recognizes the node that responds.
     async fn probe_holder(&self, node: i32, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
         if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
@@ -69,7 +69,12 @@ impl Registration {
             && let Some(known) = self.context.metadata().peer(node).filter(|it| !it.address.is_empty())
         {
             let response = wire
-                .ask(&Arc::from(&*known.address), NodeRequest::NodeHeartbeat, Bytes::new(), PROBE_TIMEOUT)
+                .send_request(
+                    &Arc::from(&*known.address),
+                    NodeRequest::NodeHeartbeat,
+                    Bytes::new(),
+                    PROBE_TIMEOUT,
+                )
                 .await;
             if node == self.context.node_id() || response.is_ok_and(|it| is_holder(&it)) {
                 return Err(Failure::Rejected(id_in_use(node, &known.address)));

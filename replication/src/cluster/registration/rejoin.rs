@@ -1,4 +1,4 @@
-//! Lets a node that lost acknowledged writes rejoin as a learner. See `Promises` for how peers detect the loss.
+//! Lets a node that lost acknowledged writes rejoin as a learner. See `LostWriteDetector` for how peers detect the loss.
 //!
 //! ```text
 //!  the node     opens no Raft group, marks itself suspect in its handshake, and may only request to rejoin
@@ -26,7 +26,7 @@ use crate::{
         placement::Plan,
     },
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo},
-    partition::replicas::{Fate, Replicas},
+    partition::replicas::{FileDisposition, Replicas},
     peers::{Failure, NodeRequest, RETRY, TIMEOUT, lost_writes::former_incarnation, unreachable},
 };
 
@@ -72,31 +72,40 @@ impl Bootstrap<'_> {
         let held: Vec<_> = groups.iter().map(|group| replicas.unopened(group)).collect();
         let own = self.wire.book.own();
         let alone = held.iter().filter(|it| it.is_alone()).map(|it| it.replica()).collect();
-        let question = RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
-        let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(question).await?;
+        let node_request =
+            RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
+        let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(node_request).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
         // Remove the old metadata replica last: while it exists, a restarted node is still suspect and rejoins again.
         let replaced = held.into_iter().filter(|it| !kept.contains(&it.replica()));
         let (last, first): (Vec<_>, Vec<_>) =
             replaced.partition(|it| METADATA_REPLICAS.contains(&it.replica().0));
         for partitions in [first, last] {
-            let ends: Vec<_> =
-                partitions.into_iter().map(|it| replicas.remove_replica(it, Fate::Replaced)).collect();
+            let ends: Vec<_> = partitions
+                .into_iter()
+                .map(|it| replicas.remove_replica(it, FileDisposition::Replaced))
+                .collect();
             futures_util::future::try_join_all(ends).await?;
         }
         self.wire.update_hello_and_reconnect(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
         Ok(metadata)
     }
 
-    async fn request_rejoin(&self, mut question: RejoinMessage) -> Result<RejoinMessage, ReplicationError> {
+    async fn request_rejoin(
+        &self,
+        mut node_request: RejoinMessage,
+    ) -> Result<RejoinMessage, ReplicationError> {
         let mut last_logged = None;
         loop {
             let (mut reasons, others, mut rejections) = (BTreeSet::new(), self.wire.book.others(), 0);
             for address in &others {
-                let response = self.wire.ask(address, NodeRequest::Rejoin, question.encode(), TIMEOUT).await;
+                let response = self
+                    .wire
+                    .send_request(address, NodeRequest::Rejoin, node_request.encode(), TIMEOUT)
+                    .await;
                 match response.and_then(RejoinMessage::decode) {
                     Ok(response) if response.is_new => return Ok(response),
-                    Ok(response) => question.metadata = response.metadata,
+                    Ok(response) => node_request.metadata = response.metadata,
                     Err(Failure::Rejected(reason)) if 2 * (rejections + 1) > others.len() => {
                         return Err(ReplicationError::Rejected(reason));
                     }
@@ -117,8 +126,8 @@ impl Bootstrap<'_> {
 
 impl Registration {
     /// On the controller: assigns new replicas to a node that lost acknowledged writes.
-    pub(crate) async fn handle_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
-        let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(question)?;
+    pub(crate) async fn handle_rejoin(&self, node_request: Bytes) -> Result<Bytes, Failure> {
+        let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(node_request)?;
         // The requester is still starting, so a non-empty heartbeat must come from another process.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;

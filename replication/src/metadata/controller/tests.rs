@@ -58,7 +58,7 @@ async fn topic_configs_change_incrementally() {
     let both = configs(&[("internal.segment.bytes", "1024"), ("retention.bytes", "2048")]);
     assert!(
         first.configs == both || second.configs == both,
-        "one change forgot the other: {first:?} {second:?}"
+        "one change overwrote the other: {first:?} {second:?}"
     );
     assert_eq!(node.metadata().topics["orders"].configs, both);
     for _ in 0..40 {
@@ -73,7 +73,7 @@ async fn topic_configs_change_incrementally() {
     assert!(matches!(rejected, Err(MetadataError::Limit(_))));
     let before = node.metadata().next_offset;
     node.alter_topic(topic, |now| Ok::<_, MetadataError>(now.clone())).await.unwrap();
-    assert_eq!(node.metadata().next_offset, before, "what changes nothing writes nothing");
+    assert_eq!(node.metadata().next_offset, before, "a no-op change writes no record");
     node.abandon();
     drop((orders, node));
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -219,7 +219,7 @@ async fn deletion_does_not_block_other_changes() {
             .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().ends_with("-delete"))
             .count()
     };
-    until("all files go", || left() == 0).await;
+    until("all files are deleted", || left() == 0).await;
     node.shutdown().await;
 }
 

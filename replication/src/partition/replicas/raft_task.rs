@@ -43,14 +43,18 @@ impl RaftSetup {
         let replica = partition.replica().0;
         let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
         let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
-        let core = Raft::new(replica, config, peers, log, machine)
+        let raft_handle = Raft::new(replica, config, peers, log, machine)
             .await
             .map_err(|error| failed("opening the Raft group", error.to_string()))?;
-        partition.attach(core.clone());
+        partition.attach(raft_handle.clone());
         if partition.is_alone() {
-            core.trigger().elect(false).await.map_err(|error| failed("electing", error.to_string()))?;
+            raft_handle
+                .trigger()
+                .elect(false)
+                .await
+                .map_err(|error| failed("electing", error.to_string()))?;
         } else if run {
-            core.runtime_config().tick(true);
+            raft_handle.runtime_config().tick(true);
         }
         Ok(())
     }
@@ -65,10 +69,10 @@ pub(super) async fn begin(
     timers: &Timers,
 ) -> Result<(), ReplicationError> {
     if timers.run
-        && let Some(core) = partition.core()
+        && let Some(raft_handle) = partition.raft_handle()
     {
         // A single voter needs no timers, and thousands of them are expensive.
-        core.runtime_config().tick(voters.len() > 1);
+        raft_handle.runtime_config().tick(voters.len() > 1);
     }
     let place = voters.iter().position(|voter| *voter == partition.replica());
     match u32::try_from(place.unwrap_or(0)).unwrap_or(0) {
@@ -89,10 +93,10 @@ pub(super) async fn begin(
 }
 
 async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), ReplicationError> {
-    let Some(core) = partition.core() else { return Ok(()) };
+    let Some(raft_handle) = partition.raft_handle() else { return Ok(()) };
     let members = voters.iter().map(|ReplicaId(voter)| (*voter, EmptyNode {})).collect::<BTreeMap<_, _>>();
     partition.starts_with(voters);
-    match core.initialize(members).await {
+    match raft_handle.initialize(members).await {
         // `NotAllowed` means that another voter has already initialized the group.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(ReplicationError::Storage(format!("initializing the Raft group: {error}"))),
@@ -101,11 +105,11 @@ async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), R
 
 /// Waits until a sole voter is serving. Returns immediately if there are other voters, since they may be down.
 pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationError> {
-    let Some(core) = partition.core() else { return partition.serving().await };
+    let Some(raft_handle) = partition.raft_handle() else { return partition.serving().await };
     if !partition.is_alone() {
         return Ok(());
     }
-    match select(pin!(partition.serving()), pin!(ended(&core))).await {
+    match select(pin!(partition.serving()), pin!(ended(&raft_handle))).await {
         Either::Left((serving, _)) => serving,
         // Prefer the partition's own error, if it has one.
         Either::Right((_, serving)) => serving.now_or_never().unwrap_or_else(|| {

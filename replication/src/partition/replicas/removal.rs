@@ -46,7 +46,7 @@ pub(crate) type Removal = Shared<BoxFuture<'static, Result<(), ReplicationError>
 
 /// What happens to a removed replica's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum FileDisposition {
     /// The replica was deleted, so its files are deleted too.
     Removed,
     /// The replica is being replaced. Its files stay in `<data>/unclaimed` until the new replica is a voter.
@@ -56,7 +56,7 @@ pub(crate) enum Fate {
     Kept,
 }
 
-impl Fate {
+impl FileDisposition {
     /// Decides what to do with the files of a replica that `image` does not assign to this node.
     pub(crate) fn of(image: &MetadataImage, partition: &Partition) -> Self {
         let topic = image.topics_by_id.get(&partition.topic_id());
@@ -84,7 +84,7 @@ pub(super) struct Leaving {
     options: NodeOptions,
     flusher: Arc<Flusher>,
     /// Pending and failed removals, by directory name.
-    ends: Mutex<HashMap<String, (Removal, Fate)>>,
+    ends: Mutex<HashMap<String, (Removal, FileDisposition)>>,
     trash: Arc<Trash>,
 }
 
@@ -95,7 +95,11 @@ impl Leaving {
     }
 
     /// Removes a replica. Requests fail with `TopicDeleted` immediately; cleanup runs in the background.
-    pub(super) fn remove_replica(self: &Arc<Self>, partition: Arc<Partition>, fate: Fate) -> Removal {
+    pub(super) fn remove_replica(
+        self: &Arc<Self>,
+        partition: Arc<Partition>,
+        disposition: FileDisposition,
+    ) -> Removal {
         partition.delete();
         let runtime = partition.lane().runtime().clone();
         let name = format!("{}-{}", partition.topic(), partition.index());
@@ -104,7 +108,7 @@ impl Leaving {
             let Some(leaving) = leaving.upgrade() else { return Err(ReplicationError::Stopping) };
             // Stop the Raft task first: nothing may follow the `Dropped` record in the WAL.
             stop_raft_tasks(std::slice::from_ref(&partition)).await;
-            let renamed = leaving.drop_replica(partition, &directory, fate).await;
+            let renamed = leaving.drop_replica(partition, &directory, disposition).await;
             match &renamed {
                 Ok(()) => _ = lock(&leaving.ends).remove(&key(&directory)),
                 Err(error) => {
@@ -114,7 +118,7 @@ impl Leaving {
             renamed
         };
         let end = end.boxed().shared();
-        lock(&self.ends).insert(key(&name), (end.clone(), fate));
+        lock(&self.ends).insert(key(&name), (end.clone(), disposition));
         runtime.spawn(end.clone());
         end
     }
@@ -124,16 +128,20 @@ impl Leaving {
         &self,
         partition: Arc<Partition>,
         directory: &str,
-        fate: Fate,
+        disposition: FileDisposition,
     ) -> Result<(), ReplicationError> {
         let replica = partition.replica();
         self.flusher.remove_partition(replica);
         let lane = Arc::clone(partition.lane());
-        if fate != Fate::Removed {
+        if disposition != FileDisposition::Removed {
             self.protect(&lane, directory).await?;
         }
         let (topic_id, index) = (partition.topic_id(), partition.index());
-        let replaced = (fate == Fate::Replaced).then_some(Replaced { topic_id, partition: index, replica });
+        let replaced = (disposition == FileDisposition::Replaced).then_some(Replaced {
+            topic_id,
+            partition: index,
+            replica,
+        });
         let aside = self.aside(directory);
         let (data_dir, name, to) = (self.options.data_dir.clone(), directory.to_owned(), aside.clone());
         let (sender, renamed) = oneshot::channel();
@@ -141,7 +149,7 @@ impl Leaving {
             partition.leave_directory();
             forget_rescued(disk, &data_dir, replica);
             // The receiver may have been dropped.
-            let _ = sender.send(clear(disk, &data_dir, &name, &to, fate, replaced));
+            let _ = sender.send(clear(disk, &data_dir, &name, &to, disposition, replaced));
         });
         if self.flusher.files().forget_damaged(replica) {
             // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable.
@@ -208,14 +216,14 @@ impl Leaving {
     /// replica's directory was renamed, and moves aside whatever is still there.
     pub(super) async fn free_directory_name(&self, directory: &str) -> Result<(), ReplicationError> {
         let before = lock(&self.ends).get(&key(directory)).cloned();
-        let fate = before.as_ref().map_or(Fate::Kept, |(_, fate)| *fate);
+        let disposition = before.as_ref().map_or(FileDisposition::Kept, |(_, disposition)| *disposition);
         if let Some((end, _)) = before
             && end.await.is_ok()
         {
             return Ok(());
         }
         let aside = self.aside(directory);
-        if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, fate, None)? {
+        if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, disposition, None)? {
             self.trash.add(aside);
         }
         lock(&self.ends).remove(&key(directory));
@@ -257,14 +265,14 @@ fn clear(
     data_dir: &Path,
     directory: &str,
     aside: &Path,
-    fate: Fate,
+    disposition: FileDisposition,
     replaced: Option<Replaced>,
 ) -> Result<bool, LogStoreError> {
     let dir = data_dir.join(directory);
     if !disk.exists(&dir).map_err(LogStoreError::io("look for", &dir))? {
         return Ok(false);
     }
-    if fate != Fate::Removed && holds_records(disk, &dir)? {
+    if disposition != FileDisposition::Removed && holds_records(disk, &dir)? {
         match replaced {
             Some(replaced) => replaced.set_aside(disk, data_dir, directory)?,
             None => set_aside(disk, data_dir, directory)?,

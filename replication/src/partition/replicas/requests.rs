@@ -51,8 +51,12 @@ impl Replicas {
                 if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
             admitted.map_err(ended)?;
         }
-        let core = core(&partition).await?;
-        core.append_entries(request).await.inspect_err(|_| partition.check(&core)).map_err(ended)
+        let raft_handle = raft_handle(&partition).await?;
+        raft_handle
+            .append_entries(request)
+            .await
+            .inspect_err(|_| partition.check(&raft_handle))
+            .map_err(ended)
     }
 
     /// Handles a vote request, or a pre-vote request if `is_pre_vote` is set.
@@ -64,7 +68,7 @@ impl Replicas {
     ) -> Reply<VoteResponse<TypeConfig>> {
         self.wait_for(replica).await;
         let partition = self.target_replica(replica, &request.vote)?;
-        let core = core(&partition).await?;
+        let raft_handle = raft_handle(&partition).await?;
         if self.is_watched(replica) {
             let last = partition.log().last_log_id().map(to_raft);
             let may_lead = request.last_log_id >= last;
@@ -83,8 +87,9 @@ impl Replicas {
                 return Ok(VoteResponse::new(vote_to_raft(vote), last, false));
             }
         }
-        let vote = if is_pre_vote { core.pre_vote(request).await } else { core.vote(request).await };
-        vote.inspect_err(|_| partition.check(&core)).map_err(ended)
+        let vote =
+            if is_pre_vote { raft_handle.pre_vote(request).await } else { raft_handle.vote(request).await };
+        vote.inspect_err(|_| partition.check(&raft_handle)).map_err(ended)
     }
 
     /// Installs a leader's snapshot.
@@ -96,7 +101,7 @@ impl Replicas {
     ) -> Reply<SnapshotResponse<TypeConfig>> {
         let partition = self.target_replica(replica, &vote)?;
         self.check_leader(&partition, &vote, snapshot.meta.last_log_id.iter().map(from_raft))?;
-        core(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
+        raft_handle(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
     }
 
     /// Takes a replica offline if the leader's log IDs conflict with its committed entries.
@@ -112,13 +117,13 @@ impl Replicas {
     }
 
     /// Handles a leadership transfer request, whose target may be this replica or another.
-    pub(crate) async fn hand_over(
+    pub(crate) async fn transfer_leadership(
         &self,
         replica: ReplicaId,
         request: TransferLeaderRequest<TypeConfig>,
     ) -> Reply<()> {
         let partition = self.target_replica(replica, request.from_leader())?;
-        match core(&partition).await?.handle_transfer_leader(request).await.map_err(ended)? {
+        match raft_handle(&partition).await?.handle_transfer_leader(request).await.map_err(ended)? {
             Ok(()) => Ok(()),
             Err(error) => Err(rejected(error.to_string())),
         }
@@ -158,7 +163,7 @@ fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) 
     new.map(|entry| entry.payload.size() as u64).sum()
 }
 
-async fn core(partition: &Arc<Partition>) -> Reply<Awake<'_>> {
+async fn raft_handle(partition: &Arc<Partition>) -> Reply<Awake<'_>> {
     partition.awake().await.ok_or_else(|| not_open(partition.replica()))
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct LeanQueue;
 struct Shared<T> {
     state: Mutex<State<T>>,
     /// A permit for each message that still fits. Closed once the receiver is dropped.
-    room: Semaphore,
+    permits: Semaphore,
 }
 
 struct State<T> {
@@ -50,17 +50,17 @@ impl Mpsc for LeanQueue {
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
         let state = Mutex::new(State { messages: VecDeque::new(), senders: 1, receiver: None });
-        let shared = Arc::new(Shared { state, room: Semaphore::new(buffer) });
+        let shared = Arc::new(Shared { state, permits: Semaphore::new(buffer) });
         (Sender(Arc::clone(&shared)), Receiver(shared))
     }
 }
 
 impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let Ok(room) = self.0.room.acquire().await else { return Err(SendError(message)) };
-        room.forget();
+        let Ok(permits) = self.0.permits.acquire().await else { return Err(SendError(message)) };
+        permits.forget();
         let mut state = lock(&self.0.state);
-        if self.0.room.is_closed() {
+        if self.0.permits.is_closed() {
             return Err(SendError(message));
         }
         if state.messages.capacity() == 0 {
@@ -117,7 +117,7 @@ impl<T> Receiver<T> {
         let mut state = lock(&self.0.state);
         if let Some(message) = state.messages.pop_front() {
             drop(state);
-            self.0.room.add_permits(1);
+            self.0.permits.add_permits(1);
             return Ok(message);
         }
         if state.senders == 0 {
@@ -146,7 +146,7 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.room.close();
+        self.0.permits.close();
         let mut state = lock(&self.0.state);
         let left = (mem::take(&mut state.messages), state.receiver.take());
         drop(state);

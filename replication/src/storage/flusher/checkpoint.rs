@@ -23,15 +23,17 @@ const RESERVE_BESIDE_CHECKPOINT_AT: u64 = 50;
 
 impl Flusher {
     /// Starts creating the next WAL file and starts a checkpoint, if either is due.
-    pub(super) fn make_room(self: &Arc<Self>, durable: &mut Durable) {
+    pub(super) fn ensure_space(self: &Arc<Self>, durable: &mut Durable) {
         let may_grow = durable.grow_after.is_none_or(|after| (self.monotonic)() >= after);
         // After a write burst larger than the WAL, grow the WAL to fit a similar burst.
         let load = self.files.last_burst_bytes().filter(|bytes| *bytes > durable.wal.baseline_bytes());
         if let Some(bytes) = load {
             durable.wal.expect_load(bytes);
         }
-        let whole =
-            load.is_some() && !durable.wal.is_whole() && !durable.wal.is_growing() && self.space.is_ample();
+        let whole = load.is_some()
+            && !durable.wal.is_whole()
+            && !durable.wal.is_growing()
+            && self.space.has_space_for_wal_growth();
         let is_light = (self.monotonic)().saturating_sub(durable.checkpoint_begun) >= self.tuning.idle_after;
         if is_light && durable.wal.has_full_file() && self.may_checkpoint(durable) && !self.files.is_busy() {
             // Checkpoint regularly even under light load, so that WAL files are reused.
@@ -41,27 +43,27 @@ impl Flusher {
             true => RESERVE_BESIDE_CHECKPOINT_AT,
             false => RESERVE_AT,
         };
-        let grows = whole || durable.waits_for_room || durable.wal.needs_reserve(reserve_at);
+        let grows = whole || durable.waits_for_space || durable.wal.needs_reserve(reserve_at);
         if grows
             && may_grow
             && let Some(file) = durable.wal.next_file(whole)
         {
             let this = Arc::clone(self);
-            let making = self.files.make_wal_file(file, whole, move |made| {
+            let creating = self.files.create_wal_file(file, whole, move |made| {
                 let mut durable = lock(&this.durable);
                 match made {
                     Ok(file) => {
                         durable.grow_after = None;
                         durable.wal.add(Some(file));
                         if !this.is_ending() {
-                            this.make_room(&mut durable);
+                            this.ensure_space(&mut durable);
                         }
                     }
                     Err(error) => this.growth_failed(&mut durable, &error),
                 }
-                this.room.notify_all();
+                this.space_available.notify_all();
             });
-            if let Err(error) = making {
+            if let Err(error) = creating {
                 self.growth_failed(durable, &error);
             }
         }
@@ -185,7 +187,7 @@ impl Flusher {
                     durable.wal.release_to(position);
                     if !this.is_ending() {
                         // Re-evaluate the WAL size: the load may have changed during the checkpoint.
-                        this.make_room(&mut durable);
+                        this.ensure_space(&mut durable);
                         if std::mem::take(&mut durable.is_idle) && !this.files.is_busy() {
                             this.shrink(&mut durable);
                         }
@@ -200,7 +202,7 @@ impl Flusher {
                     this.files.remove(&durable.wal.shrink_to(files - 1));
                 }
             }
-            this.room.notify_all();
+            this.space_available.notify_all();
         });
     }
 
@@ -210,10 +212,10 @@ impl Flusher {
         mut durable: MutexGuard<'a, Durable>,
     ) -> MutexGuard<'a, Durable> {
         while durable.checkpointing {
-            self.files.hurry(true);
-            durable = wait(&self.room, durable);
+            self.files.set_unthrottled(true);
+            durable = wait(&self.space_available, durable);
         }
-        self.files.hurry(false);
+        self.files.set_unthrottled(false);
         durable
     }
 
@@ -223,7 +225,7 @@ impl Flusher {
         lock(&self.durable).checkpointing
     }
 
-    /// Whether a round of this many bytes would have to wait for a file or a checkpoint.
+    /// Whether a WAL write of this size must wait for a new WAL file or a checkpoint.
     #[cfg(test)]
     pub(crate) fn is_full(&self, bytes: usize) -> bool {
         !lock(&self.durable).wal.has_room(bytes)

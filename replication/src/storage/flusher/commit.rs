@@ -23,7 +23,7 @@ pub(crate) enum Finished {
         next_offset: i64,
         callback: Option<IOFlushed<TypeConfig>>,
     },
-    /// Notifies a caller that waits for the round.
+    /// Notifies a caller that is waiting for the group commit.
     Signal(oneshot::Sender<()>),
 }
 
@@ -145,8 +145,8 @@ impl Flusher {
         let bytes = round.builder.padded_len();
         let mut waited = false;
         while !durable.wal.has_room(bytes) {
-            durable.waits_for_room = true;
-            self.make_room(&mut durable);
+            durable.waits_for_space = true;
+            self.ensure_space(&mut durable);
             let wal = &durable.wal;
             if !wal.is_growing() && wal.has_full_file() && self.may_checkpoint(&durable) {
                 // The WAL cannot grow, so force a checkpoint to free a file.
@@ -156,14 +156,14 @@ impl Flusher {
                 // the disk is full: the waiting round was never acknowledged, so it may be dropped
                 return Ok(false);
             }
-            self.files.hurry(true);
+            self.files.set_unthrottled(true);
             waited = true;
             // Wait for a new file or a finished checkpoint. On timeout, try again to grow the WAL.
-            durable = wait_for(&self.room, durable, RETRY_BACKOFF);
+            durable = wait_for(&self.space_available, durable, RETRY_BACKOFF);
         }
         if waited {
-            durable.waits_for_room = false;
-            self.files.hurry(false);
+            durable.waits_for_space = false;
+            self.files.set_unthrottled(false);
         }
         self.fold(&mut durable, round);
         if round.builder.is_empty() {
@@ -182,7 +182,7 @@ impl Flusher {
         self.rounds.fetch_add(1, Ordering::Relaxed);
         self.round_total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         round.records.clear();
-        self.make_room(&mut durable);
+        self.ensure_space(&mut durable);
         if durable.wal.files() > IDLE_WAL_FILES {
             self.files.schedule_idle_check(self.tuning.idle_after);
         }

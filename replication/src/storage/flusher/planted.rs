@@ -9,7 +9,6 @@ use tokio::sync::oneshot;
 use super::{Flusher, commit::Finished, queue::AfterDurable, round::Round};
 use crate::{lock, storage::background::Job, wait};
 
-/// The planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
     None,
@@ -36,8 +35,8 @@ impl Flusher {
     pub(super) fn sync_late(self: &Arc<Self>, round: &mut Round) -> Result<(), LogStoreError> {
         let mut durable = lock(&self.durable);
         while !durable.wal.has_room(round.builder.padded_len()) {
-            self.make_room(&mut durable);
-            durable = wait(&self.room, durable);
+            self.ensure_space(&mut durable);
+            durable = wait(&self.space_available, durable);
         }
         durable.wal.write_overtaking(&mut round.builder)?;
         let written = std::mem::replace(round, Round::new(durable.wal.builder()));
@@ -53,7 +52,7 @@ impl Flusher {
             }
             self.respond(&mut written);
         }
-        self.make_room(&mut durable);
+        self.ensure_space(&mut durable);
         Ok(())
     }
 

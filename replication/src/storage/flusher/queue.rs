@@ -189,13 +189,13 @@ struct QueueState {
     /// Total entries of `work`.
     entries: usize,
     estimate: LingerEstimate,
-    /// Number of entries that the gatherer waits for before it syncs its round; 0 if it does not wait.
+    /// The number of entries that the next group commit lingers for; 0 if it does not linger.
     wanted: usize,
     /// Whether a thread is gathering work for the next round.
     gatherer: bool,
     /// Whether the gathering thread is waiting for work or for the previous round.
     gatherer_waits: bool,
-    /// A round is being written and synced.
+    /// Whether a group commit is being written and synced.
     syncing: bool,
     stopping: bool,
     /// A write or a sync failed: all work is dropped.
@@ -246,7 +246,7 @@ impl LingerEstimate {
         self.linger = took.min(MAX_LINGER);
     }
 
-    /// How many more entries the round should wait for.
+    /// How many more entries the group commit should wait for.
     fn missing(&self, gathered: &Gathered) -> usize {
         if self.expected > FEW_ENTRIES || gathered.bytes >= EARLY_BYTES {
             return 0;
@@ -271,7 +271,7 @@ impl Queue {
         self.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let mut state = lock(&self.state);
         if state.dead {
-            // the dropped work notifies no one, and so nothing is acknowledged
+            // dropping the work skips its callbacks, so nothing is acknowledged
             return;
         }
         state.entries += work.iter().map(Work::entries).sum::<usize>();
@@ -447,7 +447,7 @@ mod tests {
         assert_eq!((missing(&estimate, 2), missing(&estimate, 4)), (2, 0));
         assert_eq!(estimate.linger, took);
         estimate.synced(3, 0, 20 * MAX_LINGER);
-        assert_eq!(missing(&estimate, 3), 0, "who did not come in time is not waited for again");
+        assert_eq!(missing(&estimate, 3), 0, "a late producer is not waited for again");
         assert_eq!(estimate.linger, MAX_LINGER);
         // all producers but one stop
         estimate.synced(1, 0, took);

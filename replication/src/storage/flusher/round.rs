@@ -39,7 +39,7 @@ pub(super) struct Round {
     pub(super) completion_index: HashMap<ReplicaId, usize>,
     /// Other actions to run once the round is durable, as (lane, replica, action).
     pub(super) after: Vec<(usize, Option<ReplicaId>, AfterDurable)>,
-    /// How long it took to sync the segments that the round refers to.
+    /// Time spent syncing the segments whose batches this WAL round stores by reference.
     pub(super) placing: Duration,
 }
 

@@ -38,7 +38,7 @@ const FAST: u64 = 500 << 20;
 /// Minimum WAL round size for sampling disk throughput. Smaller rounds are dominated by fsync latency.
 const MIN_SAMPLE_BYTES: u64 = 512 << 10;
 
-/// Number of rounds over which the speed is averaged.
+/// The number of group commits over which disk throughput is averaged.
 const AVERAGED: u64 = 16;
 
 /// Minimum total bytes per WAL round for storing batches by reference. Below this, inlining gives a synchronous
@@ -89,7 +89,7 @@ impl Syncs {
 /// Fsyncs the segments that a WAL round references, one round at a time. Helper threads start on first use.
 pub(super) struct SegmentSyncer {
     fatal: Fatal,
-    /// Whether segments were synced for the previous round.
+    /// Whether the previous group commit synced any segments.
     placed: AtomicBool,
     /// Moving average of durable write throughput, in bytes per second; 0 if unknown.
     rate: AtomicU64,
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "nothing is known");
         syncer.note_round(MIN_SAMPLE_BYTES - 1, millisecond / 100);
         syncer.note_round(8 << 20, Duration::ZERO);
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "neither tells");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "neither sample is conclusive");
         syncer.note_round(1 << 20, millisecond);
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST, "1 GiB/s");
         syncer.note_round(1 << 20, 100 * millisecond);

@@ -49,7 +49,7 @@ impl Flusher {
     }
 }
 
-/// Returns whether there may be more to wipe.
+/// Zeroes one chunk of checkpointed WAL data. Returns whether more may remain.
 pub(super) fn wipe_chunk(durable: &mut Durable) -> bool {
     durable.wal.wipe_chunk().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to wipe old records from the write-ahead log; will retry");

@@ -188,15 +188,15 @@ impl Cluster {
             }
             Fault::RaftTasksCrash => {
                 let node = self.node(at);
-                for core in node
+                for raft_handle in node
                     .context
                     .replicas
                     .partitions()
                     .iter()
                     .chain([&node.context.metadata])
-                    .filter_map(|it| it.core())
+                    .filter_map(|it| it.raft_handle())
                 {
-                    core.shutdown().await.unwrap();
+                    raft_handle.shutdown().await.unwrap();
                 }
             }
         }
@@ -265,7 +265,7 @@ impl Cluster {
         (0..self.members.len()).for_each(|at| self.scrub(at));
         for _ in 0..600 {
             let nodes = || self.members.iter().flat_map(|member| &member.node);
-            let is_well = |node: &Arc<Node>| {
+            let is_healthy = |node: &Arc<Node>| {
                 let is_in_sync = |(topic, index, partition): &(
                     Arc<crate::metadata::TopicInfo>,
                     i32,
@@ -286,7 +286,7 @@ impl Cluster {
                     && voters.iter().all(is_current)
                     && node.partitions().iter().all(is_in_sync)
             };
-            if nodes().all(is_well) {
+            if nodes().all(is_healthy) {
                 return;
             }
             sleep_ms(100).await;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use log_store::{data_directory::PROMISES, unclaimed::UNCLAIMED};
+use log_store::{data_directory::PEER_PROGRESS_FILE, unclaimed::UNCLAIMED};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, timeout};
 
@@ -44,7 +44,10 @@ impl Cluster {
 
     async fn move_controller(&self, from: usize, to: usize) {
         let successor = (self.members[to].id, self.node(to).context.metadata.replica());
-        self.node(from).elections.hand_over(Arc::clone(&self.node(from).context.metadata), successor).await;
+        self.node(from)
+            .elections
+            .transfer_leadership(Arc::clone(&self.node(from).context.metadata), successor)
+            .await;
         sleep_ms(500).await;
     }
 
@@ -103,7 +106,7 @@ fn a_leader_with_a_broken_network_is_replaced() {
 /// The leader is unreachable, but its outbound connections work and clients keep appending, so a candidate's log is
 /// always behind the voter's.
 #[test]
-fn a_busy_leader_that_no_node_reaches_hands_over() {
+fn an_unreachable_busy_leader_transfers_leadership() {
     on_virtual_time(async {
         let (cluster, [leader, second, third]) = Cluster::led_by_controller(94).await;
         let (partition, id) = (cluster.wait_for_leader(0).await, cluster.members[leader].id);
@@ -154,7 +157,7 @@ fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
             sleep_ms(50).await;
             assert!(
                 partition.vote() == before || partition.vote().unwrap().node != partition.replica().0,
-                "it has stood"
+                "it has campaigned"
             );
         }
         cluster.slow_down(&[], Duration::ZERO);
@@ -266,7 +269,11 @@ fn a_new_leader_with_a_long_log_is_not_deposed() {
         cluster.network.delay_transfers(Duration::from_millis(60));
         let new = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
         let (epoch, begun) = (old.offsets().unwrap().epoch, Instant::now());
-        cluster.node(leader).elections.hand_over(old, (cluster.members[other].id, new.replica())).await;
+        cluster
+            .node(leader)
+            .elections
+            .transfer_leadership(old, (cluster.members[other].id, new.replica()))
+            .await;
         assert_eq!(cluster.wait_for_leader(0).await.offsets().unwrap().epoch, epoch + 1);
         assert!(begun.elapsed() > SECOND, "the probes took only {:?}", begun.elapsed());
         drop(new);
@@ -282,10 +289,10 @@ fn crashed_raft_tasks_are_restarted() {
     on_virtual_time(async {
         let (cluster, [_, follower, _]) = Cluster::led_by_controller(70).await;
         let replica = cluster.node(follower).partition(cluster.topics[0].id, 0).unwrap();
-        let core = replica.awake().await.unwrap();
-        core.shutdown().await.unwrap();
+        let raft_handle = replica.awake().await.unwrap();
+        raft_handle.shutdown().await.unwrap();
         sleep_ms(8000).await;
-        drop(core);
+        drop(raft_handle);
         assert!(replica.awake().await.unwrap().is_initialized().await.unwrap());
         cluster.end().await;
     });
@@ -344,7 +351,7 @@ fn a_silent_connection_for_forwarded_requests_is_replaced() {
 }
 
 #[test]
-fn nodes_that_hear_the_metadata_quorum_are_not_cut_off() {
+fn nodes_that_reach_the_metadata_quorum_are_not_cut_off() {
     on_virtual_time(async {
         let (mut cluster, _) = Cluster::led_by_controller(93).await;
         cluster.members.push(Member::new(4));
@@ -364,7 +371,7 @@ fn nodes_that_hear_the_metadata_quorum_are_not_cut_off() {
 
 /// The link between the controller and one node is cut. They reach each other through the third node, and directly again afterwards.
 #[test]
-fn a_cut_link_is_bridged() {
+fn a_cut_link_is_relayed() {
     on_virtual_time(async {
         let (cluster, [controller, far, _]) = Cluster::led_by_controller(72).await;
         let (controller, far) = (cluster.node(controller), cluster.node(far));
@@ -505,7 +512,7 @@ fn a_demoted_controller_is_replaced() {
         let mut voters: BTreeSet<u64> = metadata.voters();
         voters.remove(&metadata.replica().0);
         metadata
-            .core()
+            .raft_handle()
             .unwrap()
             .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
             .await
@@ -578,7 +585,7 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
 #[test]
 fn a_follower_catches_up_although_retention_runs_often() {
     on_virtual_time(async {
-        let (cluster, [_, away, _]) = Cluster::led_by_controller(87).await;
+        let (cluster, [_, offline, _]) = Cluster::led_by_controller(87).await;
         let leader = cluster.wait_for_leader(0).await;
         let traffic = async {
             for round in 0.. {
@@ -592,7 +599,7 @@ fn a_follower_catches_up_although_retention_runs_often() {
         let returns = async {
             let rejects = |it| {
                 cluster
-                    .node(away)
+                    .node(offline)
                     .context
                     .wire
                     .as_ref()
@@ -712,7 +719,7 @@ fn a_reassignment_keeps_an_intact_replica() {
         let intact = cluster.node(second).partition(topic, 0).expect("the intact replica is kept");
         let epoch = intact.offsets().expect("it leads").epoch;
         sleep_ms(10_000).await;
-        assert_eq!(intact.offsets().unwrap().epoch, epoch, "it goes on leading");
+        assert_eq!(intact.offsets().unwrap().epoch, epoch, "it remains the leader");
         drop(intact);
         // The documented fix: reassign the partition away from the node, then back.
         reassign(&cluster, &ids[1..]).await;
@@ -832,7 +839,7 @@ fn a_replica_that_diverged_keeps_its_files() {
         cluster.node(witness).context.flusher.checkpoint_now();
         for at in order {
             cluster.crash_node(at, CrashKind::PowerCut).await;
-            _ = fs::remove_file(cluster.members[at].dir.path().join(PROMISES));
+            _ = fs::remove_file(cluster.members[at].dir.path().join(PEER_PROGRESS_FILE));
         }
         cluster.restore_backup(leader, &kept).await;
         cluster.start_nodes(vec![leader, lagging]).await;

@@ -18,14 +18,14 @@ use openraft::{
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{SeededRng, wires::Arriving};
+use super::{SeededRng, wires::IncomingConnections};
 use crate::{
     Partition, lock,
     partition::replicas::Replicas,
     raft::{
         entry::{Payload, RaftEntry, TypeConfig},
         snapshot::SnapshotContents,
-        transport::{Answer, Target, Transport},
+        transport::{RpcFuture, Target, Transport},
     },
 };
 
@@ -73,7 +73,7 @@ struct State {
     /// How many requests arrived.
     requests: u64,
     /// The listener of each running node.
-    ports: BTreeMap<i32, Arriving>,
+    ports: BTreeMap<i32, IncomingConnections>,
 }
 
 impl Network {
@@ -95,11 +95,11 @@ impl Network {
         state.ports.remove(&node);
     }
 
-    pub(super) fn open_port(&self, node: i32, port: Arriving) {
+    pub(super) fn open_port(&self, node: i32, port: IncomingConnections) {
         lock(&self.state).ports.insert(node, port);
     }
 
-    pub(super) fn port(&self, node: i32) -> Option<Arriving> {
+    pub(super) fn port(&self, node: i32) -> Option<IncomingConnections> {
         lock(&self.state).ports.get(&node).cloned()
     }
 
@@ -258,20 +258,20 @@ impl Network {
 }
 
 /// One node incarnation's Raft transport over the simulated network.
-pub(super) struct Wire {
+pub(super) struct SimulatedTransport {
     pub(super) node: i32,
     pub(super) network: Arc<Network>,
 }
 
-impl fmt::Debug for Wire {
+impl fmt::Debug for SimulatedTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Wire").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("SimulatedTransport").field("node", &self.node).finish_non_exhaustive()
     }
 }
 
-impl Wire {
+impl SimulatedTransport {
     /// Occasionally delivers a duplicate of a request much later.
-    fn repeat<F>(&self, peer: ReplicaId, ask: impl FnOnce(Arc<Replicas>) -> F + Send + 'static)
+    fn repeat<F>(&self, peer: ReplicaId, rpc: impl FnOnce(Arc<Replicas>) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -284,17 +284,17 @@ impl Wire {
             tokio::time::sleep(late).await;
             let to = lock(&network.state).places.get(&peer).copied();
             if let Some(replicas) = to.and_then(|to| network.connects(from, to)) {
-                ask(replicas).await;
+                rpc(replicas).await;
             }
         });
     }
 
-    /// Simulates an RPC: runs `ask` on the peer's node and returns the result.
-    fn ask<T, F>(
+    /// Simulates an RPC: runs `rpc` on the peer's node and returns the result.
+    fn rpc<T, F>(
         &self,
         peer: ReplicaId,
-        ask: impl FnOnce(Arc<Replicas>) -> F + Send + 'static,
-    ) -> Answer<'_, T>
+        rpc: impl FnOnce(Arc<Replicas>) -> F + Send + 'static,
+    ) -> RpcFuture<'_, T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Unreachable<TypeConfig>>> + Send + 'static,
@@ -307,7 +307,7 @@ impl Wire {
             if let Some(replicas) = network.connects(from, to).filter(|_| !network.loses()) {
                 lock(&network.state).requests += 1;
                 // Spawned, so that the peer finishes the request even if this node dies.
-                let response = tokio::spawn(ask(replicas)).await;
+                let response = tokio::spawn(rpc(replicas)).await;
                 let slow = lock(&network.state).slow;
                 if let Some((_, time)) = slow.filter(|(node, _)| *node == to) {
                     tokio::time::sleep(time).await;
@@ -321,7 +321,7 @@ impl Wire {
                 }
             }
             tokio::time::sleep(RPC_TIMEOUT).await;
-            Err(Unreachable::new(&AnyError::error(format!("no answer from node {to}"))))
+            Err(Unreachable::new(&AnyError::error(format!("no response from node {to}"))))
         }
         .boxed()
     }
@@ -346,16 +346,16 @@ fn again(request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequ
     Some(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-impl Transport for Wire {
+impl Transport for SimulatedTransport {
     fn append(
         &self,
         Target { replica: peer, .. }: Target,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>> {
         if let Some(again) = again(&request) {
             self.repeat(peer, async move |node| drop(node.append(peer, again, |_| false).await));
         }
-        self.ask(peer, async move |node| node.append(peer, request, |_| false).await)
+        self.rpc(peer, async move |node| node.append(peer, request, |_| false).await)
     }
 
     fn vote(
@@ -363,10 +363,10 @@ impl Transport for Wire {
         Target { replica: peer, .. }: Target,
         request: VoteRequest<TypeConfig>,
         before: bool,
-    ) -> Answer<'_, VoteResponse<TypeConfig>> {
+    ) -> RpcFuture<'_, VoteResponse<TypeConfig>> {
         let again = request.clone();
         self.repeat(peer, async move |node| drop(node.vote(peer, again, before).await));
-        self.ask(peer, async move |node| node.vote(peer, request, before).await)
+        self.rpc(peer, async move |node| node.vote(peer, request, before).await)
     }
 
     fn snapshot(
@@ -374,7 +374,7 @@ impl Transport for Wire {
         Target { replica: peer, .. }: Target,
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
-    ) -> Answer<'_, SnapshotResponse<TypeConfig>> {
-        self.ask(peer, async move |node| node.install(peer, vote, snapshot).await)
+    ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>> {
+        self.rpc(peer, async move |node| node.install(peer, vote, snapshot).await)
     }
 }

@@ -68,7 +68,7 @@ fn idle_followers_hibernate_until_needed() {
             append(&cluster.wait_for_leader(0).await, 7, sequence..sequence + 1).await;
             sleep_ms(3000).await;
             let replicas = cluster.network.replicas(cluster.topics[0].id);
-            assert_eq!(replicas.iter().filter(|replica| replica.core().is_none()).count(), 2);
+            assert_eq!(replicas.iter().filter(|replica| replica.raft_handle().is_none()).count(), 2);
         }
         let at = cluster.node_of(&*cluster.wait_for_leader(0).await);
         cluster.crash_node(at, CrashKind::PowerCut).await;
@@ -108,8 +108,8 @@ fn a_snapshot_includes_producer_state() {
         let mut cluster = Cluster::start(3, 3).await;
         let leader = cluster.wait_for_leader(0).await;
         append(&leader, 7, 0..10).await;
-        let away = (cluster.node_of(&leader) + 1) % 3;
-        cluster.crash_node(away, CrashKind::Killed).await;
+        let offline = (cluster.node_of(&leader) + 1) % 3;
+        cluster.crash_node(offline, CrashKind::Killed).await;
         append(&leader, 7, 10..100).await;
         append(&leader, 8, 0..100).await;
         // Offset 185 is in the middle of a segment, so the snapshot ends before that segment.
@@ -149,17 +149,17 @@ fn an_interrupted_snapshot_is_resent() {
     on_virtual_time(async {
         let mut cluster = Cluster::start(11, 3).await;
         let leader = cluster.wait_for_leader(0).await;
-        let away = (cluster.node_of(&leader) + 1) % 3;
+        let offline = (cluster.node_of(&leader) + 1) % 3;
         for step in 0..25 {
-            cluster.crash_node(away, CrashKind::PowerCut).await;
+            cluster.crash_node(offline, CrashKind::PowerCut).await;
             append(&leader, 7, 60 * step..60 * (step + 1)).await;
             leader.trim(-1).await.unwrap();
             // Wait until openraft notices that the replica is unreachable.
             sleep_ms(3000).await;
-            cluster.start_node(away).await;
+            cluster.start_node(offline).await;
             sleep_ms(step as u64 * 4).await;
         }
-        cluster.crash_node(away, CrashKind::PowerCut).await;
+        cluster.crash_node(offline, CrashKind::PowerCut).await;
         cluster.heal().await;
         append(&leader, 7, 1500..1501).await;
         cluster.agree().await;
@@ -495,7 +495,7 @@ fn a_cluster_moves_to_other_nodes() {
             }
             tokio::time::timeout(Duration::from_secs(120), node.wait_until_decommissioned())
                 .await
-                .expect("it is taken out");
+                .expect("the node is decommissioned");
             drop(node);
             cluster.crash_node(gone, CrashKind::Killed).await;
             for sequence in gone as i32 * 10..gone as i32 * 10 + 10 {

@@ -22,7 +22,7 @@ const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 const CORRUPT_ONE_IN: u64 = 5000;
 
 /// The channel that delivers incoming connections to a node's listener.
-pub(super) type Arriving = mpsc::UnboundedSender<Box<dyn Stream>>;
+pub(super) type IncomingConnections = mpsc::UnboundedSender<Box<dyn Stream>>;
 
 /// One node incarnation's endpoint for opening and accepting simulated connections.
 pub(super) struct Port {

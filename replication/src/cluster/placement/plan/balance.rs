@@ -163,7 +163,7 @@ struct Item<'a> {
 enum Kind {
     /// Move a replica to balance replicas.
     Replica,
-    /// Another replica becomes the preferred leader. No record is copied.
+    /// Another replica becomes the preferred leader, which moves no data.
     Leader,
     /// Move a replica only to balance leaders.
     ReplicaToLead,
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_even_out_without_copies() {
+    fn leaders_are_balanced_without_moving_data() {
         let (placed, copied) = converged("   ", vec![vec![1, 2, 3]; 300], &[], &[]);
         let leads = [1, 2, 3].map(|node| placed.iter().filter(|it| it[0] == node).count());
         assert!(copied == 0 && leads.iter().all(|count| (90..=110).contains(count)), "{leads:?}");
