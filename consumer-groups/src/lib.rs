@@ -23,6 +23,7 @@
 
 pub mod assigned;
 pub mod classic;
+pub mod consumer_protocol;
 pub mod coordinator;
 mod deadlines;
 pub mod error;

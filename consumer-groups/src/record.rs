@@ -275,15 +275,6 @@ impl GroupMetadata {
     }
 }
 
-/// Parses the topics from a `consumer` protocol subscription, reading only the prefix common to all versions
-/// (`int16 version, array of string`). Returns `None` if it is malformed.
-pub(crate) fn subscribed_topics(metadata: &[u8]) -> Option<Vec<Arc<str>>> {
-    let mut reader = Reader::new("a subscription", metadata);
-    reader.int16().ok()?;
-    let count = reader.array().ok()?;
-    (0..count).map(|_| reader.string().ok()).collect()
-}
-
 pub(crate) fn put_string(out: &mut BytesMut, text: &str) {
     // Group IDs, member IDs and metadata all arrive in request strings with the same or a lower length limit.
     assert!(
@@ -575,7 +566,7 @@ mod tests {
             bytes[flip] ^= 0x80;
             let _ = GroupMetadata::decode(&bytes);
             let _ = (GroupMetadata::decode(&junk), CommittedOffset::decode(&junk), Key::decode(&junk));
-            let _ = subscribed_topics(&junk);
+            let _ = crate::consumer_protocol::subscribed_topics(&junk);
         }
     }
 }

@@ -6,15 +6,16 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::{
     AssignedGroup, Catalog, Kind, Member, MemberHeartbeat, PartitionId, Subscription, stored::Classic,
 };
 use crate::{
-    GroupError, RecordError, State,
+    GroupError, State,
     classic::{ClassicGroup, GroupContext},
-    record::{GroupMetadata, MemberMetadata, Reader, put_string},
+    consumer_protocol::{TopicPartitions, decode_assignment, decode_subscription, encode_assignment},
+    record::{GroupMetadata, MemberMetadata},
     request::{Heartbeat, JoinGroup, JoinedGroup, LeavingMember, RebalanceCause, SyncGroup, SyncedGroup},
 };
 
@@ -33,13 +34,12 @@ impl AssignedGroup {
         let mut claims = Vec::new();
         for old in members {
             let protocols = classic.protocols_of(&old.member_id);
-            let (names, mut owned) = read_subscription(&protocols.first()?.1, context.catalog).ok()?;
+            let (names, mut owned) = read_subscription(&protocols.first()?.1, context.catalog)?;
             claims.push((Arc::clone(&old.member_id), owned.clone()));
             if !old.assignment.is_empty() {
-                let mut reader = Reader::new("an assignment", &old.assignment);
-                reader.int16().ok()?;
-                owned = read_partitions(&mut reader, context.catalog).ok()?;
-                reader.bytes().ok().filter(Bytes::is_empty)?;
+                let (assigned, user_data) = decode_assignment(&old.assignment)?;
+                user_data.filter(Bytes::is_empty)?;
+                owned = existing_partitions(assigned, context.catalog);
             } else if classic.state() == State::Stable {
                 owned.clear();
             }
@@ -118,7 +118,7 @@ impl AssignedGroup {
         let common = join.protocols.iter().find(|(name, _)| fits && self.all_support(name));
         let (protocol, metadata) = common.ok_or(GroupError::InconsistentProtocol)?;
         let (names, owned) =
-            read_subscription(metadata, context.catalog).map_err(|_| GroupError::InconsistentProtocol)?;
+            read_subscription(metadata, context.catalog).ok_or(GroupError::InconsistentProtocol)?;
         let bytes = join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
         if bytes > context.config.max_record_bytes / 2 {
             return Err(GroupError::GroupTooLarge { bytes });
@@ -234,45 +234,26 @@ impl Classic {
 fn read_subscription(
     bytes: &[u8],
     catalog: &dyn Catalog,
-) -> Result<(BTreeSet<String>, BTreeSet<PartitionId>), RecordError> {
-    let mut reader = Reader::new("a subscription", bytes);
-    let version = reader.int16()?;
-    let names = (0..reader.array()?).map(|_| Ok(reader.string()?.to_string())).collect::<Result<_, _>>()?;
-    reader.bytes()?;
-    Ok((names, if version >= 1 { read_partitions(&mut reader, catalog)? } else { BTreeSet::new() }))
+) -> Option<(BTreeSet<String>, BTreeSet<PartitionId>)> {
+    let (names, owned) = decode_subscription(bytes)?;
+    Some((names.iter().map(ToString::to_string).collect(), existing_partitions(owned, catalog)))
 }
 
-fn read_partitions(
-    reader: &mut Reader<'_>,
-    catalog: &dyn Catalog,
-) -> Result<BTreeSet<PartitionId>, RecordError> {
-    let mut partitions = BTreeSet::new();
-    for _ in 0..reader.array()? {
-        let topic = catalog.topic(&reader.string()?);
-        for _ in 0..reader.array()? {
-            let index = reader.int32()?;
-            partitions
-                .extend(topic.filter(|(_, count)| (0..*count).contains(&index)).map(|(id, _)| (id, index)));
-        }
+fn existing_partitions(topics: TopicPartitions, catalog: &dyn Catalog) -> BTreeSet<PartitionId> {
+    let mut existing = BTreeSet::new();
+    for (name, partitions) in topics {
+        let Some((id, count)) = catalog.topic(&name) else { continue };
+        existing.extend(
+            partitions.into_iter().filter(|index| (0..count).contains(index)).map(|index| (id, index)),
+        );
     }
-    Ok(partitions)
+    existing
 }
 
-/// Encodes the member's assignment in version 0, which every consumer supports.
 fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
     let all: Vec<_> = member.assigned.keys().collect();
-    let topics =
-        all.chunk_by(|one, next| one.0 == next.0).filter_map(|it| Some((catalog.name(it[0].0)?, it)));
-    let topics: Vec<_> = topics.collect();
-    let mut out = BytesMut::new();
-    out.put_i16(0);
-    out.put_i32(topics.len() as i32);
-    for (name, partitions) in topics {
-        put_string(&mut out, &name);
-        out.put_i32(partitions.len() as i32);
-        partitions.iter().for_each(|(_, index)| out.put_i32(*index));
-    }
-    // Empty user data.
-    out.put_i32(0);
-    out.freeze()
+    let topics = all.chunk_by(|one, next| one.0 == next.0).filter_map(|partitions| {
+        Some((catalog.name(partitions[0].0)?, partitions.iter().map(|(_, index)| *index).collect()))
+    });
+    encode_assignment(&topics.collect(), Some(&[]))
 }

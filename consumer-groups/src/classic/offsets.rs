@@ -3,7 +3,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use super::{ClassicGroup, GroupContext};
-use crate::{GroupError, State, record::subscribed_topics};
+use crate::{GroupError, State, consumer_protocol::subscribed_topics};
 
 impl ClassicGroup {
     /// Whether this client may commit offsets in a transaction now (KIP-447).

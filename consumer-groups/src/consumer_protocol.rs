@@ -1,0 +1,71 @@
+//! The subscriptions and assignments that consumers embed in JoinGroup and SyncGroup.
+//!
+//! Version 0 is written, which every consumer supports. Decoders ignore trailing fields, and return `None` for
+//! malformed input.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::record::{Reader, put_string};
+
+/// Partition indexes by topic name.
+pub type TopicPartitions = Vec<(Arc<str>, Vec<i32>)>;
+
+pub fn encode_subscription(topics: &[Arc<str>]) -> Bytes {
+    encode(topics, |out, topic| put_string(out, topic), None)
+}
+
+pub fn encode_assignment(topics: &TopicPartitions, user_data: Option<&[u8]>) -> Bytes {
+    let put_topic = |out: &mut BytesMut, (name, partitions): &(Arc<str>, Vec<i32>)| {
+        put_string(out, name);
+        out.put_i32(partitions.len() as i32);
+        partitions.iter().for_each(|index| out.put_i32(*index));
+    };
+    encode(topics, put_topic, user_data)
+}
+
+fn encode<T>(topics: &[T], put_topic: impl Fn(&mut BytesMut, &T), user_data: Option<&[u8]>) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_i16(0);
+    out.put_i32(topics.len() as i32);
+    topics.iter().for_each(|topic| put_topic(&mut out, topic));
+    out.put_i32(user_data.map_or(-1, |data| data.len() as i32));
+    out.put_slice(user_data.unwrap_or_default());
+    out.freeze()
+}
+
+pub fn subscribed_topics(subscription: &[u8]) -> Option<Vec<Arc<str>>> {
+    let mut reader = Reader::new("a subscription", subscription);
+    reader.int16().ok()?;
+    read_names(&mut reader)
+}
+
+/// Returns the subscribed topics and the partitions that the member owns.
+pub(crate) fn decode_subscription(subscription: &[u8]) -> Option<(Vec<Arc<str>>, TopicPartitions)> {
+    let mut reader = Reader::new("a subscription", subscription);
+    let (version, topics) = (reader.int16().ok()?, read_names(&mut reader)?);
+    reader.bytes().ok()?;
+    Some((topics, if version >= 1 { read_partitions(&mut reader)? } else { Vec::new() }))
+}
+
+/// Returns the assigned partitions, and the user data unless it is truncated.
+pub fn decode_assignment(assignment: &[u8]) -> Option<(TopicPartitions, Option<Bytes>)> {
+    let mut reader = Reader::new("an assignment", assignment);
+    reader.int16().ok()?;
+    Some((read_partitions(&mut reader)?, reader.bytes().ok()))
+}
+
+fn read_names(reader: &mut Reader<'_>) -> Option<Vec<Arc<str>>> {
+    (0..reader.array().ok()?).map(|_| reader.string().ok()).collect()
+}
+
+fn read_partitions(reader: &mut Reader<'_>) -> Option<TopicPartitions> {
+    let mut topics = Vec::new();
+    for _ in 0..reader.array().ok()? {
+        let name = reader.string().ok()?;
+        let partitions: Option<_> = (0..reader.array().ok()?).map(|_| reader.int32().ok()).collect();
+        topics.push((name, partitions?));
+    }
+    Some(topics)
+}
