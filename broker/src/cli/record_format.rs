@@ -15,7 +15,8 @@
 //! its own, so a missing delimiter is an error instead of making the field run into the next line.
 //!
 //! A null key or value is printed as empty, or as the `--null` text, which parses back to null. Without `--null`, an
-//! empty key parses as null and an empty value as empty.
+//! empty key parses as null and an empty value as empty. A binary length of all ones means null, so the longest field
+//! is 254 bytes with an 8-bit length, and 65,534 with a 16-bit length.
 
 use std::io::{self, BufRead, Read};
 
@@ -552,9 +553,9 @@ impl RecordReader {
                     let little = matches!(self.pieces[index], Piece::Field(_, Style::Little(_)));
                     let number = read_binary(input, *width, little)?;
                     match field {
-                        Field::TopicLength => lengths[0] = Some(number),
-                        Field::KeyLength => lengths[1] = Some(number),
-                        Field::ValueLength => lengths[2] = Some(number),
+                        Field::TopicLength => lengths[0] = Some(binary_length(number, *width)),
+                        Field::KeyLength => lengths[1] = Some(binary_length(number, *width)),
+                        Field::ValueLength => lengths[2] = Some(binary_length(number, *width)),
                         Field::Timestamp => record.timestamp = Some(number),
                         _ => {
                             record.partition = Some(
@@ -686,6 +687,12 @@ fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, S
         true => Ok(Some(text)),
         false => Err("ends inside a record".to_owned()),
     }
+}
+
+/// Reinterprets a signed integer of `width` bytes as a length. 8-bit and 16-bit lengths are unsigned, except that all
+/// ones (-1) means null. Wider lengths never need their top bit.
+fn binary_length(number: i64, width: usize) -> i64 {
+    if number < -1 && width <= 2 { number + (1 << (8 * width)) } else { number }
 }
 
 fn read_binary(input: &mut dyn BufRead, width: usize, little: bool) -> Result<i64, String> {
@@ -824,6 +831,22 @@ mod tests {
         assert_eq!(records[0].1.value.as_deref(), Some(&b"\xef\xbb\xbfa\r\n"[..]));
         assert!(read("%V{big32}%v", None, b"\x7f\xff\xff\xff").is_err());
         assert!(read("%V{big8}%v", None, b"\x05abc").is_err());
+    }
+
+    #[test]
+    fn lengths_with_the_top_bit_set_round_trip() {
+        for (style, max) in [("big8", 254), ("little8", 254), ("big16", 65_534), ("little16", 65_534)] {
+            let format = format!("%K{{{style}}}%k%V{{{style}}}%v");
+            for length in [None, Some(0), Some(max / 2), Some(max / 2 + 1), Some(max)] {
+                let text = length.map(|length| "x".repeat(length));
+                let bytes = text.clone().map(Bytes::from);
+                let record = ConsumedRecord { key: bytes.clone(), value: bytes, ..record() };
+                let mut out = Vec::new();
+                RecordFormat::parse(&format).unwrap().write(&record, &mut out);
+                let records = read(&format, None, &out).unwrap();
+                assert!(pairs(&records) == [(text.as_deref(), text.as_deref())], "{style}, {length:?}");
+            }
+        }
     }
 
     proptest! {
