@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use chrono::{DateTime, Datelike, NaiveDate, Timelike};
+
 const SECOND: i64 = 1_000;
 const DAY: i64 = 86_400 * SECOND;
 
@@ -97,10 +99,9 @@ impl Instant {
             return None;
         }
         let (year, month, day) = (digits(&date[..4])?, digits(&date[5..7])?, digits(&date[8..])?);
-        if !(1..=12).contains(&month) || day < 1 || day > days_in_month(year, month) {
-            return None;
-        }
-        let midnight = days_from_civil(year, month, day) * DAY;
+        let date =
+            NaiveDate::from_ymd_opt(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?)?;
+        let midnight = i64::from(date.to_epoch_days()) * DAY;
         if rest.is_empty() {
             return Some(Self { ms: midnight, remark: Some(UTC_ASSUMED) });
         }
@@ -183,52 +184,25 @@ fn parse_zone(zone: &str) -> Option<i64> {
     (hours <= 23 && minutes <= 59).then(|| sign * (hours * 60 + minutes) * 60 * SECOND)
 }
 
-/// Days since 1970-01-01 of a date of the proleptic Gregorian calendar (Howard Hinnant's algorithm).
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
-}
-
-/// The date of a day since 1970-01-01: the inverse of [`days_from_civil`].
-fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, day_of_year - (153 * shifted + 2) / 5 + 1)
-}
-
-fn days_in_month(year: i64, month: i64) -> i64 {
-    match month {
-        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
 /// A timestamp in milliseconds, shown as RFC 3339 in UTC.
 #[derive(Clone, Copy, Debug)]
 pub struct Rfc3339(pub i64);
 
 impl fmt::Display for Rfc3339 {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (year, month, day) = civil_from_days(self.0.div_euclid(DAY));
-        let clock = self.0.rem_euclid(DAY);
+        // A record may carry any i64, but chrono ends near the year 262,000. The calendar repeats every 400 years.
+        const CYCLE: i64 = 146_097 * DAY;
+        let time = DateTime::from_timestamp_millis(self.0.rem_euclid(CYCLE)).ok_or(fmt::Error)?;
+        let year = i64::from(time.year()) + 400 * self.0.div_euclid(CYCLE);
         write!(
             formatter,
-            "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z",
-            clock / 3_600_000,
-            clock / 60_000 % 60,
-            clock / 1_000 % 60,
-            clock % 1_000
+            "{year:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
+            time.month(),
+            time.day(),
+            time.hour(),
+            time.minute(),
+            time.second(),
+            time.timestamp_subsec_millis()
         )
     }
 }
@@ -315,6 +289,19 @@ mod tests {
             "2013-01-15T",
         ] {
             assert_eq!(parse_instant(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn formats_extreme_timestamps() {
+        for (ms, text) in [
+            (i64::MIN, "-292275055-05-16T16:47:04.192Z"),
+            (-62_167_219_200_001, "-001-12-31T23:59:59.999Z"),
+            (-1, "1969-12-31T23:59:59.999Z"),
+            (253_402_300_800_000, "10000-01-01T00:00:00.000Z"),
+            (i64::MAX, "292278994-08-17T07:12:55.807Z"),
+        ] {
+            assert_eq!(Rfc3339(ms).to_string(), text);
         }
     }
 

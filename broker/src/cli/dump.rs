@@ -19,6 +19,7 @@ use log_store::{
     producer_state::SnapshotRow,
 };
 use serde_json::{Value, json};
+use unicode_width::UnicodeWidthStr;
 
 use super::{
     Context,
@@ -116,7 +117,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
     }
     let mut columns = columns.to_vec();
     if let [_, _, ..] = files[..] {
-        let widest = files.iter().map(|file| file.display().to_string().len()).max();
+        let widest = files.iter().map(|file| file.display().to_string().width()).max();
         columns.insert(0, Column::left("FILE", "file").at_least(widest.unwrap_or(0)));
     }
     let mut rows = RowStream::start(name, &columns, &context.terminal)?;

@@ -17,6 +17,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::task::JoinHandle;
+use unicode_width::UnicodeWidthStr;
 
 use crate::cli::error::CommandError;
 
@@ -222,7 +223,7 @@ impl Report {
             .iter()
             .enumerate()
             .map(|(index, column)| {
-                cells.iter().map(|row| width(&row[index])).chain([column.header.len()]).max().unwrap_or(0)
+                cells.iter().map(|row| row[index].width()).chain([column.header.len()]).max().unwrap_or(0)
             })
             .collect();
         let headers: Vec<String> = columns.iter().map(|column| column.header.to_owned()).collect();
@@ -244,7 +245,7 @@ fn write_line(
 ) -> io::Result<()> {
     let mut line = String::new();
     for (index, cell) in cells.iter().enumerate() {
-        let padding = " ".repeat(widths[index].saturating_sub(width(cell)));
+        let padding = " ".repeat(widths[index].saturating_sub(cell.width()));
         if index > 0 {
             line.push_str("  ");
         }
@@ -258,10 +259,6 @@ fn write_line(
     }
     let line = line.trim_end();
     if bold { writeln!(out, "\x1b[1m{line}\x1b[0m") } else { writeln!(out, "{line}") }
-}
-
-fn width(text: &str) -> usize {
-    text.chars().count()
 }
 
 /// A cell's unescaped text; empty for a null or missing field.
@@ -624,6 +621,16 @@ mod tests {
             "NAME    PARTITIONS  REPLICAS\norders           6  1,2\na\\nb            12  -\n"
         );
         assert!(printed(OutputMode::Wide).starts_with("NAME    PARTITIONS  TOPIC-ID  REPLICAS\n"));
+    }
+
+    #[test]
+    fn tables_align_by_display_width() {
+        let mut report = Report::new("", &[Column::left("KEY", "key"), Column::right("N", "n")]);
+        report.row(json!({"key": "東京", "n": 1}));
+        report.row(json!({"key": "e\u{301}", "n": 2}));
+        let mut out = Vec::new();
+        report.write(&terminal(OutputMode::Table), &mut out).unwrap();
+        assert_eq!(String::from_utf8(out).unwrap(), "KEY   N\n東京  1\ne\u{301}     2\n");
     }
 
     #[test]

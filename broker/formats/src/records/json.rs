@@ -13,6 +13,10 @@
 
 use std::io::BufRead;
 
+use base64::{
+    Engine, alphabet,
+    engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD},
+};
 use bytes::Bytes;
 use log_store::config::closest;
 use serde_json::{Map, Value, value::RawValue};
@@ -491,42 +495,16 @@ fn json_to_bytes(value: &Value) -> Option<Option<Bytes>> {
     }
 }
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-
 /// Base64 (RFC 4648, standard alphabet, padded).
 pub fn encode_base64(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let group =
-            (0..3).fold(0_u32, |group, at| group << 8 | u32::from(chunk.get(at).copied().unwrap_or(0)));
-        for at in 0..4 {
-            match at <= chunk.len() {
-                true => text.push(char::from(ALPHABET[(group >> (18 - 6 * at)) as usize & 63])),
-                false => text.push('='),
-            }
-        }
-    }
-    text
+    STANDARD.encode(bytes)
 }
 
-/// The inverse of [`encode_base64`]; the padding may be missing.
+/// The inverse of [`encode_base64`]. Accepts any amount of padding, and nonzero trailing bits.
 pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    let text = text.trim_end_matches('=');
-    if text.len() % 4 == 1 {
-        return None;
-    }
-    let mut bytes = Vec::with_capacity(text.len() / 4 * 3 + 2);
-    for chunk in text.as_bytes().chunks(4) {
-        let mut group = 0_u32;
-        for letter in chunk {
-            let digit = ALPHABET.iter().position(|known| known == letter)?;
-            group = group << 6 | u32::try_from(digit).ok()?;
-        }
-        group <<= 6 * (4 - chunk.len());
-        let [_, whole @ ..] = group.to_be_bytes();
-        bytes.extend_from_slice(&whole[..chunk.len() - 1]);
-    }
-    Some(bytes)
+    static LENIENT: GeneralPurpose =
+        GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+    LENIENT.decode(text.trim_end_matches('=')).ok()
 }
 
 #[cfg(test)]
@@ -553,6 +531,10 @@ mod tests {
         }
         assert_eq!(decode_base64("Zm9*"), None);
         assert_eq!(decode_base64("Z"), None);
+        assert_eq!(decode_base64("Zg==Zg=="), None);
+        for lenient in ["Zg", "Zg=", "Zg=====", "Zh=="] {
+            assert_eq!(decode_base64(lenient).unwrap(), b"f", "{lenient}");
+        }
     }
 
     #[test]
