@@ -14,7 +14,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use alluvium_formats::text_input::decode_text;
 
-use super::{ConfigError, Origin, SETTINGS, canonical, parse_listener_override, suggestion};
+use super::{
+    ConfigError, Origin, SETTINGS,
+    names::{canonical, suggestion},
+    security::parse_listener_override,
+    toml_file::parse_file,
+};
 
 /// The names of all broker settings in Kafka 4.3.1, one per line.
 const KAFKA_SETTING_NAMES: &str = include_str!("kafka-settings.txt");
@@ -45,7 +50,7 @@ pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Resul
     if path.extension().is_some_and(|extension| extension == "properties") || is_properties(&text) {
         return Ok(from_kafka(path, properties(&text)));
     }
-    let values = super::parse_file(path, &text, environment)?;
+    let values = parse_file(path, &text, environment)?;
     Ok(Contents { values, ..Contents::default() })
 }
 

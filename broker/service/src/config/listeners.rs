@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, ToSocketAddrs},
 };
 
-use super::{ConfigError, ListenerOverrides, ListenerSecurity, Values, invalid};
+use super::{ConfigError, ListenerOverrides, ListenerSecurity, Values, error::invalid};
 
 /// A listener: its name, the address that it is bound to, and the address that it advertises to clients.
 #[derive(Clone, Debug)]

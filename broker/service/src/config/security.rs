@@ -11,7 +11,7 @@ use alluvium_security::{
 };
 use rustls::version::{TLS12, TLS13};
 
-use super::{ConfigError, Origin, Values, find, invalid};
+use super::{ConfigError, Origin, Values, error::invalid, find};
 
 /// Per-listener overrides, keyed by listener name.
 pub(super) type ListenerOverrides = BTreeMap<String, Values>;

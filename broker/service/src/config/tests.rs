@@ -1,6 +1,9 @@
-use log_store::config::TOPIC_SETTINGS;
+use std::{ffi::OsString, path::Path};
 
-use super::*;
+use log_store::config::TOPIC_SETTINGS;
+use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
+
+use super::{names::suggestion, toml_file::parse_file, *};
 
 fn environment(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

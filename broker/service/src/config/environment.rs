@@ -1,0 +1,60 @@
+//! The `ALLUVIUM_` environment variables.
+
+use log_store::config::{TOPIC_SETTINGS, closest};
+
+use super::{CLIENT_SETTINGS, SETTINGS, Sources, names::setting_names};
+
+/// The environment variable for a setting: `log.retention.ms` is `ALLUVIUM_LOG_RETENTION_MS`.
+pub fn environment_name(setting: &str) -> String {
+    let mut name = String::from("ALLUVIUM_");
+    name.extend(
+        setting.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }),
+    );
+    name
+}
+
+/// Returns a warning for each unrecognized `ALLUVIUM_` environment variable, with a suggestion where possible.
+pub fn unknown_variables(sources: &Sources) -> Vec<String> {
+    // Ignore the variables that Docker and Kubernetes inject for a container or service named alluvium, and those used
+    // by this project's tests.
+    const OTHERS: [&str; 11] = [
+        "PORT",
+        "SERVICE_",
+        "ENV_",
+        "NAME",
+        "REQUIRE_CLIENTS",
+        "PEER",
+        "SEED",
+        "CASES",
+        "CRASH_",
+        "BLESS",
+        "UPDATE_SCRIPTS",
+    ];
+    let is_unrelated = |name: &str| {
+        let rest = name.trim_start_matches("ALLUVIUM_");
+        OTHERS.iter().any(|prefix| rest.starts_with(prefix))
+    };
+    let clients = CLIENT_SETTINGS.iter().flat_map(|setting| [Some(setting.variable), setting.variable_alias]);
+    let known: Vec<String> = setting_names()
+        .map(environment_name)
+        .chain(clients.flatten().map(str::to_owned))
+        .chain(sources.known_variables.iter().cloned())
+        .collect();
+    let ours = sources.environment.keys().filter(|name| name.starts_with("ALLUVIUM_"));
+    ours.filter(|name| !known.contains(name) && !is_unrelated(name))
+        .map(|name| {
+            let meant = SETTINGS.iter().map(|setting| setting.name).find(|setting| {
+                // Recognize variables named after the topic-level setting, such as `ALLUVIUM_RETENTION_MS`.
+                TOPIC_SETTINGS.iter().any(|topic| {
+                    environment_name(topic.name) == **name
+                        && topic.synonyms.first().is_some_and(|(synonym, _)| synonym == setting)
+                })
+            });
+            let meant = meant
+                .map(environment_name)
+                .or_else(|| closest(name, known.iter().map(String::as_str)).map(str::to_owned));
+            let meant = meant.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default();
+            format!("environment variable {name} matches no setting and is ignored{meant}")
+        })
+        .collect()
+}

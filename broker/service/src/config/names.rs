@@ -1,0 +1,45 @@
+//! Setting names: lookup, aliases, suggestions, and which settings are secret.
+
+use log_store::config::{TOPIC_SETTINGS, TopicSetting, closest};
+
+use super::{SETTINGS, Setting};
+
+/// Looks up a setting by name.
+pub fn find(name: &str) -> Option<&'static Setting> {
+    SETTINGS.iter().find(|setting| setting.name == name)
+}
+
+/// Whether a setting's value must not be shown.
+pub fn is_secret(name: &str) -> bool {
+    name == "sasl.jaas.config"
+}
+
+/// The value to display in output and errors, with secrets redacted.
+pub(super) fn shown<'a>(name: &str, value: &'a str) -> &'a str {
+    if is_secret(name) && !value.is_empty() { "[hidden]" } else { value }
+}
+
+/// Alternative setting names that Kafka accepts: (alias, canonical name).
+pub const ALIASES: [(&str, &str); 2] = [("broker.id", "node.id"), ("log.dirs", "log.dir")];
+
+/// Resolves an alias to the canonical setting name.
+pub(super) fn canonical(name: &str) -> &str {
+    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, own)| own)
+}
+
+/// Suggests a setting for an unknown name. For a topic setting or one of its synonyms, this is the corresponding broker
+/// setting, if there is one. Otherwise it is the setting with the closest spelling.
+pub(super) fn suggestion(name: &str) -> Option<&'static str> {
+    let has_name = |topic: &&TopicSetting| {
+        topic.name == name || topic.synonyms.iter().any(|(synonym, _)| *synonym == name)
+    };
+    match TOPIC_SETTINGS.iter().find(has_name) {
+        Some(topic) => topic.synonyms.iter().find_map(|(synonym, _)| find(synonym)).map(|found| found.name),
+        None => closest(name, SETTINGS.iter().map(|setting| setting.name)),
+    }
+}
+
+/// All setting names. Aliases come first, so that the canonical name wins if both are set.
+pub(super) fn setting_names() -> impl Iterator<Item = &'static str> {
+    ALIASES.iter().map(|(alias, _)| *alias).chain(SETTINGS.iter().map(|setting| setting.name))
+}

@@ -1,0 +1,176 @@
+//! Configuration sources (files, environment variables, flags) and their precedence.
+
+use std::{collections::BTreeMap, ffi::OsString, fmt, path::PathBuf};
+
+use super::{
+    Config, ConfigError, SETTINGS, Values, environment_name, file,
+    names::setting_names,
+    security::{ListenerOverrides, parse_listener_override},
+    unknown_variables,
+    validation::put,
+};
+
+/// Where a value came from.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Origin {
+    /// The default in [`SETTINGS`].
+    Default,
+    File(PathBuf),
+    /// The named environment variable.
+    Environment(String),
+    /// `--set`.
+    Set,
+    /// The named command-line flag.
+    Flag(&'static str),
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Environment(name) => write!(f, "environment variable {name}"),
+            Self::Set => f.write_str("--set"),
+            Self::Flag(name) => f.write_str(name),
+        }
+    }
+}
+
+/// The configuration sources that override the defaults.
+#[derive(Clone, Debug, Default)]
+pub struct Sources {
+    /// `-c FILE`. If set, no other file is read.
+    pub file: Option<PathBuf>,
+    /// `--set key=value`, in order.
+    pub set: Vec<(String, String)>,
+    /// Command-line flags that map to a setting: (flag, setting, value).
+    pub flags: Vec<(&'static str, &'static str, String)>,
+    /// Environment variables. `Sources::from_environment` fills this from the process environment.
+    pub environment: BTreeMap<String, String>,
+    /// Alternative environment variables for settings, applied in order: (variable, setting, value). A setting's
+    /// standard `ALLUVIUM_<KEY>` variable takes precedence.
+    pub variables: Vec<(String, &'static str, String)>,
+    /// The files to read if `file` is `None`. Missing files are skipped, and earlier files take precedence.
+    pub files: Vec<PathBuf>,
+    /// Other `ALLUVIUM_` variables that the program reads.
+    pub known_variables: Vec<String>,
+}
+
+impl Sources {
+    /// Uses the process environment and the default configuration file locations.
+    ///
+    /// # Errors
+    /// [`ConfigError::NotUtf8`].
+    pub fn from_environment() -> Result<Self, ConfigError> {
+        Self::from_variables(std::env::vars_os())
+    }
+
+    /// Like `from_environment`, but with the given variables. Only `ALLUVIUM_` variables must be valid UTF-8.
+    pub(super) fn from_variables(
+        variables: impl Iterator<Item = (OsString, OsString)>,
+    ) -> Result<Self, ConfigError> {
+        let mut environment = BTreeMap::new();
+        for (name, value) in variables {
+            match (name.into_string(), value.into_string()) {
+                (Ok(name), Ok(value)) => _ = environment.insert(name, value),
+                (Ok(name), Err(_)) if name.starts_with("ALLUVIUM_") => {
+                    return Err(ConfigError::NotUtf8 { name });
+                }
+                _ => {}
+            }
+        }
+        let files = config_files(&|name| environment.get(name).cloned());
+        Ok(Self { environment, files, ..Self::default() })
+    }
+}
+
+/// The default configuration file paths, highest precedence first: current directory, per-user, system-wide.
+pub fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf> {
+    // The XDG base directory specification says to ignore an empty or relative path.
+    let absolute = |name: &str| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let user = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")));
+    [Some(PathBuf::new()), user.map(|user| user.join("alluvium")), Some(PathBuf::from("/etc/alluvium"))]
+        .into_iter()
+        .flatten()
+        .map(|folder| folder.join("alluvium.toml"))
+        .collect()
+}
+
+impl Config {
+    /// Merges the sources in order of precedence and validates every value.
+    ///
+    /// # Errors
+    /// Reports every invalid setting, with its origin.
+    pub fn load(sources: &Sources) -> Result<Self, ConfigError> {
+        let mut values: Values = SETTINGS
+            .iter()
+            .map(|setting| (setting.name, (setting.default.to_owned(), Origin::Default)))
+            .collect();
+        let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+        let (mut given, mut errors_if_secured) = (Vec::new(), Vec::new());
+        let files: Vec<&PathBuf> = match &sources.file {
+            Some(file) => vec![file],
+            None => sources.files.iter().rev().filter(|path| path.is_file()).collect(),
+        };
+        for path in files {
+            match file::read(path, &sources.environment) {
+                Ok(contents) => {
+                    let origin = |(name, value)| (name, value, Origin::File(path.clone()));
+                    given.extend(contents.values.into_iter().map(origin));
+                    warnings.extend(contents.warnings);
+                    errors.extend(contents.errors);
+                    errors_if_secured.extend(contents.errors_if_secured);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        let variables = sources.variables.iter();
+        given.extend(variables.map(|(variable, name, value)| {
+            ((*name).to_owned(), value.clone(), Origin::Environment(variable.clone()))
+        }));
+        for name in setting_names() {
+            let variable = environment_name(name);
+            if let Some(value) = sources.environment.get(&variable) {
+                given.push((name.to_owned(), value.clone(), Origin::Environment(variable)));
+            }
+        }
+        given.extend(sources.set.iter().map(|(name, value)| (name.clone(), value.clone(), Origin::Set)));
+        let flags = sources.flags.iter();
+        given
+            .extend(flags.map(|(flag, name, value)| ((*name).to_owned(), value.clone(), Origin::Flag(flag))));
+        let mut listener_overrides = ListenerOverrides::new();
+        for (name, value, origin) in given {
+            let (values, name) = match parse_listener_override(&name) {
+                Some((listener, setting)) => {
+                    let own = listener_overrides.entry(listener).or_default();
+                    if own.get(setting).is_some_and(|(other, from)| *from == origin && other != value.trim())
+                    {
+                        errors.push(ConfigError::Contradiction(format!(
+                            "{origin}: {name}: all mechanisms of a listener must use the same {setting}"
+                        )));
+                    }
+                    (own, setting)
+                }
+                None => (&mut values, name.as_str()),
+            };
+            errors.extend(put(values, name, &value, origin).err());
+        }
+        warnings.extend(unknown_variables(sources));
+        let config = Self::from_values(values, listener_overrides);
+        if config.as_ref().is_ok_and(Self::is_guarded) {
+            errors.extend(errors_if_secured);
+        }
+        match config {
+            Ok(config) => ConfigError::join(errors)
+                .map(|()| Self { warnings: [warnings, config.warnings].concat(), ..config }),
+            Err(ConfigError::Several(others)) => {
+                errors.extend(others);
+                Err(ConfigError::Several(errors))
+            }
+            Err(other) => {
+                errors.push(other);
+                Err(ConfigError::join(errors).expect_err("an error was just pushed"))
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Validates the values of settings.
+
+use log_store::{config::closest, disk::DIRECT_ALIGNMENT};
+
+use super::{
+    ConfigError, Kind, Origin, Setting, Values,
+    error::invalid,
+    find, log_filter,
+    names::{canonical, suggestion},
+};
+
+/// Checks a value and stores it.
+pub(super) fn put(values: &mut Values, name: &str, value: &str, origin: Origin) -> Result<(), ConfigError> {
+    // Trim once, here: the value that is used must be the value that was checked.
+    let value = value.trim();
+    let Some(setting) = find(canonical(name)) else {
+        return Err(ConfigError::Unknown { origin, name: name.to_owned(), suggestion: suggestion(name) });
+    };
+    match check(setting, value) {
+        Ok(()) => {
+            values.insert(setting.name, (value.to_owned(), origin));
+            Ok(())
+        }
+        Err(reason) => {
+            Err(ConfigError::Invalid { origin, name: name.to_owned(), value: value.to_owned(), reason })
+        }
+    }
+}
+
+/// Validates an already trimmed value against the setting's type and range.
+fn check(setting: &Setting, value: &str) -> Result<(), String> {
+    if value.is_empty() && setting.default.is_empty() {
+        return Ok(());
+    }
+    let number = value.parse::<i64>();
+    let taken = match (setting.topic, setting.kind) {
+        (Some(topic), _) => topic.check(value).is_ok(),
+        (None, Kind::Bool) => value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false"),
+        (None, Kind::Integer { min, max }) => {
+            number.as_ref().is_ok_and(|number| (min..=max).contains(number))
+        }
+        (None, Kind::OneOf(words)) => words.contains(&value),
+        (None, Kind::Double { .. } | Kind::Text | Kind::List) => true,
+    };
+    let takes = match (setting.topic, setting.kind) {
+        _ if taken => return Ok(()),
+        (_, Kind::Integer { .. }) if number.is_err() => "a whole number without a unit".to_owned(),
+        (_, Kind::OneOf(words)) => {
+            let suggestion = closest(value, words.iter().copied());
+            let suggestion = suggestion.map(|word| format!("; did you mean '{word}'?")).unwrap_or_default();
+            format!("one of {}{suggestion}", words.join(", "))
+        }
+        (Some(topic), _) => topic.expected(),
+        (None, Kind::Bool) => "true or false".to_owned(),
+        (None, Kind::Integer { min, max: i64::MAX }) => format!("a number of at least {min}"),
+        (None, Kind::Integer { min, max }) => format!("a number from {min} to {max}"),
+        (None, Kind::Double { .. } | Kind::Text | Kind::List) => {
+            unreachable!("any string is valid for these kinds")
+        }
+    };
+    Err(format!("expected {takes}"))
+}
+
+/// Validates the constraints that a setting's `Kind` cannot express. After this, a setting can only fail at startup
+/// through an OS error.
+pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
+    let text = |name: &str| values[name].0.as_str();
+    let has_port =
+        |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let mut wrong = Vec::new();
+    if text("log.dir").is_empty() {
+        wrong.push(("log.dir", "expected the path of a directory".to_owned()));
+    }
+    if text("log.dir").contains(',') {
+        let reason = "expected one directory: spreading partitions over several disks is not supported yet";
+        wrong.push(("log.dir", reason.to_owned()));
+    }
+    if text("wal.file.bytes").parse::<usize>().is_ok_and(|bytes| bytes % DIRECT_ALIGNMENT != 0) {
+        wrong.push(("wal.file.bytes", format!("expected a multiple of {DIRECT_ALIGNMENT}")));
+    }
+    for name in ["admin.listen", "http.listen"] {
+        if !text(name).is_empty() && !has_port(text(name)) {
+            wrong.push((name, "expected HOST:PORT or an empty value".to_owned()));
+        }
+    }
+    let like = text("http.listener.name");
+    let mut listeners = text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
+    if !like.is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(like)) {
+        wrong.push(("http.listener.name", "no listener has this name".to_owned()));
+    }
+    let (policy, policies) =
+        ("group.consumer.migration.policy", ["bidirectional", "upgrade", "downgrade", "disabled"]);
+    if !policies.iter().any(|known| known.eq_ignore_ascii_case(text(policy))) {
+        wrong.push((policy, format!("expected one of {}", policies.join(", "))));
+    }
+    wrong.extend(log_filter(text("log.level")).err().map(|reason| ("log.level", reason)));
+    wrong.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()
+}
