@@ -48,6 +48,8 @@ pub struct InputError {
     pub number: u64,
     /// The error message, without the position.
     pub why: String,
+    /// A suggested fix that applies only to the CLI.
+    pub hint: Option<&'static str>,
     /// Whether the error is fatal, so that reading cannot continue.
     pub last: bool,
 }
@@ -102,7 +104,7 @@ impl TextInput {
 
     /// Builds a fatal error at the current line.
     pub fn broken(&self, why: String) -> InputError {
-        InputError { number: self.number, why, last: true }
+        InputError { number: self.number, why, hint: None, last: true }
     }
 
     /// Reads the next line into `line`, without its terminator. Returns false at the end of the input.

@@ -30,7 +30,7 @@ mod validation;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-pub use environment::{environment_name, unknown_variables};
+pub use environment::{UnknownVariable, environment_name, unknown_variables};
 pub use error::ConfigError;
 pub use file::{client_text, toml_error};
 pub use listeners::Listener;

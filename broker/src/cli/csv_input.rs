@@ -157,7 +157,7 @@ impl CsvReader {
         arguments: &CsvArgs,
         null: Option<String>,
     ) -> Result<Self, InputError> {
-        let wrong = |why: String| InputError { number: 1, why, last: true };
+        let wrong = |why: String| InputError { number: 1, why, hint: None, last: true };
         let mut header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
         if [&b"{\""[..], b"[{", b"[\n", b"{\n"]
             .iter()
@@ -248,6 +248,7 @@ impl CsvReader {
             if !has_row.map_err(|error| InputError {
                 number: before + self.skipped,
                 why: error.to_string(),
+                hint: None,
                 last: true,
             })? {
                 return Ok(None);
@@ -260,6 +261,7 @@ impl CsvReader {
                 return self.record().map(|record| Some((number, record))).map_err(|why| InputError {
                     number,
                     why,
+                    hint: None,
                     last: false,
                 });
             }

@@ -203,7 +203,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
     {
         let sources = Sources { known_variables: server::variables(&command_line()), ..sources };
         // Warn about misspelled environment variables, which could send the command to the wrong broker.
-        let misspelt = unknown_variables(&sources).into_iter().filter(|words| words.contains("did you mean"));
+        let misspelt = unknown_variables(&sources).into_iter().filter(|it| it.suggestion.is_some());
         misspelt.for_each(notice::warn);
     }
     // The server does not read client settings from configuration files.

@@ -561,7 +561,8 @@ async fn produce_stream(
             next = input.records.recv(), if producer.is_some() => match next {
                 None => producer = None,
                 Some(Err(wrong)) => {
-                    let failure = Failure::usage(&input.name, wrong.why);
+                    let hint = wrong.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+                    let failure = Failure::usage(&input.name, wrong.why + &hint);
                     report.fail(input.stopped_at(wrong.number, wrong.last, failure));
                     producer = None;
                 }

@@ -401,13 +401,13 @@ impl RecordReader {
             Framing::Bytes => (self.records, self.next_piecewise(text.bytes())),
             _ => {
                 let number = text.number() + 1;
-                text.piece().map_err(|why| InputError { number, why, last: true })?;
+                text.piece().map_err(|why| InputError { number, why, hint: None, last: true })?;
                 (number, self.next_piecewise(text))
             }
         };
         match read {
             Ok(record) => Ok(record.map(|record| (number, record))),
-            Err(why) => Err(InputError { number, why, last: true }),
+            Err(why) => Err(InputError { number, why, hint: None, last: true }),
         }
     }
 
@@ -421,7 +421,7 @@ impl RecordReader {
             let read = match self.parse_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
                 // Skip a blank line that does not match the format.
                 Err(_) if line.trim_ascii().is_empty() => continue,
-                Err(why) => Err(InputError { number, why, last: false }),
+                Err(why) => Err(InputError { number, why, hint: None, last: false }),
                 Ok(record) => {
                     let remark = std::str::from_utf8(&line).is_err().then_some(NOT_UTF8);
                     Ok(Some((number, ProducedRecord { remark: record.remark.or(remark), ..record })))

@@ -114,9 +114,44 @@ const FIELD_BYTES: usize = 1 << 20;
 
 /// The warning for a record without a `value` field.
 pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; write \"value\":null if that is intended";
-/// Marks the start of the CLI-specific advice in an error message.
+/// Obsolete: CLI hints are in [`InputError::hint`], not in the message.
 pub const ADVICE: &str = "; to send";
-const LEAVE_OUT: &str = "; to send each line as it is, leave out --jsonl";
+
+/// An invalid record.
+struct RecordError {
+    why: String,
+    hint: Option<Hint>,
+}
+
+impl From<String> for RecordError {
+    fn from(why: String) -> Self {
+        Self { why, hint: None }
+    }
+}
+
+/// How the CLI can produce input that is not a record.
+#[derive(Clone, Copy)]
+enum Hint {
+    SendAsValue,
+    UnwrapList,
+}
+
+impl Hint {
+    fn text(self, layout: Option<Layout>) -> &'static str {
+        match (self, layout) {
+            (Self::UnwrapList, _) => {
+                "to send the records of this list: jq -c '.records[]' FILE | alluvium produce TOPIC --jsonl"
+            }
+            (Self::SendAsValue, Some(Layout::Array(_))) => {
+                "to send each element as a value: jq -c '.[]' FILE | alluvium produce TOPIC"
+            }
+            (Self::SendAsValue, Some(Layout::Objects)) => {
+                "to send each object as a value: jq -c . FILE | alluvium produce TOPIC"
+            }
+            (Self::SendAsValue, _) => "to send each line as it is, leave out --jsonl",
+        }
+    }
+}
 
 /// A streaming JSON record reader that holds only one record in memory.
 #[derive(Debug, Default)]
@@ -191,19 +226,10 @@ impl JsonReader {
                 number
             }
         };
-        match parse_record(&self.record) {
+        match parse_with_hint(&self.record) {
             Ok(record) => Ok(Some((number, record))),
-            Err(why) => {
-                let advice = match self.layout {
-                    Some(Layout::Array(_)) => {
-                        "; to send each element as a value: jq -c '.[]' FILE | alluvium produce TOPIC"
-                    }
-                    Some(Layout::Objects) => {
-                        "; to send each object as a value: jq -c . FILE | alluvium produce TOPIC"
-                    }
-                    _ => LEAVE_OUT,
-                };
-                Err(InputError { number, why: why.replace(LEAVE_OUT, advice), last: false })
+            Err(RecordError { why, hint }) => {
+                Err(InputError { number, why, hint: hint.map(|hint| hint.text(self.layout)), last: false })
             }
         }
     }
@@ -227,7 +253,7 @@ impl JsonReader {
                 (None, Between::Closed) => return Ok(false),
                 (None, _) => {
                     let why = "the array ends without its ']': is the file truncated?".to_owned();
-                    return Err(InputError { number: text.number() + 1, why, last: true });
+                    return Err(InputError { number: text.number() + 1, why, hint: None, last: true });
                 }
                 (Some(b'{'), Between::Record | Between::RecordOrEnd) => return Ok(true),
                 (Some(b'['), Between::Closed) => Between::RecordOrEnd,
@@ -250,7 +276,7 @@ impl JsonReader {
 
     /// Reads up to the object's closing brace. The opening brace may already be in `self.record`.
     fn next_object(&mut self, text: &mut TextInput, number: u64) -> Result<(), InputError> {
-        let last = |why: String| InputError { number, why, last: true };
+        let last = |why: String| InputError { number, why, hint: None, last: true };
         let mut depth = u32::from(!self.record.is_empty());
         let (mut quoted, mut escaped) = (false, false);
         loop {
@@ -289,7 +315,7 @@ impl JsonReader {
 fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
     loop {
         let number = text.number() + 1;
-        let piece = text.piece().map_err(|why| InputError { number, why, last: true })?;
+        let piece = text.piece().map_err(|why| InputError { number, why, hint: None, last: true })?;
         let blanks = piece.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         let (first, ended) = (piece.get(blanks).copied(), piece.is_empty());
         text.consume(blanks);
@@ -301,7 +327,7 @@ fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
 
 fn misplaced(number: u64, found: u8, wanted: &str) -> InputError {
     let why = format!("found '{}', expected {wanted}", found.escape_ascii());
-    InputError { number, why, last: true }
+    InputError { number, why, hint: None, last: true }
 }
 
 /// The known record fields, followed by the ignored ones, which include the extra fields of `kcat -J` and
@@ -314,22 +340,22 @@ const IGNORED_FIELDS: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"
 /// # Errors
 /// Returns a message that describes the problem and suggests a fix.
 pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
+    parse_with_hint(text).map_err(|error| error.why)
+}
+
+fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     // Concatenating files can put a byte-order mark in the middle of the input.
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
-        true => format!("it is not a JSON object{LEAVE_OUT}"),
+        true => RecordError { why: "it is not a JSON object".to_owned(), hint: Some(Hint::SendAsValue) },
         false => not_json(text, &error),
     })?;
     let has = |field: &str| fields.iter().any(|(name, _)| name == field);
     if !["value", "key", "payload"].iter().any(|field| has(field)) {
         let there: Vec<String> = fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
         let there = if there.is_empty() { "braces".to_owned() } else { there.join(", ") };
-        let advice = if has("records") {
-            "; to send the records of this list: jq -c '.records[]' FILE | alluvium produce TOPIC --jsonl"
-        } else {
-            LEAVE_OUT
-        };
-        return Err(format!("found neither 'value' nor 'key', only {there}{advice}"));
+        let hint = Some(if has("records") { Hint::UnwrapList } else { Hint::SendAsValue });
+        return Err(RecordError { why: format!("found neither 'value' nor 'key', only {there}"), hint });
     }
     let from_a_log = has("offset");
     let mut record = ProducedRecord::default();
@@ -337,7 +363,7 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
         let ill_typed = |wanted: &str| format!("field '{field}' is not {wanted}");
         let value = &match field.as_str() {
             "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
-                return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes"));
+                return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes").into());
             }
             "partition" | "timestamp" | "ts" | "headers" => {
                 serde_json::from_str(json.get()).map_err(|_| ill_typed("valid JSON"))?
@@ -348,7 +374,7 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
             "partition" => {
                 let partition = value.as_i64().and_then(|number| i32::try_from(number).ok());
                 record.partition = match (partition.filter(|number| *number >= 0), value.is_null()) {
-                    (None, false) => return Err(ill_typed("a partition number")),
+                    (None, false) => return Err(ill_typed("a partition number").into()),
                     (partition, _) => partition,
                 };
             }
@@ -374,7 +400,8 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
                 return Err(format!(
                     "unknown field '{field}'; {near}a record has {}; put any other data in its value",
                     FIELDS[..5].join(", ")
-                ));
+                )
+                .into());
             }
         }
     }
@@ -385,31 +412,23 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
 }
 
 /// Explains why the input is not valid JSON, with hints for common mistakes.
-fn not_json(text: &[u8], error: &serde_json::Error) -> String {
-    let start = text.trim_ascii_start();
-    let starts = |with: &str| start.starts_with(with.as_bytes());
-    if std::str::from_utf8(text).is_err() {
-        return "it is not UTF-8; convert a Windows file with iconv -f WINDOWS-1252 -t UTF-8 FILE".to_owned();
-    }
-    if starts("{\"v\":") {
-        return "this is the output of -O json; convert it to JSON Lines with jq -c '.data[]' FILE"
-            .to_owned();
-    }
-    if starts("{'") {
-        return "not JSON, but a printed Python dict; use json.dumps".to_owned();
-    }
-    if start.trim_ascii_end().ends_with(b"},") {
-        return "trailing comma after the record; remove it, or wrap the records in brackets to form an array"
-            .to_owned();
-    }
-    if !starts("{") {
-        return format!("not JSON{LEAVE_OUT}");
-    }
-    format!(
-        "not JSON: it {} at column {}",
-        if error.is_eof() { "ends early" } else { "has a syntax error" },
-        error.column()
-    )
+fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
+    let trimmed = text.trim_ascii();
+    let why = if std::str::from_utf8(text).is_err() {
+        "it is not UTF-8; convert a Windows file with iconv -f WINDOWS-1252 -t UTF-8 FILE"
+    } else if trimmed.starts_with(b"{\"v\":") {
+        "this is the output of -O json; convert it to JSON Lines with jq -c '.data[]' FILE"
+    } else if trimmed.starts_with(b"{'") {
+        "not JSON, but a printed Python dict; use json.dumps"
+    } else if trimmed.ends_with(b"},") {
+        "trailing comma after the record; remove it, or wrap the records in brackets to form an array"
+    } else if trimmed.starts_with(b"{") {
+        let problem = if error.is_eof() { "ends early" } else { "has a syntax error" };
+        return format!("not JSON: it {problem} at column {}", error.column()).into();
+    } else {
+        return RecordError { why: "not JSON".to_owned(), hint: Some(Hint::SendAsValue) };
+    };
+    why.to_owned().into()
 }
 
 /// A time in any of the forms of [`crate::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
@@ -560,7 +579,7 @@ mod tests {
         for (line, why) in [
             ("", "not JSON"),
             ("[1]", "not a JSON object"),
-            ("plain text", "leave out --jsonl"),
+            ("plain text", "not JSON"),
             ("{'key': 'k'}", "json.dumps"),
             (r#"{"v":1,"command":"consume","data":["#, "jq -c '.data[]'"),
             (r#"{"val":"x"}"#, "only 'val'"),
@@ -581,6 +600,15 @@ mod tests {
         }
         let error = parse_record(b"{\"value\":\"Z\xfcrich\"}").unwrap_err();
         assert!(error.contains("iconv"), "{error}");
+        for (text, hint) in [
+            ("plain text", "leave out --jsonl"),
+            (r#"[{"a":1}]"#, "each element"),
+            ("{\n}", "each object"),
+            (r#"{"records":[]}"#, ".records[]"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.hint.unwrap().contains(hint) && !error.why.contains(hint), "{error:?}");
+        }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The `ALLUVIUM_` environment variables.
 
+use std::fmt;
+
 use log_store::config::{TOPIC_SETTINGS, closest};
 
 use super::{CLIENT_SETTINGS, SETTINGS, Sources, names::setting_names};
@@ -13,8 +15,26 @@ pub fn environment_name(setting: &str) -> String {
     name
 }
 
-/// Returns a warning for each unrecognized `ALLUVIUM_` environment variable, with a suggestion where possible.
-pub fn unknown_variables(sources: &Sources) -> Vec<String> {
+/// An `ALLUVIUM_` variable that matches no setting. Displays as a warning.
+#[derive(Debug)]
+pub struct UnknownVariable {
+    name: String,
+    /// The variable that was probably meant.
+    pub suggestion: Option<String>,
+}
+
+impl fmt::Display for UnknownVariable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "environment variable {} matches no setting and is ignored", self.name)?;
+        match &self.suggestion {
+            Some(suggestion) => write!(f, "; did you mean {suggestion}?"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Lists the unrecognized `ALLUVIUM_` environment variables.
+pub fn unknown_variables(sources: &Sources) -> Vec<UnknownVariable> {
     // Ignore the variables that Docker and Kubernetes inject for a container or service named alluvium, and those used
     // by this project's tests.
     const OTHERS: [&str; 11] = [
@@ -50,11 +70,10 @@ pub fn unknown_variables(sources: &Sources) -> Vec<String> {
                         && topic.synonyms.first().is_some_and(|(synonym, _)| synonym == setting)
                 })
             });
-            let meant = meant
+            let suggestion = meant
                 .map(environment_name)
                 .or_else(|| closest(name, known.iter().map(String::as_str)).map(str::to_owned));
-            let meant = meant.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default();
-            format!("environment variable {name} matches no setting and is ignored{meant}")
+            UnknownVariable { name: name.clone(), suggestion }
         })
         .collect()
 }

@@ -155,7 +155,7 @@ impl Config {
             };
             errors.extend(put(values, name, &value, origin).err());
         }
-        warnings.extend(unknown_variables(sources));
+        warnings.extend(unknown_variables(sources).iter().map(ToString::to_string));
         let config = Self::from_values(values, listener_overrides);
         if config.as_ref().is_ok_and(Self::is_guarded) {
             errors.extend(errors_if_secured);
