@@ -176,7 +176,8 @@ impl Client {
         let topics = vec![TopicRequest { topic_name: Str::from_static(TOPIC), partitions }];
         let answer = self.request_admin(&DescribeQuorumRequest { topics }).await?;
         let partition = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
-        let code = if answer.error_code != 0 { answer.error_code } else { 6 };
+        let code =
+            if answer.error_code != 0 { answer.error_code } else { ErrorCode::NotLeaderOrFollower.number() };
         partition.ok_or_else(|| answered(code, TOPIC, "the metadata quorum has no leader", None))
     }
 }

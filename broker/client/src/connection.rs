@@ -29,7 +29,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::failure::{Exit, Failure};
+use super::failure::{Exit, Failure, error_name};
 use crate::{Options, sasl::Credentials};
 
 /// The APIs that this client supports: (key, name, min version, max version).
@@ -503,27 +503,41 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
 
 /// Builds a `Failure`, with a message and a hint, from a Kafka error code.
 pub fn answered(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
-    let name = ErrorCode::from_number(code).map_or("UNKNOWN_ERROR_CODE", ErrorCode::name);
-    let why = match (message, code) {
+    let why = match (message, ErrorCode::from_number(code)) {
         (Some(message), _) if !message.is_empty() => message.to_owned(),
-        (_, 3 | 100) => "no such topic or partition".to_owned(),
-        (_, 17) => "invalid topic name".to_owned(),
-        (_, 36) => "the topic already exists".to_owned(),
-        (_, 68) => "the group still has members".to_owned(),
-        (_, 69) => "no such group".to_owned(),
-        _ => name.to_lowercase().replace('_', " "),
-    };
-    let failure = Failure::kafka(code, name, item, format!("{what}: {why}"));
-    match code {
-        3 | 100 => failure.hint("alluvium topic list"),
-        17 => failure.hint("letters, digits, '.', '_' and '-', at most 249"),
-        25 | 68 => failure.hint(format!("stop its members: alluvium group describe {item}")),
-        29 | 30 | 31 | 53 => {
-            failure.hint("alluvium acl check USER OPERATION RESOURCE shows the deciding rule")
+        (_, Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)) => {
+            "no such topic or partition".to_owned()
         }
-        54 => failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer"),
-        69 => failure.hint("alluvium group list"),
-        40 => failure.hint("alluvium topic describe --configs TOPIC lists the available settings"),
+        (_, Some(ErrorCode::InvalidTopicException)) => "invalid topic name".to_owned(),
+        (_, Some(ErrorCode::TopicAlreadyExists)) => "the topic already exists".to_owned(),
+        (_, Some(ErrorCode::NonEmptyGroup)) => "the group still has members".to_owned(),
+        (_, Some(ErrorCode::GroupIdNotFound)) => "no such group".to_owned(),
+        _ => error_name(code).to_lowercase().replace('_', " "),
+    };
+    let failure = Failure::kafka(code, item, format!("{what}: {why}"));
+    match ErrorCode::from_number(code) {
+        Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId) => {
+            failure.hint("alluvium topic list")
+        }
+        Some(ErrorCode::InvalidTopicException) => {
+            failure.hint("letters, digits, '.', '_' and '-', at most 249")
+        }
+        Some(ErrorCode::UnknownMemberId | ErrorCode::NonEmptyGroup) => {
+            failure.hint(format!("stop its members: alluvium group describe {item}"))
+        }
+        Some(
+            ErrorCode::TopicAuthorizationFailed
+            | ErrorCode::GroupAuthorizationFailed
+            | ErrorCode::ClusterAuthorizationFailed
+            | ErrorCode::TransactionalIdAuthorizationFailed,
+        ) => failure.hint("alluvium acl check USER OPERATION RESOURCE shows the deciding rule"),
+        Some(ErrorCode::SecurityDisabled) => {
+            failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer")
+        }
+        Some(ErrorCode::GroupIdNotFound) => failure.hint("alluvium group list"),
+        Some(ErrorCode::InvalidConfig) => {
+            failure.hint("alluvium topic describe --configs TOPIC lists the available settings")
+        }
         _ => failure,
     }
 }

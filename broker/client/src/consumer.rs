@@ -8,7 +8,7 @@ use std::{
 
 use alluvium_formats::{records, records::json::ConsumedRecord};
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
 };
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
@@ -159,8 +159,9 @@ impl Fetcher {
                 }
                 let again = match failure.code {
                     Some(code) => {
-                        is_retriable(code) && code != 3
-                            || code == 3 && exists(&client, &shared.positions).await
+                        is_retriable(code) && code != ErrorCode::UnknownTopicOrPartition.number()
+                            || code == ErrorCode::UnknownTopicOrPartition.number()
+                                && exists(&client, &shared.positions).await
                     }
                     None => failure.exit() == Exit::Unreachable,
                 };
@@ -202,7 +203,10 @@ async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, i64>
         lock(positions).keys().map(|partition| Arc::clone(&partition.topic)).collect();
     names.dedup();
     match client.metadata(Some(&names)).await {
-        Ok(response) => response.topics.iter().all(|topic| topic.error_code != 3),
+        Ok(response) => response
+            .topics
+            .iter()
+            .all(|topic| topic.error_code != ErrorCode::UnknownTopicOrPartition.number()),
         Err(_) => true,
     }
 }
@@ -216,7 +220,7 @@ async fn sleep_until(time: Option<Instant>) {
 
 /// Whether this error can take one partition offline while others stay readable.
 fn is_offline(failure: &Failure) -> bool {
-    failure.code.is_some_and(|code| code != 3 && is_retriable(code))
+    failure.code.is_some_and(|code| code != ErrorCode::UnknownTopicOrPartition.number() && is_retriable(code))
 }
 
 /// Suspends fetching a partition until its next retry. Returns the failure once, when the caller should stop waiting
@@ -235,7 +239,8 @@ fn mark_offline(
         *entry = fresh();
     }
     // Give up at once on KAFKA_STORAGE_ERROR (56): unlike a missing leader, a failed disk does not recover by itself.
-    let gives_up = !entry.given_up && (failure.code == Some(56) || now - entry.since >= PATIENCE);
+    let gives_up = !entry.given_up
+        && (failure.error_code() == Some(ErrorCode::KafkaStorageError) || now - entry.since >= PATIENCE);
     entry.given_up |= gives_up;
     if !entry.given_up && now - entry.since >= WARN_AFTER && !std::mem::replace(&mut entry.warned, true) {
         (client.options.warn)(format!(
@@ -254,9 +259,9 @@ async fn reset_if_out_of_range(
     options: FetchOptions,
     stopped: Stopped,
 ) -> Option<Stopped> {
-    let Some(partition) =
-        stopped.partition.clone().filter(|_| options.skip_unavailable && stopped.failure.code == Some(1))
-    else {
+    let Some(partition) = stopped.partition.clone().filter(|_| {
+        options.skip_unavailable && stopped.failure.error_code() == Some(ErrorCode::OffsetOutOfRange)
+    }) else {
         return Some(stopped);
     };
     let position = lock(&shared.positions).get(&partition).copied().unwrap_or_default();
@@ -299,7 +304,7 @@ async fn leaders(
         let leader = match known.get(partition) {
             Some((0, leader)) => *leader,
             other => {
-                let code = other.map_or(3, |(code, _)| *code);
+                let code = other.map_or(ErrorCode::UnknownTopicOrPartition.number(), |(code, _)| *code);
                 let item = partition.to_string();
                 let failure = answered(code, &item, &format!("leader of partition {item}"), None);
                 return Err(Stopped { partition: Some(partition.clone()), failure });
@@ -389,15 +394,14 @@ async fn fetch_from_leader(
             .request_with_wait(&request, options.max_wait)
             .await
             .map_err(super::connection::ConnectionError::into_failure)?;
-        match response.error_code {
-            0 => {}
-            // FETCH_SESSION_ID_NOT_FOUND or INVALID_FETCH_SESSION_EPOCH: the session was evicted or the broker changed,
-            // so start a new one.
-            70 | 71 => {
+        match ErrorCode::from_number(response.error_code) {
+            Some(ErrorCode::None) => {}
+            // The session was evicted or the broker changed, so start a new one.
+            Some(ErrorCode::FetchSessionIdNotFound | ErrorCode::InvalidFetchSessionEpoch) => {
                 session = Session { id: 0, epoch: 0, sent: HashMap::new() };
                 continue;
             }
-            code => return Err(answered(code, connection.address(), "fetch", None).into()),
+            _ => return Err(answered(response.error_code, connection.address(), "fetch", None).into()),
         }
         session.id = response.session_id;
         session.epoch = match (response.session_id, session.epoch) {
@@ -440,8 +444,10 @@ fn take(
     if answer.error_code != 0 {
         let failure =
             answered(answer.error_code, &item, &format!("fetch of {item} at offset {position}"), None);
-        return Err(match answer.error_code {
-            1 => failure.hint(format!("alluvium topic offsets {}", partition.topic)),
+        return Err(match ErrorCode::from_number(answer.error_code) {
+            Some(ErrorCode::OffsetOutOfRange) => {
+                failure.hint(format!("alluvium topic offsets {}", partition.topic))
+            }
             _ => failure,
         });
     }

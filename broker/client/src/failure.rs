@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use alluvium_protocol::ErrorCode;
 use serde::Serialize;
 
 /// The process's exit status.
@@ -60,17 +61,31 @@ impl Failure {
     }
 
     /// An error returned by a broker. The error code determines the exit status.
-    pub fn kafka(code: i16, name: &str, item: impl Into<String>, message: impl Into<String>) -> Self {
-        let exit = match code {
-            3 | 69 | 100 | 105 => Exit::NotFound,
-            7 => Exit::Unreachable,
-            29 | 30 | 31 | 33 | 34 | 53 | 54 | 58 => Exit::Denied,
+    pub fn kafka(code: i16, item: impl Into<String>, message: impl Into<String>) -> Self {
+        let exit = match ErrorCode::from_number(code) {
+            Some(
+                ErrorCode::UnknownTopicOrPartition
+                | ErrorCode::GroupIdNotFound
+                | ErrorCode::UnknownTopicId
+                | ErrorCode::TransactionalIdNotFound,
+            ) => Exit::NotFound,
+            Some(ErrorCode::RequestTimedOut) => Exit::Unreachable,
+            Some(
+                ErrorCode::TopicAuthorizationFailed
+                | ErrorCode::GroupAuthorizationFailed
+                | ErrorCode::ClusterAuthorizationFailed
+                | ErrorCode::UnsupportedSaslMechanism
+                | ErrorCode::IllegalSaslState
+                | ErrorCode::TransactionalIdAuthorizationFailed
+                | ErrorCode::SecurityDisabled
+                | ErrorCode::SaslAuthenticationFailed,
+            ) => Exit::Denied,
             _ => Exit::Failed,
         };
         Self {
             item: item.into(),
             code: Some(code),
-            name: name.to_owned(),
+            name: error_name(code).to_owned(),
             message: message.into(),
             hint: None,
             exit,
@@ -87,6 +102,11 @@ impl Failure {
     pub fn with_message(mut self, message: impl Into<String>) -> Self {
         self.message = message.into();
         self
+    }
+
+    /// The Kafka error, or `None` for a client-side error or an unknown code.
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        self.code.and_then(ErrorCode::from_number)
     }
 
     pub fn exit(&self) -> Exit {
@@ -106,6 +126,11 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
+/// Kafka's name for an error code.
+pub(crate) fn error_name(code: i16) -> &'static str {
+    ErrorCode::from_number(code).map_or("UNKNOWN_ERROR_CODE", ErrorCode::name)
+}
+
 /// The exit status shared by all `failures`, or `Exit::Failed` if they differ.
 pub fn exit_of(failures: &[Failure]) -> Exit {
     match failures {
@@ -121,8 +146,8 @@ mod tests {
 
     #[test]
     fn exit_is_common_or_failed() {
-        let missing = Failure::kafka(3, "UNKNOWN_TOPIC_OR_PARTITION", "a", "m");
-        let broken = Failure::kafka(56, "KAFKA_STORAGE_ERROR", "b", "m");
+        let missing = Failure::kafka(ErrorCode::UnknownTopicOrPartition.number(), "a", "m");
+        let broken = Failure::kafka(ErrorCode::KafkaStorageError.number(), "b", "m");
         assert_eq!(exit_of(&[]), Exit::Success);
         assert_eq!(exit_of(&[missing.clone(), missing.clone()]), Exit::NotFound);
         assert_eq!(exit_of(&[missing, broken]), Exit::Failed);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{
         heartbeat::HeartbeatRequest,
         join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse},
@@ -34,11 +34,6 @@ use crate::{BACKOFF, Client, TopicPartition, millis};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-
-const REBALANCE_IN_PROGRESS: i16 = 27;
-const ILLEGAL_GENERATION: i16 = 22;
-const UNKNOWN_MEMBER: i16 = 25;
-const MEMBER_ID_REQUIRED: i16 = 79;
 
 /// The membership status reported by the heartbeat task.
 #[derive(Clone, Debug, Default)]
@@ -99,11 +94,15 @@ impl GroupMember {
         loop {
             match self.try_join().await {
                 Ok(assignment) => return Ok(assignment),
-                Err(failure) => match failure.code {
-                    Some(UNKNOWN_MEMBER | ILLEGAL_GENERATION) => self.member = Str::default(),
-                    Some(MEMBER_ID_REQUIRED) => continue,
-                    Some(REBALANCE_IN_PROGRESS) => deadline = Instant::now() + Duration::from_secs(30),
-                    Some(code) if !is_retriable(code) => return Err(failure),
+                Err(failure) => match failure.error_code() {
+                    Some(ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration) => {
+                        self.member = Str::default()
+                    }
+                    Some(ErrorCode::MemberIdRequired) => continue,
+                    Some(ErrorCode::RebalanceInProgress) => {
+                        deadline = Instant::now() + Duration::from_secs(30)
+                    }
+                    _ if failure.code.is_some_and(|code| !is_retriable(code)) => return Err(failure),
                     _ if Instant::now() >= deadline => return Err(failure),
                     _ => tokio::time::sleep(BACKOFF).await,
                 },
@@ -132,7 +131,7 @@ impl GroupMember {
             .request_with_wait(&request, REBALANCE_TIMEOUT)
             .await
             .map_err(ConnectionError::into_failure)?;
-        if joined.error_code == MEMBER_ID_REQUIRED {
+        if joined.error_code == ErrorCode::MemberIdRequired.number() {
             self.member = joined.member_id.clone();
         }
         self.check(joined.error_code)?;
@@ -214,11 +213,15 @@ impl GroupMember {
                     },
                     Err(_) => continue,
                 };
-                let status = match code {
-                    0 => continue,
-                    REBALANCE_IN_PROGRESS | ILLEGAL_GENERATION | UNKNOWN_MEMBER => HeartbeatStatus::Rejoin,
-                    code if is_retriable(code) => continue,
-                    code => HeartbeatStatus::Lost(answered(code, &group, &format!("group '{group}'"), None)),
+                let status = match ErrorCode::from_number(code) {
+                    Some(ErrorCode::None) => continue,
+                    Some(
+                        ErrorCode::RebalanceInProgress
+                        | ErrorCode::IllegalGeneration
+                        | ErrorCode::UnknownMemberId,
+                    ) => HeartbeatStatus::Rejoin,
+                    _ if is_retriable(code) => continue,
+                    _ => HeartbeatStatus::Lost(answered(code, &group, &format!("group '{group}'"), None)),
                 };
                 // the member may have been dropped
                 let _ = sender.send(status);
@@ -257,9 +260,9 @@ impl GroupMember {
             topics: commit_topics(offsets),
             ..Default::default()
         };
-        let code = |code: i16| match code {
-            ILLEGAL_GENERATION | UNKNOWN_MEMBER => 0,
-            code => code,
+        let code = |code: i16| match ErrorCode::from_number(code) {
+            Some(ErrorCode::IllegalGeneration | ErrorCode::UnknownMemberId) => 0,
+            _ => code,
         };
         let response = self
             .client
@@ -269,7 +272,7 @@ impl GroupMember {
                     .iter()
                     .flat_map(|topic| &topic.partitions)
                     .map(|partition| code(partition.error_code));
-                codes.find(|code| *code != 0 && *code != REBALANCE_IN_PROGRESS).unwrap_or(0)
+                codes.find(|code| *code != 0 && *code != ErrorCode::RebalanceInProgress.number()).unwrap_or(0)
             })
             .await?;
         Ok(response

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::{
-    Request, Str,
+    ErrorCode, Request, Str,
     messages::{
         describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
         find_coordinator::FindCoordinatorRequest,
@@ -115,7 +115,7 @@ impl Client {
         loop {
             let response = self.ask(&request).await?;
             let Some(coordinator) = response.coordinators.first() else {
-                return Err(answered(15, id, &what, None));
+                return Err(answered(ErrorCode::CoordinatorNotAvailable.number(), id, &what, None));
             };
             if coordinator.error_code == 0 {
                 let address = format!("{}:{}", bracketed(&coordinator.host), coordinator.port);

@@ -21,7 +21,7 @@ use std::{
 };
 
 use alluvium_protocol::{
-    Request, Str,
+    ErrorCode, Request, Str,
     messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataTopic},
 };
 use alluvium_security::tls::ClientTls;
@@ -328,7 +328,7 @@ impl Client {
 
 /// Whether a Metadata or ListOffsets error is retriable. UNKNOWN_TOPIC_OR_PARTITION (3) is treated as permanent.
 fn is_transient_failure(failure: &Failure) -> bool {
-    failure.code.is_some_and(|code| code != 3 && is_retriable(code))
+    failure.code.is_some_and(|code| code != ErrorCode::UnknownTopicOrPartition.number() && is_retriable(code))
 }
 
 fn names_of<'a>(partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec<Arc<str>> {
@@ -355,10 +355,11 @@ impl Leaders {
 
     /// Returns the partition's leader, or the error that the metadata reports for it.
     fn of(&self, partition: &TopicPartition) -> Result<i32, Failure> {
+        let unknown = (ErrorCode::UnknownTopicOrPartition.number(), -1);
         let (code, leader) = match self.0.get(&partition.topic) {
-            Some((0, partitions)) => partitions.get(&partition.partition).copied().unwrap_or((3, -1)),
+            Some((0, partitions)) => partitions.get(&partition.partition).copied().unwrap_or(unknown),
             Some((code, _)) => (*code, -1),
-            None => (3, -1),
+            None => unknown,
         };
         match code {
             0 => Ok(leader),

@@ -24,7 +24,7 @@ use std::{
 
 use alluvium_formats::records::{json::ProducedRecord, partition_of_key};
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{
         init_producer_id::InitProducerIdRequest,
         produce::{PartitionData, ProduceRequest, ProduceResponse, RecordError, TopicData},
@@ -203,7 +203,7 @@ impl Producer {
                 self.topic,
                 count.saturating_sub(1)
             );
-            return Err(Failure::kafka(3, "UNKNOWN_TOPIC_OR_PARTITION", item, message));
+            return Err(Failure::kafka(ErrorCode::UnknownTopicOrPartition.number(), item, message));
         }
         let index = match &record.key {
             Some(key) => partition_of_key(key, count),
@@ -216,10 +216,14 @@ impl Producer {
                 index
             }
         };
-        self.partitions
-            .get(index)
-            .copied()
-            .ok_or_else(|| answered(3, &self.topic, &format!("topic '{}'", self.topic), None))
+        self.partitions.get(index).copied().ok_or_else(|| {
+            answered(
+                ErrorCode::UnknownTopicOrPartition.number(),
+                &self.topic,
+                &format!("topic '{}'", self.topic),
+                None,
+            )
+        })
     }
 }
 
@@ -523,16 +527,20 @@ impl PartitionSender {
             let reason = reason.or(answer.error_message.as_deref());
             answered(answer.error_code, &self.partition.to_string(), &what, reason)
         };
-        match answer.error_code {
-            0 => Attempt::Written(answer.base_offset),
-            // DUPLICATE_SEQUENCE_NUMBER: a duplicate too old for Kafka to know its offset. Alluvium returns
+        match ErrorCode::from_number(answer.error_code) {
+            Some(ErrorCode::None) => Attempt::Written(answer.base_offset),
+            // A duplicate too old for Kafka to know its offset. Alluvium returns
             // OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
-            46 => Attempt::Written(-1),
-            10 => Attempt::TooLarge(failure()),
-            // NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS_AFTER_APPEND, KAFKA_STORAGE_ERROR: the
-            // batch may still have been appended.
-            6 | 7 | 20 | 56 => Attempt::Failed { failure: failure(), in_doubt: true },
-            code if is_retriable(code) => Attempt::Failed { failure: failure(), in_doubt: false },
+            Some(ErrorCode::DuplicateSequenceNumber) => Attempt::Written(-1),
+            Some(ErrorCode::MessageTooLarge) => Attempt::TooLarge(failure()),
+            // The batch may still have been appended.
+            Some(
+                ErrorCode::NotLeaderOrFollower
+                | ErrorCode::RequestTimedOut
+                | ErrorCode::NotEnoughReplicasAfterAppend
+                | ErrorCode::KafkaStorageError,
+            ) => Attempt::Failed { failure: failure(), in_doubt: true },
+            _ if is_retriable(answer.error_code) => Attempt::Failed { failure: failure(), in_doubt: false },
             _ if !answer.record_errors.is_empty() => {
                 let what = format!("{} rejected the record", self.partition);
                 let refusal = |error: &RecordError| {

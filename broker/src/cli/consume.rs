@@ -21,6 +21,7 @@ use alluvium_formats::{
     records::json::{ConsumedRecord, to_json},
     time::{Rfc3339, UTC_ASSUMED},
 };
+use alluvium_protocol::ErrorCode;
 use clap::Args;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -185,9 +186,13 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     for number in &arguments.partitions {
         if !partitions.iter().any(|partition| partition.partition == *number) {
             let message = format!("partition {number} of {}: no such partition", names.join(", "));
-            return Err(Failure::kafka(3, "UNKNOWN_TOPIC_OR_PARTITION", number.to_string(), message)
-                .hint("alluvium topic describe TOPIC")
-                .into());
+            return Err(Failure::kafka(
+                ErrorCode::UnknownTopicOrPartition.number(),
+                number.to_string(),
+                message,
+            )
+            .hint("alluvium topic describe TOPIC")
+            .into());
         }
     }
     let partitions: Vec<TopicPartition> = partitions
@@ -243,7 +248,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
             Some(time) => format!("-o {time}"),
             None => "alluvium topic offsets TOPIC".to_owned(),
         };
-        return Err(Failure::kafka(1, "OFFSET_OUT_OF_RANGE", name, message).hint(hint).into());
+        return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
     }
     let sink = match (format, arguments.jsonl) {
         (Some(format), _) => Sink::Format(format, Vec::new()),
@@ -516,7 +521,7 @@ async fn consume_group(
         (Ok(exit), Ok(true)) => reading.finish(exit),
         (Ok(_), Ok(false)) => {
             let what = format!("group '{group}': the last records were not committed");
-            reading.fail(answered(27, group, &what, None))
+            reading.fail(answered(ErrorCode::RebalanceInProgress.number(), group, &what, None))
         }
         (Err(CommandError::Failure(failure)), _) | (Ok(_), Err(failure)) => reading.fail(failure),
         (Err(error), _) => Err(error),

@@ -15,7 +15,7 @@ use alluvium_client::{
     group_member::{decode_assignment, encode_assignment},
 };
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{
         consumer_group_describe::ConsumerGroupDescribeRequest,
         describe_groups::{DescribeGroupsRequest, DescribedGroup, DescribedGroupMember},
@@ -136,7 +136,7 @@ impl GroupDetails {
 pub(super) async fn known(client: &Client, group: &str) -> Result<GroupDetails, Failure> {
     let (described, committed) = (described(client, group).await?, client.committed(group).await?);
     if &*described.group_state == "Dead" && committed.is_empty() {
-        let missing = answered(69, group, &format!("group '{group}'"), None);
+        let missing = answered(ErrorCode::GroupIdNotFound.number(), group, &format!("group '{group}'"), None);
         return Err(match client.queues_of(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
             true => missing
                 .with_message(format!("'{group}' is a share group"))
@@ -149,13 +149,14 @@ pub(super) async fn known(client: &Client, group: &str) -> Result<GroupDetails, 
 
 /// Describes a classic or consumer-protocol (KIP-848) group. The state is `Dead` if the group does not exist.
 pub(super) async fn described(client: &Client, group: &str) -> Result<DescribedGroup, Failure> {
-    let unless_missing = |code: Option<i16>| code.filter(|code| *code != 69).unwrap_or(0);
+    let unless_missing =
+        |code: Option<i16>| code.filter(|code| *code != ErrorCode::GroupIdNotFound.number()).unwrap_or(0);
     let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
     let mut answer = client
         .request_coordinator(group, &request, |it| unless_missing(it.groups.first().map(|it| it.error_code)))
         .await?;
     let classic = answer.groups.pop().unwrap_or_default();
-    if classic.error_code != 69 {
+    if classic.error_code != ErrorCode::GroupIdNotFound.number() {
         return Ok(classic);
     }
     let request = ConsumerGroupDescribeRequest { group_ids: request.groups, ..Default::default() };

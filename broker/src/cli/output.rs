@@ -579,6 +579,7 @@ pub(crate) fn fixed_env(pairs: &[(&str, &str)]) -> impl Fn(&str) -> Option<Strin
 
 #[cfg(test)]
 mod tests {
+    use alluvium_protocol::ErrorCode;
     use serde_json::json;
 
     use super::*;
@@ -668,7 +669,7 @@ mod tests {
             for row in 0..rows {
                 stream.row(&json!({"offset": row})).unwrap();
             }
-            stream.fail(Failure::kafka(3, "UNKNOWN_TOPIC_OR_PARTITION", "t", "no such topic"));
+            stream.fail(Failure::kafka(ErrorCode::UnknownTopicOrPartition.number(), "t", "no such topic"));
             assert_eq!(stream.finish().unwrap(), Exit::NotFound);
             let document: Value = serde_json::from_slice(&out.0.borrow()).unwrap();
             assert_eq!(document["data"].as_array().unwrap().len(), rows);

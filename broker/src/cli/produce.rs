@@ -18,6 +18,7 @@ use alluvium_formats::{
     records::json::{JsonReader, NO_VALUE, ProducedRecord},
     text_input::{InputError, TextInput},
 };
+use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use clap::Args;
 use log_store::{compression::Codec, config::closest};
@@ -157,7 +158,7 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     let made =
         Producer::new(Arc::clone(&client), &arguments.topic, options, context.clock.timestamps()).await;
     let (producer, deliveries) = match made {
-        Err(failure) if failure.code == Some(3) => {
+        Err(failure) if failure.error_code() == Some(ErrorCode::UnknownTopicOrPartition) => {
             return Err(missing(&client, &arguments.topic, failure).await.into());
         }
         made => made?,

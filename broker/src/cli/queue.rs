@@ -8,9 +8,12 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::offset_spec::OffsetSpec;
-use alluvium_protocol::messages::{
-    alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-    describe_share_group_offsets::ResponsePartition,
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{
+        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+        describe_share_group_offsets::ResponsePartition,
+    },
 };
 use alluvium_service::queues::redrive::Selection;
 use clap::Subcommand;
@@ -90,7 +93,13 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     }
     let queues = client.queues_of(group, true).await?;
     if queues.is_empty() {
-        return Err(answered(69, group, &format!("share group '{group}'"), None).into());
+        return Err(answered(
+            ErrorCode::GroupIdNotFound.number(),
+            group,
+            &format!("share group '{group}'"),
+            None,
+        )
+        .into());
     }
     if let QueueCommand::Redrive { letters, filter, .. } = &command {
         let selection =

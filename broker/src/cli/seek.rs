@@ -23,7 +23,7 @@ use alluvium_formats::{
     time::UTC_ASSUMED,
 };
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{describe_groups::DescribedGroupMember, offset_commit::OffsetCommitRequest},
 };
 use clap::Args;
@@ -99,9 +99,14 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
             .iter()
             .map(|member| format!("{} at {}", member.client_id, member.client_host.trim_start_matches('/')))
             .collect();
-        return Err(answered(68, group, &format!("group '{group}' cannot be moved"), None)
-            .hint(format!("stop {} first: {}", count_of(who.len(), "member"), who.join(", ")))
-            .into());
+        return Err(answered(
+            ErrorCode::NonEmptyGroup.number(),
+            group,
+            &format!("group '{group}' cannot be moved"),
+            None,
+        )
+        .hint(format!("stop {} first: {}", count_of(who.len(), "member"), who.join(", ")))
+        .into());
     }
     let committed = client.committed(group).await?;
     let mut new = match destination {
@@ -251,7 +256,10 @@ async fn commit_offsets(
                 .iter()
                 .flat_map(|topic| &topic.partitions)
                 .map(|partition| partition.error_code);
-            codes.into_iter().find(|code| is_retriable(*code) && *code != 3).unwrap_or(0)
+            codes
+                .into_iter()
+                .find(|code| is_retriable(*code) && *code != ErrorCode::UnknownTopicOrPartition.number())
+                .unwrap_or(0)
         })
         .await?;
     let mut codes = BTreeMap::new();

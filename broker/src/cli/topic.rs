@@ -18,9 +18,12 @@ use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, meant_as_time},
     time::UTC_ASSUMED,
 };
-use alluvium_protocol::messages::{
-    create_topics::{CreatableTopic, CreatableTopicConfig},
-    metadata::{MetadataPartition, MetadataTopic},
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{
+        create_topics::{CreatableTopic, CreatableTopicConfig},
+        metadata::{MetadataPartition, MetadataTopic},
+    },
 };
 use clap::{Args, Subcommand};
 pub(super) use config::parse_changes;
@@ -234,15 +237,17 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
         if topic.error_code == 0 {
             replication::warn_of_two(context, &topic.name, topic.replication_factor);
         }
-        let result = match topic.error_code {
-            0 if arguments.dry_run => "would be created",
-            0 => "created",
-            36 if arguments.if_not_exists => "exists",
-            code => {
+        let result = match ErrorCode::from_number(topic.error_code) {
+            Some(ErrorCode::None) if arguments.dry_run => "would be created",
+            Some(ErrorCode::None) => "created",
+            Some(ErrorCode::TopicAlreadyExists) if arguments.if_not_exists => "exists",
+            _ => {
                 let what = format!("topic '{}' was not created", topic.name);
-                let failure = answered(code, &topic.name, &what, topic.error_message.as_deref());
-                report.fail(match code {
-                    36 => failure.hint("--if-not-exists accepts an existing topic"),
+                let failure = answered(topic.error_code, &topic.name, &what, topic.error_message.as_deref());
+                report.fail(match ErrorCode::from_number(topic.error_code) {
+                    Some(ErrorCode::TopicAlreadyExists) => {
+                        failure.hint("--if-not-exists accepts an existing topic")
+                    }
                     _ => failure,
                 });
                 continue;

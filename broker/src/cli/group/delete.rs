@@ -1,7 +1,7 @@
 //! `alluvium group delete`: deletes groups after confirmation.
 
 use alluvium_client::{Client, connection::answered, failure::Exit};
-use alluvium_protocol::{Str, messages::delete_groups::DeleteGroupsRequest};
+use alluvium_protocol::{ErrorCode, Str, messages::delete_groups::DeleteGroupsRequest};
 use clap::Args;
 use serde_json::json;
 
@@ -43,10 +43,18 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         match known(&client, group).await {
             // Fail early with NON_EMPTY_GROUP, as the coordinator would.
             Ok(known) if !known.described.members.is_empty() => {
-                report.fail(answered(68, group, &format!("group '{group}' was not deleted"), None));
+                report.fail(answered(
+                    ErrorCode::NonEmptyGroup.number(),
+                    group,
+                    &format!("group '{group}' was not deleted"),
+                    None,
+                ));
             }
             Ok(known) => to_delete.push((group, known.committed.len())),
-            Err(failure) if failure.code == Some(69) && client.share_group(group).await?.is_some() => {
+            Err(failure)
+                if failure.error_code() == Some(ErrorCode::GroupIdNotFound)
+                    && client.share_group(group).await?.is_some() =>
+            {
                 to_delete.push((group, client.queues_of(group, false).await?.len()));
             }
             Err(failure) if failure.code.is_some() => report.fail(failure),

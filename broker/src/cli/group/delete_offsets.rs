@@ -9,7 +9,7 @@ use alluvium_client::{
     group_member::decode_subscription,
 };
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
 };
 use clap::Args;
@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
     to_delete.retain(|partition, _| {
         let is_read = read.contains(&partition.topic);
         if is_read {
-            report.fail(refused(86, group, partition));
+            report.fail(refused(ErrorCode::GroupSubscribedToTopic.number(), group, partition));
         }
         !is_read
     });
@@ -103,11 +103,14 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
 }
 
 fn refused(code: i16, group: &str, partition: &TopicPartition) -> Failure {
-    let why = (code == 86).then_some("a member of the group reads this topic");
+    let why = (code == ErrorCode::GroupSubscribedToTopic.number())
+        .then_some("a member of the group reads this topic");
     let what = format!("the offset of {partition} was not deleted");
     let failure = answered(code, &partition.to_string(), &what, why);
-    match code {
-        86 => failure.hint(format!("stop its members: alluvium group describe {group}")),
+    match ErrorCode::from_number(code) {
+        Some(ErrorCode::GroupSubscribedToTopic) => {
+            failure.hint(format!("stop its members: alluvium group describe {group}"))
+        }
         _ => failure,
     }
 }

@@ -7,7 +7,7 @@ use alluvium_client::{
     connection::answered,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::messages::metadata::MetadataTopic;
+use alluvium_protocol::{ErrorCode, messages::metadata::MetadataTopic};
 use clap::Args;
 use serde_json::json;
 
@@ -90,7 +90,12 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
     }
     if !to_delete.is_empty() && !client.may_delete_topics().await? {
         let message = "no topic was deleted: delete.topic.enable is false";
-        return Err(Failure::kafka(73, "TOPIC_DELETION_DISABLED", "delete.topic.enable", message).into());
+        return Err(Failure::kafka(
+            ErrorCode::TopicDeletionDisabled.number(),
+            "delete.topic.enable",
+            message,
+        )
+        .into());
     }
     if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
         let list = to_delete.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));

@@ -8,6 +8,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::offset_spec::Bound;
+use alluvium_protocol::ErrorCode;
 use clap::Args;
 use serde_json::json;
 
@@ -139,7 +140,7 @@ async fn partitions(
             let topic = &*settings.resource_name;
             let why = "its cleanup.policy is 'compact', which keeps the last record of each key";
             let what = format!("records of topic '{topic}' cannot be deleted");
-            report.fail(answered(44, topic, &what, Some(why)));
+            report.fail(answered(ErrorCode::PolicyViolation.number(), topic, &what, Some(why)));
             refused.insert(topic.to_owned());
         }
     }
@@ -150,12 +151,22 @@ async fn partitions(
         if topic.error_code != 0 {
             report.fail(answered(topic.error_code, name, &what, None));
         } else if topic.is_internal {
-            report.fail(answered(17, name, &what, Some("it is an internal topic")));
+            report.fail(answered(
+                ErrorCode::InvalidTopicException.number(),
+                name,
+                &what,
+                Some("it is an internal topic"),
+            ));
         } else {
             let has = |partition: i32| topic.partitions.iter().any(|has| has.partition_index == partition);
             for partition in arguments.partitions.iter().filter(|partition| !has(**partition)) {
                 let item = format!("{name}-{partition}");
-                report.fail(answered(3, &item, &format!("partition {item}"), None));
+                report.fail(answered(
+                    ErrorCode::UnknownTopicOrPartition.number(),
+                    &item,
+                    &format!("partition {item}"),
+                    None,
+                ));
             }
             let chosen =
                 |partition: &i32| arguments.partitions.is_empty() || arguments.partitions.contains(partition);
