@@ -19,7 +19,7 @@ use alluvium_protocol::{
 
 use super::{ADMIN_TIMEOUT, Client, millis};
 use crate::{
-    connection::{ConnectionError, answered, succeeded, versions_request},
+    connection::{ConnectionError, kafka_failure, succeeded, versions_request},
     failure::{Exit, Failure},
 };
 
@@ -41,7 +41,7 @@ impl Client {
             ..Default::default()
         };
         let results =
-            self.node(node).await?.ask(&request).await.map_err(ConnectionError::into_failure)?.results;
+            self.node(node).await?.request(&request).await.map_err(ConnectionError::into_failure)?.results;
         for result in &results {
             succeeded(
                 result.error_code,
@@ -91,7 +91,12 @@ impl Client {
             Some(refused) => {
                 let item = broker.map_or("all brokers".to_owned(), |broker| format!("broker {broker}"));
                 let message = refused.error_message.as_deref();
-                Err(answered(refused.error_code, &item, &format!("nothing was changed on {item}"), message))
+                Err(kafka_failure(
+                    refused.error_code,
+                    &item,
+                    &format!("nothing was changed on {item}"),
+                    message,
+                ))
             }
             None => Ok(()),
         }
@@ -123,21 +128,21 @@ impl Client {
     }
 
     /// Total size in bytes of the replicas on a broker; `None` if the broker does not respond.
-    pub async fn disk_use_of(&self, broker: i32) -> Option<i64> {
+    pub async fn disk_usage_of(&self, broker: i32) -> Option<i64> {
         let answer =
-            self.node(broker).await.ok()?.ask(&DescribeLogDirsRequest { topics: None }).await.ok()?;
+            self.node(broker).await.ok()?.request(&DescribeLogDirsRequest { topics: None }).await.ok()?;
         let topics = answer.results.into_iter().flat_map(|directory| directory.topics);
         Some(topics.flat_map(|topic| topic.partitions).map(|partition| partition.partition_size).sum())
     }
 
     /// Lists the partition reassignments in progress.
-    pub async fn moving(&self) -> Result<Vec<OngoingTopicReassignment>, Failure> {
-        Ok(self.ask(&ListPartitionReassignmentsRequest::default()).await?.topics)
+    pub async fn reassignments(&self) -> Result<Vec<OngoingTopicReassignment>, Failure> {
+        Ok(self.request(&ListPartitionReassignmentsRequest::default()).await?.topics)
     }
 
     /// Fetches the supported and finalized feature levels.
     pub async fn features(&self) -> Result<ApiVersionsResponse, Failure> {
-        self.ask(&versions_request()).await
+        self.request(&versions_request()).await
     }
 
     pub async fn raise_feature(&self, feature: &str, level: i16, validate_only: bool) -> Result<(), Failure> {
@@ -147,20 +152,21 @@ impl Client {
             UpdateFeaturesRequest { feature_updates: vec![update], validate_only, ..Default::default() };
         let answer = self.request_admin(&request).await?;
         let code = answer.error_code;
-        let refused =
-            || answered(code, feature, "the feature level was not changed", answer.error_message.as_deref());
+        let refused = || {
+            kafka_failure(code, feature, "the feature level was not changed", answer.error_message.as_deref())
+        };
         if code == 0 { Ok(()) } else { Err(refused()) }
     }
 
     /// Fetches broker states and cluster health. Returns `None` from Apache Kafka or an older Alluvium version, which
     /// do not report health.
-    pub async fn assessment(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
+    pub async fn cluster_health(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
         let request = DescribeClusterRequest {
             include_fenced_brokers: true,
             include_health: true,
             ..Default::default()
         };
-        match self.ask(&request).await {
+        match self.request(&request).await {
             Ok(response) => Ok((!response.health.is_empty()).then_some(response)),
             Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
             Err(_) => Ok(None),
@@ -178,6 +184,6 @@ impl Client {
         let partition = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
         let code =
             if answer.error_code != 0 { answer.error_code } else { ErrorCode::NotLeaderOrFollower.number() };
-        partition.ok_or_else(|| answered(code, TOPIC, "the metadata quorum has no leader", None))
+        partition.ok_or_else(|| kafka_failure(code, TOPIC, "the metadata quorum has no leader", None))
     }
 }

@@ -264,7 +264,7 @@ impl Connection {
         };
         connection.negotiate_versions().await?;
         let Some(credentials) = &options.credentials else { return Ok(connection) };
-        Ok(match credentials.sign_in(&connection).await? {
+        Ok(match credentials.authenticate(&connection).await? {
             Some(due) => connection.with_reauthentication(credentials.clone(), due),
             None => connection,
         })
@@ -293,7 +293,7 @@ impl Connection {
             let mut due = Some(due);
             while let Some(request) = queue.recv().await {
                 if due.is_some_and(|due| Instant::now() >= due) {
-                    let Ok(next) = credentials.sign_in(&self).await else { break };
+                    let Ok(next) = credentials.authenticate(&self).await else { break };
                     due = next;
                 }
                 if self.outgoing.send(request).is_err() {
@@ -331,7 +331,7 @@ impl Connection {
     }
 
     /// The APIs and versions that the broker supports.
-    pub fn offered(&self) -> &[ApiVersion] {
+    pub fn api_versions(&self) -> &[ApiVersion] {
         &self.offered
     }
 
@@ -340,7 +340,7 @@ impl Connection {
     }
 
     /// Sends a request and waits for the response, up to the connection's timeout.
-    pub async fn ask<R: Request>(&self, request: &R) -> Result<R::Response, ConnectionError> {
+    pub async fn request<R: Request>(&self, request: &R) -> Result<R::Response, ConnectionError> {
         self.submit(request)?.within(self.timeout).await
     }
 
@@ -408,7 +408,7 @@ impl Connection {
 
 /// Converts a nonzero Kafka error code to a `Failure`.
 pub fn succeeded(code: i16, item: &str, message: Option<&str>) -> Result<(), Failure> {
-    if code == 0 { Ok(()) } else { Err(answered(code, item, item, message)) }
+    if code == 0 { Ok(()) } else { Err(kafka_failure(code, item, item, message)) }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -502,7 +502,7 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
 }
 
 /// Builds a `Failure`, with a message and a hint, from a Kafka error code.
-pub fn answered(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
+pub fn kafka_failure(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
     let why = match (message, ErrorCode::from_number(code)) {
         (Some(message), _) if !message.is_empty() => message.to_owned(),
         (_, Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)) => {

@@ -14,7 +14,7 @@ use alluvium_protocol::{
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 
 use super::{
-    connection::{Connection, answered, is_retriable},
+    connection::{Connection, is_retriable, kafka_failure},
     failure::{Exit, Failure},
 };
 use crate::{BACKOFF, Client, TopicPartition, lock, millis};
@@ -104,7 +104,7 @@ struct Shared {
     /// Next fetch offset of each partition.
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
     /// Time of the last fetch response.
-    answered: Mutex<Instant>,
+    last_response: Mutex<Instant>,
 }
 
 /// A background task that fetches records. Dropping the `Fetcher` aborts it.
@@ -126,7 +126,7 @@ impl Fetcher {
         options: FetchOptions,
     ) -> Self {
         let (sender, results) = mpsc::channel(4);
-        let shared = Shared { positions: Mutex::new(positions), answered: Mutex::new(Instant::now()) };
+        let shared = Shared { positions: Mutex::new(positions), last_response: Mutex::new(Instant::now()) };
         let task = tokio::spawn(async move {
             let mut offline: BTreeMap<TopicPartition, Offline> = BTreeMap::new();
             let mut outage_warned = false;
@@ -157,7 +157,7 @@ impl Fetcher {
                     }
                     continue;
                 }
-                let again = match failure.code {
+                let should_retry = match failure.code {
                     Some(code) => {
                         is_retriable(code) && code != ErrorCode::UnknownTopicOrPartition.number()
                             || code == ErrorCode::UnknownTopicOrPartition.number()
@@ -165,18 +165,18 @@ impl Fetcher {
                     }
                     None => failure.exit() == Exit::Unreachable,
                 };
-                let silent = lock(&shared.answered).elapsed();
-                if !again || silent >= PATIENCE {
+                let outage = lock(&shared.last_response).elapsed();
+                if !should_retry || outage >= PATIENCE {
                     // the receiver may have been dropped
                     let _ = sender.send(Err(failure)).await;
                     return;
                 }
-                outage_warned &= silent >= WARN_AFTER;
+                outage_warned &= outage >= WARN_AFTER;
                 if options.skip_unavailable
-                    && silent >= WARN_AFTER
+                    && outage >= WARN_AFTER
                     && !std::mem::replace(&mut outage_warned, true)
                 {
-                    let left = (PATIENCE - silent).as_secs();
+                    let left = (PATIENCE - outage).as_secs();
                     (client.options.warn)(format!(
                         "nothing can be read ({}); retrying for {left} s",
                         failure.message
@@ -292,7 +292,7 @@ async fn leaders(
     for topic in client.metadata(Some(&names)).await?.topics {
         let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
         if topic.error_code != 0 {
-            return Err(answered(topic.error_code, &name, &format!("topic '{name}'"), None).into());
+            return Err(kafka_failure(topic.error_code, &name, &format!("topic '{name}'"), None).into());
         }
         for one in topic.partitions {
             let partition = TopicPartition { topic: Arc::clone(&name), partition: one.partition_index };
@@ -306,7 +306,7 @@ async fn leaders(
             other => {
                 let code = other.map_or(ErrorCode::UnknownTopicOrPartition.number(), |(code, _)| *code);
                 let item = partition.to_string();
-                let failure = answered(code, &item, &format!("leader of partition {item}"), None);
+                let failure = kafka_failure(code, &item, &format!("leader of partition {item}"), None);
                 return Err(Stopped { partition: Some(partition.clone()), failure });
             }
         };
@@ -401,7 +401,7 @@ async fn fetch_from_leader(
                 session = Session { id: 0, epoch: 0, sent: HashMap::new() };
                 continue;
             }
-            _ => return Err(answered(response.error_code, connection.address(), "fetch", None).into()),
+            _ => return Err(kafka_failure(response.error_code, connection.address(), "fetch", None).into()),
         }
         session.id = response.session_id;
         session.epoch = match (response.session_id, session.epoch) {
@@ -429,7 +429,7 @@ async fn fetch_from_leader(
         }
         super::connection::wait_for_throttle(response.throttle_time_ms).await;
         // Updated last, so that time blocked on a slow receiver does not count as a broker outage.
-        *lock(&shared.answered) = Instant::now();
+        *lock(&shared.last_response) = Instant::now();
     }
 }
 
@@ -443,7 +443,7 @@ fn take(
     let item = partition.to_string();
     if answer.error_code != 0 {
         let failure =
-            answered(answer.error_code, &item, &format!("fetch of {item} at offset {position}"), None);
+            kafka_failure(answer.error_code, &item, &format!("fetch of {item} at offset {position}"), None);
         return Err(match ErrorCode::from_number(answer.error_code) {
             Some(ErrorCode::OffsetOutOfRange) => {
                 failure.hint(format!("alluvium topic offsets {}", partition.topic))
@@ -470,9 +470,9 @@ fn take(
         next_offset: position,
         offline: None,
     };
-    for (batch, is_seen) in records::batches(bytes, aborted).map_err(damaged)? {
+    for (batch, is_visible) in records::batches(bytes, aborted).map_err(damaged)? {
         let Fetched { partition: place, records, count, next_offset, .. } = &mut fetched;
-        if is_seen && options.decode {
+        if is_visible && options.decode {
             records::for_each(&batch, |record| {
                 if record.offset >= *next_offset {
                     records.push(ConsumedRecord::new(&place.topic, place.partition, record));
@@ -480,7 +480,7 @@ fn take(
                 }
             })
             .map_err(damaged)?;
-        } else if is_seen && batch.next_offset() > *next_offset {
+        } else if is_visible && batch.next_offset() > *next_offset {
             *count += u64::try_from(batch.record_count()).unwrap_or(0);
         }
         *next_offset = batch.next_offset().max(*next_offset);

@@ -26,7 +26,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use super::{
-    connection::{ConnectionError, answered, is_retriable},
+    connection::{ConnectionError, is_retriable, kafka_failure},
     failure::Failure,
 };
 use crate::{BACKOFF, Client, TopicPartition, millis};
@@ -162,7 +162,7 @@ impl GroupMember {
     fn check(&self, code: i16) -> Result<(), Failure> {
         match code {
             0 => Ok(()),
-            code => Err(answered(code, &self.group, &format!("group '{}'", self.group), None)),
+            code => Err(kafka_failure(code, &self.group, &format!("group '{}'", self.group), None)),
         }
     }
 
@@ -206,7 +206,7 @@ impl GroupMember {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 let code = match client.coordinator(&group).await {
-                    Ok(connection) => match connection.ask(&request).await {
+                    Ok(connection) => match connection.request(&request).await {
                         Ok(response) => response.error_code,
                         // the broker may be restarting
                         Err(_) => continue,
@@ -221,7 +221,9 @@ impl GroupMember {
                         | ErrorCode::UnknownMemberId,
                     ) => HeartbeatStatus::Rejoin,
                     _ if is_retriable(code) => continue,
-                    _ => HeartbeatStatus::Lost(answered(code, &group, &format!("group '{group}'"), None)),
+                    _ => {
+                        HeartbeatStatus::Lost(kafka_failure(code, &group, &format!("group '{group}'"), None))
+                    }
                 };
                 // the member may have been dropped
                 let _ = sender.send(status);
@@ -297,7 +299,7 @@ impl GroupMember {
         };
         if let Ok(connection) = self.client.coordinator(&self.group).await {
             // If LeaveGroup fails, the session timeout removes the member anyway.
-            let _ = connection.ask(&request).await;
+            let _ = connection.request(&request).await;
         }
     }
 }

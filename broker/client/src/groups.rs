@@ -15,8 +15,8 @@ use alluvium_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    BACKOFF, Client, Connection, ConnectionError, Failure, TopicPartition, answered, bracketed, is_retriable,
-    lock,
+    BACKOFF, Client, Connection, ConnectionError, Failure, TopicPartition, bracketed, is_retriable,
+    kafka_failure, lock,
 };
 use crate::failure::Exit;
 
@@ -85,7 +85,7 @@ impl Client {
         let deadline = Instant::now() + self.timeout();
         loop {
             let connection = self.node(node).await?;
-            let response = connection.ask(request).await.map_err(ConnectionError::into_failure)?;
+            let response = connection.request(request).await.map_err(ConnectionError::into_failure)?;
             match code(&response) {
                 0 => return Ok(response),
                 code if is_retriable(code) && Instant::now() < deadline => {
@@ -93,7 +93,7 @@ impl Client {
                 }
                 code => {
                     let item = connection.address();
-                    return Err(answered(code, item, &format!("{what} of broker {item}"), None));
+                    return Err(kafka_failure(code, item, &format!("{what} of broker {item}"), None));
                 }
             }
         }
@@ -113,9 +113,9 @@ impl Client {
             ..Default::default()
         };
         loop {
-            let response = self.ask(&request).await?;
+            let response = self.request(&request).await?;
             let Some(coordinator) = response.coordinators.first() else {
-                return Err(answered(ErrorCode::CoordinatorNotAvailable.number(), id, &what, None));
+                return Err(kafka_failure(ErrorCode::CoordinatorNotAvailable.number(), id, &what, None));
             };
             if coordinator.error_code == 0 {
                 let address = format!("{}:{}", bracketed(&coordinator.host), coordinator.port);
@@ -125,7 +125,8 @@ impl Client {
                     .await
                     .map_err(|error| self.unreachable(&address, error));
             }
-            let failure = answered(coordinator.error_code, id, &what, coordinator.error_message.as_deref());
+            let failure =
+                kafka_failure(coordinator.error_code, id, &what, coordinator.error_message.as_deref());
             if !is_retriable(coordinator.error_code) || Instant::now() >= deadline {
                 return Err(failure);
             }
@@ -164,7 +165,7 @@ impl Client {
         let deadline = Instant::now() + self.timeout();
         loop {
             let response = match self.coordinator_of(kind, id).await {
-                Ok(connection) => connection.ask(request).await.map_err(ConnectionError::into_failure),
+                Ok(connection) => connection.request(request).await.map_err(ConnectionError::into_failure),
                 Err(failure) => Err(failure),
             };
             let response = match response {
@@ -178,13 +179,13 @@ impl Client {
             match code(&response) {
                 0 => return Ok(response),
                 code if is_retriable(code) && Instant::now() < deadline => tokio::time::sleep(BACKOFF).await,
-                code => return Err(answered(code, id, &format!("{} '{id}'", kind.name()), None)),
+                code => return Err(kafka_failure(code, id, &format!("{} '{id}'", kind.name()), None)),
             }
         }
     }
 
     /// Fetches a share group's start offset and backlog for each partition.
-    pub async fn queues_of(
+    pub async fn share_group_offsets(
         &self,
         group: &str,
         with_counts: bool,

@@ -28,7 +28,7 @@ use alluvium_security::tls::ClientTls;
 use tokio::time::Instant;
 
 use crate::{
-    connection::{Connection, ConnectionError, answered, is_retriable},
+    connection::{Connection, ConnectionError, is_retriable, kafka_failure},
     failure::{Exit, Failure},
     sasl::Credentials,
 };
@@ -86,7 +86,7 @@ impl Client {
             brokers: Mutex::default(),
             leaders: Mutex::default(),
         };
-        client.any().await?;
+        client.any_broker().await?;
         Ok(Arc::new(client))
     }
 
@@ -95,13 +95,13 @@ impl Client {
     }
 
     /// Returns a connection to any broker. Tries the bootstrap brokers first, then those discovered from metadata.
-    pub async fn any(&self) -> Result<Arc<Connection>, Failure> {
+    pub async fn any_broker(&self) -> Result<Arc<Connection>, Failure> {
         if let Some(open) = lock(&self.connections).values().find(|connection| connection.is_open()) {
             return Ok(Arc::clone(open));
         }
-        let learnt: Vec<String> = lock(&self.brokers).values().cloned().collect();
+        let discovered: Vec<String> = lock(&self.brokers).values().cloned().collect();
         let mut candidates = self.options.brokers.clone();
-        candidates.extend(learnt.into_iter().filter(|address| !self.options.brokers.contains(address)));
+        candidates.extend(discovered.into_iter().filter(|address| !self.options.brokers.contains(address)));
         // Split the timeout evenly among the candidates.
         let share = self.timeout() / u32::try_from(candidates.len()).unwrap_or(1).max(1);
         let mut last = None;
@@ -186,32 +186,32 @@ impl Client {
     }
 
     /// Sends a request to any broker.
-    pub async fn ask<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
-        for _ in 1..self.known() {
-            match self.any().await?.ask(request).await {
+    pub async fn request<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
+        for _ in 1..self.known_brokers() {
+            match self.any_broker().await?.request(request).await {
                 // The broker was killed or stopped; try another.
                 Err(ConnectionError::Closed { .. }) => {}
                 answer => return answer.map_err(ConnectionError::into_failure),
             }
         }
-        self.any().await?.ask(request).await.map_err(ConnectionError::into_failure)
+        self.any_broker().await?.request(request).await.map_err(ConnectionError::into_failure)
     }
 
     /// Number of distinct broker addresses, configured or discovered from metadata.
-    fn known(&self) -> usize {
+    fn known_brokers(&self) -> usize {
         let brokers = lock(&self.brokers);
         self.options.brokers.iter().chain(brokers.values()).collect::<BTreeSet<_>>().len()
     }
 
     /// Whether `failure` is an unreachable leader or coordinator that may fail over to another broker.
     fn may_fail_over(&self, failure: &Failure) -> bool {
-        failure.exit() == Exit::Unreachable && self.known() > 1
+        failure.exit() == Exit::Unreachable && self.known_brokers() > 1
     }
 
     /// Sends an admin request to any broker and waits up to `ADMIN_TIMEOUT`. Fails after `--timeout` if the cluster has
     /// no controller.
     pub async fn request_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
-        let connection = self.any().await?;
+        let connection = self.any_broker().await?;
         tokio::select! {
             biased;
             response = connection.request_with_wait(request, ADMIN_TIMEOUT) => response.map_err(ConnectionError::into_failure),
@@ -226,7 +226,7 @@ impl Client {
             tokio::time::sleep(self.timeout()).await;
             // Use a new connection: the shared one is blocked on the admin request.
             if let Ok(connection) = self.open_dedicated(address).await
-                && connection.ask(&request).await.is_ok_and(|it| it.controller_id < 0)
+                && connection.request(&request).await.is_ok_and(|it| it.controller_id < 0)
             {
                 let message = "the cluster has no active controller; a change may still take effect if one is elected soon";
                 return Failure::local(Exit::Unreachable, "NO_CONTROLLER", address, message).hint(
@@ -248,7 +248,7 @@ impl Client {
             allow_auto_topic_creation: false,
             ..Default::default()
         };
-        let response = self.ask(&request).await?;
+        let response = self.request(&request).await?;
         let brokers = response
             .brokers
             .iter()
@@ -269,7 +269,7 @@ impl Client {
                 return Ok(topics);
             };
             let name = unknown.name.as_deref().unwrap_or_default();
-            let failure = answered(unknown.error_code, name, &format!("topic '{name}'"), None);
+            let failure = kafka_failure(unknown.error_code, name, &format!("topic '{name}'"), None);
             if !is_transient_failure(&failure) || Instant::now() >= deadline {
                 return Err(failure);
             }
@@ -363,9 +363,12 @@ impl Leaders {
         };
         match code {
             0 => Ok(leader),
-            code => {
-                Err(answered(code, &partition.to_string(), &format!("leader of partition {partition}"), None))
-            }
+            code => Err(kafka_failure(
+                code,
+                &partition.to_string(),
+                &format!("leader of partition {partition}"),
+                None,
+            )),
         }
     }
 }

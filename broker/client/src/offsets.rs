@@ -10,8 +10,8 @@ use alluvium_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    BACKOFF, Client, ConnectionError, Failure, Leaders, PerPartition, TopicPartition, answered,
-    is_transient_failure, names_of,
+    BACKOFF, Client, ConnectionError, Failure, Leaders, PerPartition, TopicPartition, is_transient_failure,
+    kafka_failure, names_of,
 };
 
 /// ListOffsets sentinel timestamp for the log start offset.
@@ -81,10 +81,10 @@ impl Client {
             }
         }
         for (leader, topics) in by_leader {
-            let asked: Vec<TopicPartition> = topics
+            let requested: Vec<TopicPartition> = topics
                 .iter()
                 .flat_map(|(topic, partitions)| {
-                    partitions.iter().map(|asked| (*topic, asked.partition_index))
+                    partitions.iter().map(|requested| (*topic, requested.partition_index))
                 })
                 .map(|(topic, partition)| TopicPartition { topic: Arc::clone(topic), partition })
                 .collect();
@@ -96,13 +96,13 @@ impl Client {
                 ..Default::default()
             };
             let response = match self.node(leader).await {
-                Ok(node) => node.ask(&request).await.map_err(ConnectionError::into_failure),
+                Ok(node) => node.request(&request).await.map_err(ConnectionError::into_failure),
                 Err(failure) => Err(failure),
             };
             let response = match response {
                 Ok(response) => response,
                 Err(failure) => {
-                    answers.extend(asked.into_iter().map(|partition| (partition, Err(failure.clone()))));
+                    answers.extend(requested.into_iter().map(|partition| (partition, Err(failure.clone()))));
                     continue;
                 }
             };
@@ -113,7 +113,9 @@ impl Client {
                         TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
                     let answer = match partition.error_code {
                         0 => Ok(partition.offset),
-                        code => Err(answered(code, &key.to_string(), &format!("offsets of {key}"), None)),
+                        code => {
+                            Err(kafka_failure(code, &key.to_string(), &format!("offsets of {key}"), None))
+                        }
                     };
                     answers.insert(key, answer);
                 }

@@ -42,7 +42,7 @@ use tokio::{
 };
 
 use super::{
-    connection::{ConnectionError, Pending, answered, is_retriable},
+    connection::{ConnectionError, Pending, is_retriable, kafka_failure},
     failure::{Exit, Failure},
     transaction::Transaction,
 };
@@ -217,7 +217,7 @@ impl Producer {
             }
         };
         self.partitions.get(index).copied().ok_or_else(|| {
-            answered(
+            kafka_failure(
                 ErrorCode::UnknownTopicOrPartition.number(),
                 &self.topic,
                 &format!("topic '{}'", self.topic),
@@ -331,7 +331,7 @@ impl PartitionSender {
                 }
                 continue;
             }
-            self.settle_first(&mut in_flight).await;
+            self.complete_oldest(&mut in_flight).await;
         }
     }
 
@@ -414,7 +414,7 @@ impl PartitionSender {
         }
         let request = InitProducerIdRequest { transaction_timeout_ms: 60_000, ..Default::default() };
         loop {
-            let failure = match self.client.ask(&request).await {
+            let failure = match self.client.request(&request).await {
                 Ok(response) if response.error_code == 0 => {
                     (self.sequence, self.is_known) = (0, false);
                     let identity = (response.producer_id, response.producer_epoch);
@@ -422,7 +422,7 @@ impl PartitionSender {
                     return Ok(identity);
                 }
                 Ok(response) => {
-                    let failure = answered(
+                    let failure = kafka_failure(
                         response.error_code,
                         &self.partition.to_string(),
                         "cannot obtain a producer ID",
@@ -448,7 +448,7 @@ impl PartitionSender {
         if self.options.acks == -1 && !self.is_known { 1 } else { MAX_IN_FLIGHT }
     }
 
-    /// Sends the unsent batches. Any that cannot be sent stay queued for `settle_first` to retry.
+    /// Sends the unsent batches. Any that cannot be sent stay queued for `complete_oldest` to retry.
     async fn submit(&mut self, in_flight: &mut VecDeque<Batch>) {
         let connection = match self.leader().await {
             Ok(connection) => {
@@ -525,7 +525,7 @@ impl PartitionSender {
         let failure = || {
             let what = format!("{} rejected the records", self.partition);
             let reason = reason.or(answer.error_message.as_deref());
-            answered(answer.error_code, &self.partition.to_string(), &what, reason)
+            kafka_failure(answer.error_code, &self.partition.to_string(), &what, reason)
         };
         match ErrorCode::from_number(answer.error_code) {
             Some(ErrorCode::None) => Attempt::Written(answer.base_offset),
@@ -545,7 +545,7 @@ impl PartitionSender {
                 let what = format!("{} rejected the record", self.partition);
                 let refusal = |error: &RecordError| {
                     let reason = error.message.as_deref();
-                    answered(answer.error_code, &self.partition.to_string(), &what, reason)
+                    kafka_failure(answer.error_code, &self.partition.to_string(), &what, reason)
                 };
                 let record_index = |error: &RecordError| usize::try_from(error.batch_index).unwrap_or(0);
                 Attempt::Invalid(
@@ -557,7 +557,7 @@ impl PartitionSender {
     }
 
     /// Waits for the oldest batch's response, then completes, retries or fails the batch.
-    async fn settle_first(&mut self, in_flight: &mut VecDeque<Batch>) {
+    async fn complete_oldest(&mut self, in_flight: &mut VecDeque<Batch>) {
         let Some(mut first) = in_flight.pop_front() else { return };
         let attempt = match first.answer.take() {
             None => self.without_leader(),
@@ -603,7 +603,7 @@ impl PartitionSender {
                 if Instant::now() >= first.deadline || self.gives_up() {
                     self.last_timeout = Some(failure.clone());
                     self.give_up(first, &failure);
-                    self.renew_identity(in_flight).await;
+                    self.renew_producer_id(in_flight).await;
                 } else {
                     in_flight.push_front(first);
                     self.client.forget_leader(&self.partition);
@@ -612,13 +612,13 @@ impl PartitionSender {
             }
             Attempt::Refused(failure) | Attempt::TooLarge(failure) => {
                 self.give_up(first, &failure);
-                self.renew_identity(in_flight).await;
+                self.renew_producer_id(in_flight).await;
             }
             Attempt::Invalid(refused) => {
                 if let Some(others) = self.remove_invalid_records(first, refused) {
                     in_flight.push_front(others);
                 }
-                self.renew_identity(in_flight).await;
+                self.renew_producer_id(in_flight).await;
             }
             Attempt::Written(_) => {}
         }
@@ -683,7 +683,7 @@ impl PartitionSender {
 
     /// Moves the pending batches to a new producer ID, because a failed batch left a gap in the sequence. This is safe
     /// only for batches known to be unwritten; those that may have been written are failed.
-    async fn renew_identity(&mut self, in_flight: &mut VecDeque<Batch>) {
+    async fn renew_producer_id(&mut self, in_flight: &mut VecDeque<Batch>) {
         if self.options.acks != -1 {
             return;
         }

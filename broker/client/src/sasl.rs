@@ -14,7 +14,7 @@ use bytes::Bytes;
 use replication::access::Secret;
 use tokio::time::Instant;
 
-use super::connection::{Connection, ConnectionError, answered};
+use super::connection::{Connection, ConnectionError, kafka_failure};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
@@ -28,10 +28,11 @@ pub struct Credentials {
 impl Credentials {
     /// Authenticates the connection. If the session expires, returns the time to re-authenticate: halfway through its
     /// lifetime.
-    pub async fn sign_in(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
+    pub async fn authenticate(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
         let Self { mechanism, user, secret: Secret(secret) } = self;
-        let handshake =
-            connection.ask(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) }).await?;
+        let handshake = connection
+            .request(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) })
+            .await?;
         if handshake.error_code != 0 {
             let why = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => "this listener does not use SASL authentication".to_owned(),
@@ -72,7 +73,7 @@ async fn send_auth_bytes(
     connection: &Connection,
     auth_bytes: Bytes,
 ) -> Result<SaslAuthenticateResponse, ConnectionError> {
-    let answer = connection.ask(&SaslAuthenticateRequest { auth_bytes }).await?;
+    let answer = connection.request(&SaslAuthenticateRequest { auth_bytes }).await?;
     match answer.error_code {
         0 => Ok(answer),
         code => Err(refused(connection, code, answer.error_message.as_deref())),
@@ -81,6 +82,6 @@ async fn send_auth_bytes(
 
 fn refused(connection: &Connection, code: i16, why: Option<&str>) -> ConnectionError {
     let address = connection.address();
-    let failure = answered(code, address, &format!("cannot authenticate to {address}"), why);
+    let failure = kafka_failure(code, address, &format!("cannot authenticate to {address}"), why);
     ConnectionError::Refused(Box::new(failure))
 }

@@ -19,7 +19,8 @@ use alluvium_protocol::{
 };
 
 use super::{
-    ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, answered, lock, millis,
+    ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, kafka_failure, lock,
+    millis,
 };
 
 /// Resource types in config requests.
@@ -32,7 +33,7 @@ const UNSET: i8 = 1;
 
 /// Disk usage of a partition's replicas.
 #[derive(Clone, Copy, Default)]
-pub struct Used {
+pub struct PartitionUsage {
     /// Total size of all replicas.
     pub bytes: i64,
     /// Lag of the slowest replica, in bytes.
@@ -43,11 +44,11 @@ pub struct Used {
 }
 
 /// Disk usage per partition.
-pub struct DiskUse(BTreeMap<TopicPartition, Used>);
+pub struct DiskUsage(BTreeMap<TopicPartition, PartitionUsage>);
 
-impl DiskUse {
+impl DiskUsage {
     /// `None` if no broker reports the partition.
-    pub fn of(&self, topic: &str, partition: i32) -> Option<Used> {
+    pub fn of(&self, topic: &str, partition: i32) -> Option<PartitionUsage> {
         self.0.get(&TopicPartition { topic: topic.into(), partition }).copied()
     }
 }
@@ -74,7 +75,7 @@ impl Client {
         for answer in self.create_topics(vec![topic], false).await? {
             if answer.error_code != 0 {
                 let what = format!("topic '{name}' was not created");
-                return Err(answered(answer.error_code, name, &what, answer.error_message.as_deref()));
+                return Err(kafka_failure(answer.error_code, name, &what, answer.error_message.as_deref()));
             }
         }
         Ok(())
@@ -107,7 +108,7 @@ impl Client {
             include_synonyms: true,
             ..Default::default()
         };
-        Ok(self.ask(&request).await?.results)
+        Ok(self.request(&request).await?.results)
     }
 
     /// Reads `delete.topic.enable` from one broker. Assumes true if the broker does not report it.
@@ -125,7 +126,7 @@ impl Client {
             ..Default::default()
         };
         let connection = self.node(broker.node_id).await?;
-        let answer = connection.ask(&request).await.map_err(ConnectionError::into_failure)?;
+        let answer = connection.request(&request).await.map_err(ConnectionError::into_failure)?;
         let settings = answer.results.into_iter().flat_map(|result| result.configs);
         let mut enable = settings.filter(|setting| &*setting.name == ENABLE);
         Ok(enable.next().and_then(|setting| setting.value).as_deref() != Some("false"))
@@ -210,7 +211,7 @@ impl Client {
                         0 => Ok(partition.low_watermark),
                         code => {
                             let what = format!("records of {key} were not deleted");
-                            Err(answered(code, &key.to_string(), &what, None))
+                            Err(kafka_failure(code, &key.to_string(), &what, None))
                         }
                     };
                     answers.insert(key, answer);
@@ -222,12 +223,14 @@ impl Client {
 
     /// Collects per-partition disk usage from all brokers. Skips brokers that do not respond, because sizes are only
     /// supplementary output.
-    pub async fn disk_use(&self) -> DiskUse {
-        let mut used: BTreeMap<_, Used> = BTreeMap::new();
+    pub async fn disk_usage(&self) -> DiskUsage {
+        let mut used: BTreeMap<_, PartitionUsage> = BTreeMap::new();
         let brokers: Vec<i32> = lock(&self.brokers).keys().copied().collect();
         for broker in brokers {
             let Ok(connection) = self.node(broker).await else { continue };
-            let Ok(answer) = connection.ask(&DescribeLogDirsRequest { topics: None }).await else { continue };
+            let Ok(answer) = connection.request(&DescribeLogDirsRequest { topics: None }).await else {
+                continue;
+            };
             for topic in answer.results.into_iter().flat_map(|directory| directory.topics) {
                 let name: Arc<str> = (&*topic.name).into();
                 for partition in topic.partitions {
@@ -244,6 +247,6 @@ impl Client {
                 }
             }
         }
-        DiskUse(used)
+        DiskUsage(used)
     }
 }

@@ -38,15 +38,15 @@ fn translate(pattern: &str) -> Result<String, String> {
     // `Some` inside a character class; true if a `-` at this position would form a range.
     let mut class: Option<bool> = None;
     let mut wide_classes = 0;
-    let literal = |letter: char| format!(r"\x{{{:x}}}", u32::from(letter));
-    while let Some(letter) = rest.chars().next() {
+    let literal = |character: char| format!(r"\x{{{:x}}}", u32::from(character));
+    while let Some(character) = rest.chars().next() {
         wide_classes += usize::from(begins_wide_class(rest, class.is_some()));
         if wide_classes > WIDE_CLASSES {
             return Err(format!("it has more than {WIDE_CLASSES} Unicode classes and ranges"));
         }
-        rest = &rest[letter.len_utf8()..];
+        rest = &rest[character.len_utf8()..];
         let mut begins_range = true;
-        match (letter, class) {
+        match (character, class) {
             ('\\', _) => begins_range = escape(&mut rest, &mut out)?,
             ('[', None) => {
                 let opening = rest.strip_prefix('^').map_or("[", |behind| {
@@ -88,9 +88,9 @@ fn translate(pattern: &str) -> Result<String, String> {
                 }
                 begins_range = false;
             }
-            ('[' | '-' | '&' | '~', Some(_)) => out += &literal(letter),
-            ('{', None) if !is_repetition(rest) => out += &literal(letter),
-            _ => out.push(letter),
+            ('[' | '-' | '&' | '~', Some(_)) => out += &literal(character),
+            ('{', None) if !is_repetition(rest) => out += &literal(character),
+            _ => out.push(character),
         }
         class = class.map(|_| begins_range);
     }
@@ -110,42 +110,42 @@ fn begins_wide_class(text: &str, is_in_brackets: bool) -> bool {
 
 /// Translates the escape sequence after a backslash. Returns whether it denotes a single character rather than a class.
 fn escape(rest: &mut &str, out: &mut String) -> Result<bool, String> {
-    let letter = rest.chars().next().ok_or("it ends with a backslash")?;
-    *rest = &rest[letter.len_utf8()..];
+    let character = rest.chars().next().ok_or("it ends with a backslash")?;
+    *rest = &rest[character.len_utf8()..];
     // In RE2 and Java, these classes match only ASCII.
-    let ascii = match letter.to_ascii_lowercase() {
+    let ascii = match character.to_ascii_lowercase() {
         'd' => Some("0-9"),
         'w' => Some("0-9A-Za-z_"),
         's' => Some(r"\t\n\f\r "),
         _ => None,
     };
-    match (letter, ascii) {
+    match (character, ascii) {
         (_, Some(members)) => {
-            *out += &format!("[{}{members}]", if letter.is_ascii_uppercase() { "^" } else { "" })
+            *out += &format!("[{}{members}]", if character.is_ascii_uppercase() { "^" } else { "" })
         }
         ('Q', _) => {
             let (quoted, behind) = rest.split_once(r"\E").unwrap_or((rest, ""));
             *out += &regex::escape(quoted);
             *rest = behind;
         }
-        ('b' | 'B', _) => *out += &format!(r"(?-u:\{letter})"),
+        ('b' | 'B', _) => *out += &format!(r"(?-u:\{character})"),
         ('p' | 'P' | 'x', _)
             if let Some((name, behind)) = rest.strip_prefix('{').and_then(|it| it.split_once('}')) =>
         {
-            let (letter, name) = match name.strip_prefix('^') {
-                Some(name) => (if letter == 'p' { 'P' } else { 'p' }, name),
-                None => (letter, name),
+            let (character, name) = match name.strip_prefix('^') {
+                Some(name) => (if character == 'p' { 'P' } else { 'p' }, name),
+                None => (character, name),
             };
-            *out += &format!(r"\{letter}{{{name}}}");
+            *out += &format!(r"\{character}{{{name}}}");
             *rest = behind;
         }
         ('1'..='9', _) if !rest.starts_with(|it: char| it.is_digit(8)) => {
             return Err("backreferences are not supported".to_owned());
         }
-        _ if letter.is_ascii_alphanumeric() => *out += &format!(r"\{letter}"),
-        _ => *out += &regex::escape(letter.encode_utf8(&mut [0; 4])),
+        _ if character.is_ascii_alphanumeric() => *out += &format!(r"\{character}"),
+        _ => *out += &regex::escape(character.encode_utf8(&mut [0; 4])),
     }
-    Ok(ascii.is_none() && !matches!(letter, 'p' | 'P'))
+    Ok(ascii.is_none() && !matches!(character, 'p' | 'P'))
 }
 
 /// Whether the text after a `{` completes a repetition such as `{2}`, `{2,}` or `{2,5}`.

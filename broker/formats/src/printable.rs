@@ -3,30 +3,31 @@
 use std::{borrow::Cow, fmt::Write as _};
 
 /// Whether this is a control character, a line separator or a bidirectional text control.
-fn is_unprintable(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+fn is_unprintable(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 fn escaped<'a>(text: &'a str, kept: &[char], escape: fn(char, &mut String)) -> Cow<'a, str> {
-    let is_escaped = |letter: char| is_unprintable(letter) && !kept.contains(&letter);
+    let is_escaped = |character: char| is_unprintable(character) && !kept.contains(&character);
     if !text.contains(is_escaped) {
         return text.into();
     }
     let mut out = String::with_capacity(text.len() + 8);
-    text.chars()
-        .for_each(|letter| if is_escaped(letter) { escape(letter, &mut out) } else { out.push(letter) });
+    text.chars().for_each(|character| {
+        if is_escaped(character) { escape(character, &mut out) } else { out.push(character) }
+    });
     out.into()
 }
 
 /// Escapes text for display on one line, using escapes such as `\n` and `\u{1b}`.
 pub fn line(text: &str) -> Cow<'_, str> {
-    escaped(text, &[], |letter, out| out.extend(letter.escape_default()))
+    escaped(text, &[], |character, out| out.extend(character.escape_default()))
 }
 
 /// Like `line`, but preserves newlines and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
-    escaped(text, &['\n', '\t'], |letter, out| out.extend(letter.escape_default()))
+    escaped(text, &['\n', '\t'], |character, out| out.extend(character.escape_default()))
 }
 
 /// Escapes a multi-line message. Continuation lines are indented, so that they cannot be mistaken for separate
@@ -37,7 +38,7 @@ pub fn message(text: &str) -> String {
 
 /// Replaces unprintable characters in JSON lines with equivalent `\uXXXX` escapes.
 pub fn json(text: &str) -> Cow<'_, str> {
-    escaped(text, &['\n'], |letter, out| _ = write!(out, "\\u{:04x}", u32::from(letter)))
+    escaped(text, &['\n'], |character, out| _ = write!(out, "\\u{:04x}", u32::from(character)))
 }
 
 #[cfg(test)]

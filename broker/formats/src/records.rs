@@ -81,7 +81,7 @@ pub fn pick(
     is_wanted: impl Fn(i64) -> bool,
 ) -> Result<Vec<ConsumedRecord>, String> {
     let mut picked = Vec::new();
-    for (batch, _) in batches(bytes, Vec::new())?.into_iter().filter(|(_, is_seen)| *is_seen) {
+    for (batch, _) in batches(bytes, Vec::new())?.into_iter().filter(|(_, is_visible)| *is_visible) {
         for_each(&batch, |record| {
             picked.extend(is_wanted(record.offset).then(|| ConsumedRecord::new(topic, partition, record)))
         })?;

@@ -99,11 +99,11 @@ impl TextInput {
     /// As [`TextInput::next_line`].
     pub fn piece(&mut self) -> Result<&[u8], String> {
         self.begin()?;
-        self.input.fill_buf().map_err(broken)
+        self.input.fill_buf().map_err(read_error)
     }
 
     /// Builds a fatal error at the current line.
-    pub fn broken(&self, why: String) -> InputError {
+    pub fn read_error(&self, why: String) -> InputError {
         InputError { number: self.number, why, hint: None, last: true }
     }
 
@@ -115,7 +115,7 @@ impl TextInput {
         line.clear();
         self.number += 1;
         self.begin()?;
-        let read = (&mut self.input).take(MAX_LINE_BYTES + 1).read_until(b'\n', line).map_err(broken)?;
+        let read = (&mut self.input).take(MAX_LINE_BYTES + 1).read_until(b'\n', line).map_err(read_error)?;
         if read == 0 {
             self.number -= 1;
             return Ok(false);
@@ -143,7 +143,9 @@ impl TextInput {
         let mut head = Vec::new();
         // The input may be a terminal: once the first line is complete, do not wait for more.
         while head.len() < 4 && !head.contains(&b'\n') {
-            let Some(byte) = self.input.by_ref().bytes().next().transpose().map_err(broken)? else { break };
+            let Some(byte) = self.input.by_ref().bytes().next().transpose().map_err(read_error)? else {
+                break;
+            };
             head.push(byte);
         }
         if let Some((_, what)) = NOT_TEXT.iter().find(|(magic, _)| head.starts_with(magic)) {
@@ -170,7 +172,7 @@ impl TextInput {
     }
 }
 
-fn broken(error: io::Error) -> String {
+fn read_error(error: io::Error) -> String {
     format!("cannot be read: {error}")
 }
 
@@ -347,7 +349,7 @@ mod tests {
                     ("UTF-16, little", utf16(&marked, little)),
                     ("UTF-16, big", utf16(&marked, u16::to_be_bytes)),
                 ];
-                let latin = |letter: char| letter.is_ascii() && letter != '\n';
+                let latin = |character: char| character.is_ascii() && character != '\n';
                 if whole.len() >= 2 && whole.chars().take(2).all(latin) {
                     saved.push(("UTF-16 without a mark", utf16(&whole, little)));
                     saved.push(("UTF-16 without a mark, big", utf16(&whole, u16::to_be_bytes)));

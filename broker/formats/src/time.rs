@@ -106,7 +106,7 @@ impl Instant {
             return Some(Self { ms: midnight, remark: Some(UTC_ASSUMED) });
         }
         let rest = rest.strip_prefix(['T', 't', ' '])?;
-        let end = rest.find(|letter: char| !(letter.is_ascii_digit() || ":.,".contains(letter)));
+        let end = rest.find(|character: char| !(character.is_ascii_digit() || ":.,".contains(character)));
         let (clock, zone) = rest.split_at(end.unwrap_or(rest.len()));
         let zone = match zone.trim_start() {
             "" => None,

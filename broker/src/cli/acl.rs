@@ -202,7 +202,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
                 report.fail(failure.hint("alluvium acl list"));
             }
             let mut errors = vec![(0, None); acls.len()];
-            if consent.deletes(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
+            if consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
                 let results = client
                     .request_admin(&DeleteAclsRequest { filters: acls.iter().map(exact_filter).collect() })
                     .await?
@@ -245,7 +245,7 @@ async fn all(client: &Client) -> Result<Acls, Failure> {
         permission_type: ANY,
         ..Default::default()
     };
-    let answer = client.ask(&filter).await?;
+    let answer = client.request(&filter).await?;
     succeeded(answer.error_code, "ACLs", answer.error_message.as_deref())?;
     let mut acls = Acls::default();
     for resource in answer.resources {

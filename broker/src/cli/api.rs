@@ -147,10 +147,10 @@ pub(super) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, 
             Connection::open(&address, &(&context.settings).into(), timeout)
                 .await
                 .map_err(ConnectionError::into_failure)?
-                .offered()
+                .api_versions()
                 .to_vec()
         }
-        None => Client::connect(&context.settings).await?.any().await?.offered().to_vec(),
+        None => Client::connect(&context.settings).await?.any_broker().await?.api_versions().to_vec(),
     };
     apis.sort_by_key(|api| api.api_key);
     let mut report = Report::new(

@@ -37,7 +37,7 @@ pub(super) struct CertsArgs {
 }
 
 /// Generates the certificates. Returns (file name, contents, description) for each.
-fn make(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 5], rcgen::Error> {
+fn create_certificates(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 5], rcgen::Error> {
     let ((ca, issuer), (node_ca, node_issuer)) =
         (issuer("Alluvium test issuer")?, issuer("Alluvium test issuer of nodes")?);
     Ok([
@@ -89,8 +89,8 @@ fn issue(
 
 /// Writes the certificate files. Writes nothing if any of them already exists, since it may be in use.
 pub(super) fn generate(context: &Context, arguments: &CertsArgs) -> Result<Exit, CommandError> {
-    let files =
-        make(&arguments.host).map_err(|error| Failure::usage("--host", format!("--host: {error}")))?;
+    let files = create_certificates(&arguments.host)
+        .map_err(|error| Failure::usage("--host", format!("--host: {error}")))?;
     let mut report =
         Report::new("generate certs", &[Column::left("FILE", "file"), Column::left("WHAT", "what")]);
     if let Some(taken) = files.iter().map(|(name, ..)| arguments.folder.join(name)).find(|path| path.exists())

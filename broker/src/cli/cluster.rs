@@ -13,7 +13,7 @@ use std::{
 };
 
 use alluvium_client::{
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{
@@ -109,7 +109,7 @@ fn selected(
         let indexes = topic.flat_map(|it| &it.partitions).map(|it| it.partition_index);
         let indexes: Vec<i32> = indexes.filter(|it| index.is_none_or(|index| index == *it)).collect();
         if indexes.is_empty() {
-            return Err(answered(
+            return Err(kafka_failure(
                 ErrorCode::UnknownTopicOrPartition.number(),
                 text,
                 &format!("'{text}'"),

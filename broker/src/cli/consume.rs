@@ -11,7 +11,7 @@ use std::{
 
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     consumer::{FetchOptions, Fetched, Fetcher, PATIENCE},
     failure::{Exit, Failure, exit_of},
     group_member::GroupMember,
@@ -521,7 +521,7 @@ async fn consume_group(
         (Ok(exit), Ok(true)) => reading.finish(exit),
         (Ok(_), Ok(false)) => {
             let what = format!("group '{group}': the last records were not committed");
-            reading.fail(answered(ErrorCode::RebalanceInProgress.number(), group, &what, None))
+            reading.fail(kafka_failure(ErrorCode::RebalanceInProgress.number(), group, &what, None))
         }
         (Err(CommandError::Failure(failure)), _) | (Ok(_), Err(failure)) => reading.fail(failure),
         (Err(error), _) => Err(error),

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use super::{
     Context,
-    ask::ask,
+    confirmation::confirm,
     notice::note,
     output::{Column, OutputMode, Report, count_of},
 };
@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     let replicas = |log: &log_store::Log| replicas_of(log, identity.node_id);
     let now_ms = context.clock.now_ms();
     let topics_again = |replicas: &[GroupState]| topics_again(replicas, identity.node_id, now_ms);
-    let patient = Patient {
+    let target = Patient {
         disk,
         data: data.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -104,7 +104,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         topics_again: &topics_again,
         snapshot: &snapshot_of_one,
     };
-    let mut found = doctor::examine(&patient).map_err(|error| failed(&error))?;
+    let mut found = doctor::examine(&target).map_err(|error| failed(&error))?;
     if !arguments.repair || found.is_whole() {
         let exit = report(&found, "damaged", true).print(&context.terminal)?;
         if context.terminal.mode == OutputMode::Table {
@@ -125,14 +125,14 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     if !arguments.yes {
         let lost: i64 = found.partitions.iter().filter(|it| !it.is_replicated).map(lost_records).sum();
         let question = format!("Accept the loss of {lost} records and keep the rest?");
-        ask(faults(&found).iter().map(Failure::to_string).collect(), question, "--repair").await?;
+        confirm(faults(&found).iter().map(Failure::to_string).collect(), question, "--repair").await?;
     }
-    let aside = doctor::repair(&patient).map_err(|error| failed(&error))?;
+    let backup_dir = doctor::repair(&target).map_err(|error| failed(&error))?;
     for folder in [Some(&data), config.wal_dir.as_ref()].into_iter().flatten() {
         restore_ownership(folder)
             .map_err(|error| failed(&LogStoreError::io("change the owner of", folder)(error)))?;
     }
-    let after = doctor::examine(&patient).map_err(|error| failed(&error))?;
+    let after = doctor::examine(&target).map_err(|error| failed(&error))?;
     if !after.is_whole() {
         return report(&after, "damaged", true).print(&context.terminal);
     }
@@ -144,7 +144,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     let _ = writeln!(
         io::stderr(),
         "the directory is repaired; replaced and unusable files are in {}: delete them when no longer needed",
-        aside.display()
+        backup_dir.display()
     );
     report(&found, "repaired", false).print(&context.terminal)
 }

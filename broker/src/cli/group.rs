@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
     group_member::{decode_assignment, encode_assignment},
 };
@@ -136,13 +136,16 @@ impl GroupDetails {
 pub(super) async fn known(client: &Client, group: &str) -> Result<GroupDetails, Failure> {
     let (described, committed) = (described(client, group).await?, client.committed(group).await?);
     if &*described.group_state == "Dead" && committed.is_empty() {
-        let missing = answered(ErrorCode::GroupIdNotFound.number(), group, &format!("group '{group}'"), None);
-        return Err(match client.queues_of(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
-            true => missing
-                .with_message(format!("'{group}' is a share group"))
-                .hint(format!("alluvium queue describe {group}")),
-            false => missing,
-        });
+        let missing =
+            kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("group '{group}'"), None);
+        return Err(
+            match client.share_group_offsets(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
+                true => missing
+                    .with_message(format!("'{group}' is a share group"))
+                    .hint(format!("alluvium queue describe {group}")),
+                false => missing,
+            },
+        );
     }
     Ok(GroupDetails { described, committed })
 }

@@ -11,12 +11,12 @@
 
 mod acl;
 mod api;
-mod ask;
 mod bench;
 mod bundle;
 mod certificates;
 mod cluster;
 mod complete;
+mod confirmation;
 mod consume;
 mod csv_input;
 mod demo;
@@ -48,6 +48,7 @@ use alluvium_service::{
 };
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use self::confirmation as ask;
 use self::{
     output::{OutputMode, Terminal, process_env},
     settings::{GlobalArgs, Settings},

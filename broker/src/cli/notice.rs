@@ -7,18 +7,18 @@ use std::{
 };
 
 /// Prints an informational message, such as progress or how an argument was interpreted.
-pub(super) fn note(words: impl Display) {
-    say("note", words);
+pub(super) fn note(message: impl Display) {
+    print("note", message);
 }
 
 /// Prints a warning about a problem that does not stop the command.
-pub(super) fn warn(words: impl Display) {
-    say("warning", words);
+pub(super) fn warn(message: impl Display) {
+    print("warning", message);
 }
 
-fn say(kind: &str, words: impl Display) {
+fn print(kind: &str, message: impl Display) {
     // Ignore write errors: stderr may be closed.
-    let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&words.to_string()));
+    let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&message.to_string()));
 }
 
 /// Awaits `future`, and prints a "waiting for" note if it takes longer than `WAIT_NOTICE_DELAY`.

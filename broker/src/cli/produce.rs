@@ -192,10 +192,10 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
 /// Adds a hint to an unknown-topic error: a similar existing name, if any, and the command that creates the topic.
 async fn missing(client: &Client, topic: &str, failure: Failure) -> Failure {
     let topics = client.metadata(None).await.map(|metadata| metadata.topics).unwrap_or_default();
-    let near = closest(topic, topics.iter().filter_map(|topic| topic.name.as_deref()));
+    let similar = closest(topic, topics.iter().filter_map(|topic| topic.name.as_deref()));
     let create = format!("alluvium topic create {topic}");
-    failure.hint(match near {
-        Some(near) => format!("'{near}', if that was meant, or {create}"),
+    failure.hint(match similar {
+        Some(similar) => format!("'{similar}', if that was meant, or {create}"),
         None => create,
     })
 }
@@ -220,13 +220,13 @@ enum Reader {
 type Records = Box<dyn FnMut() -> Result<Option<(u64, ProducedRecord)>, InputError>>;
 
 impl Reader {
-    fn over(self, mut text: TextInput) -> Records {
+    fn into_records(self, mut text: TextInput) -> Records {
         match self {
             Self::Json(mut reader) => Box::new(move || reader.next(&mut text)),
             Self::Format(mut reader) => Box::new(move || reader.next(&mut text)),
             Self::Csv(arguments, null) => match CsvReader::start(text, &arguments, null) {
                 Ok(mut reader) => Box::new(move || reader.next()),
-                Err(wrong) => Box::new(move || Err(wrong.clone())),
+                Err(invalid) => Box::new(move || Err(invalid.clone())),
             },
         }
     }
@@ -277,7 +277,7 @@ impl Input {
         // Keep the channel small: a record can be megabytes.
         let (sender, records) = mpsc::channel(64);
         std::thread::spawn(move || {
-            let (mut read, mut is_all_skipped) = (reader.over(text), from > 1);
+            let (mut read, mut is_all_skipped) = (reader.into_records(text), from > 1);
             loop {
                 let next = match read() {
                     Ok(None) if is_all_skipped => {
@@ -285,9 +285,9 @@ impl Input {
                     }
                     Ok(None) => return,
                     Ok(Some((number, _))) if number < from => continue,
-                    Err(wrong) if wrong.number < from && !wrong.last => continue,
+                    Err(invalid) if invalid.number < from && !invalid.last => continue,
                     Ok(Some(next)) => Ok(next),
-                    Err(wrong) => Err(wrong),
+                    Err(invalid) => Err(invalid),
                 };
                 is_all_skipped = false;
                 let last = next.is_err();
@@ -561,16 +561,16 @@ async fn produce_stream(
             }
             next = input.records.recv(), if producer.is_some() => match next {
                 None => producer = None,
-                Some(Err(wrong)) => {
-                    let hint = wrong.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-                    let failure = Failure::usage(&input.name, wrong.why + &hint);
-                    report.fail(input.stopped_at(wrong.number, wrong.last, failure));
+                Some(Err(invalid)) => {
+                    let hint = invalid.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+                    let failure = Failure::usage(&input.name, invalid.why + &hint);
+                    report.fail(input.stopped_at(invalid.number, invalid.last, failure));
                     producer = None;
                 }
                 Some(Ok((number, record))) => {
                     if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
-                        let say = if remark == NO_VALUE { warn } else { note };
-                        say(format!("{}: {remark}", input.place(number)));
+                        let notify = if remark == NO_VALUE { warn } else { note };
+                        notify(format!("{}: {remark}", input.place(number)));
                         remarks.push(remark);
                     }
                     let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.csv;

@@ -4,7 +4,7 @@ mod redrive;
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_formats::offset_spec::OffsetSpec;
@@ -91,9 +91,9 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     if let QueueCommand::Seek { topic, to, .. } = &command {
         seek(context, &client, group, topic, to).await?;
     }
-    let queues = client.queues_of(group, true).await?;
+    let queues = client.share_group_offsets(group, true).await?;
     if queues.is_empty() {
-        return Err(answered(
+        return Err(kafka_failure(
             ErrorCode::GroupIdNotFound.number(),
             group,
             &format!("share group '{group}'"),
@@ -136,8 +136,11 @@ async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> 
     let (groups, failures) = client.groups().await?;
     failures.into_iter().for_each(|failure| report.fail(failure));
     for (group, (_, listed)) in groups.into_iter().filter(|(_, (_, it))| *it.protocol_type == *"share") {
-        let queues =
-            client.queues_of(&group, true).await.map_err(|failure| report.fail(failure)).unwrap_or_default();
+        let queues = client
+            .share_group_offsets(&group, true)
+            .await
+            .map_err(|failure| report.fail(failure))
+            .unwrap_or_default();
         for of_topic in Vec::from_iter(&queues).chunk_by(|one, next| one.0.topic == next.0.topic) {
             let row = json!({"group": group, "topic": *of_topic[0].0.topic, "state": &*listed.group_state});
             report.row(with_counts(row, &Vec::from_iter(of_topic.iter().map(|it| it.1))));

@@ -104,7 +104,7 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
             quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true }).collect(),
         ),
         QuotaCommand::List => {
-            let answer = client.ask(&DescribeClientQuotasRequest::default()).await?;
+            let answer = client.request(&DescribeClientQuotasRequest::default()).await?;
             succeeded(answer.error_code, "quotas", answer.error_message.as_deref())?;
             for entry in answer.entries.iter().flatten() {
                 entry.values.iter().for_each(|it| report.row(row(&entry.entity, &it.key, Some(it.value))));

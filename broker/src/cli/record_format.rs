@@ -85,9 +85,9 @@ impl RecordFormat {
             match character {
                 '\\' => literal.push(parse_escape(&mut characters)?),
                 '%' => {
-                    let letter =
+                    let specifier =
                         characters.next().ok_or("a format ends in '%'; write %% for a percent sign")?;
-                    if letter == '%' {
+                    if specifier == '%' {
                         literal.push(b'%');
                         continue;
                     }
@@ -95,7 +95,7 @@ impl RecordFormat {
                         pieces.push(Piece::Literal(std::mem::take(&mut literal)));
                     }
                     let braces = parse_braces(&mut characters)?;
-                    pieces.push(parse_piece(letter, braces.as_deref())?);
+                    pieces.push(parse_piece(specifier, braces.as_deref())?);
                 }
                 other => literal.extend_from_slice(other.encode_utf8(&mut [0; 4]).as_bytes()),
             }
@@ -261,8 +261,8 @@ fn parse_braces(characters: &mut Characters<'_>) -> Result<Option<String>, Strin
     Err("a brace is not closed".to_owned())
 }
 
-fn parse_piece(letter: char, braces: Option<&str>) -> Result<Piece, String> {
-    let field = match letter {
+fn parse_piece(specifier: char, braces: Option<&str>) -> Result<Piece, String> {
+    let field = match specifier {
         't' => Field::Topic,
         'k' => Field::Key,
         'v' => Field::Value,
@@ -310,7 +310,7 @@ fn parse_piece(letter: char, braces: Option<&str>) -> Result<Piece, String> {
             (false, Field::Timestamp) => "ms, s, rfc3339, big64, little64, hex64",
             (false, _) => "ascii, big8 to big64, little8 to little64, hex8 to hex64",
         };
-        format!("%{letter} cannot be written as '{style}' ({choices})")
+        format!("%{specifier} cannot be written as '{style}' ({choices})")
     })
 }
 
@@ -414,7 +414,7 @@ impl RecordReader {
     fn next_line(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut line = std::mem::take(&mut self.line);
         loop {
-            if !text.next_line(&mut line).map_err(|why| text.broken(why))? {
+            if !text.next_line(&mut line).map_err(|why| text.read_error(why))? {
                 return Ok(None);
             }
             let number = text.number();
@@ -524,8 +524,8 @@ impl RecordReader {
 
     /// Parses the next record field by field, for formats that are not one record per line.
     fn next_piecewise(&self, input: &mut dyn BufRead) -> Result<Option<ProducedRecord>, String> {
-        let broken = |error: io::Error| format!("cannot be read: {error}");
-        if input.fill_buf().map_err(broken)?.is_empty() {
+        let read_error = |error: io::Error| format!("cannot be read: {error}");
+        if input.fill_buf().map_err(read_error)?.is_empty() {
             return Ok(None);
         }
         let mut record = ProducedRecord::default();
@@ -584,7 +584,7 @@ impl RecordReader {
                     }
                     let last = index + 2 >= self.pieces.len();
                     let mut text = read_delimited(input, delimiter, last)
-                        .map_err(broken)?
+                        .map_err(read_error)?
                         .ok_or("ends inside a record")?;
                     if self.framing == Framing::Text
                         && delimiter.is_some_and(|literal| literal.starts_with(b"\n"))

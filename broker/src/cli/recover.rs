@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::{
     Context,
-    ask::Consent,
+    confirmation::Consent,
     doctor::{DirectoryArgs, load, restore_ownership},
     notice::{note, warn},
     output::{Column, Report, count_of},
@@ -89,13 +89,8 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         return report(&result).print(&context.terminal);
     }
     if !result.is_new_cluster {
-        let sealing = peer_tls(&config).map_err(|error| failed(&error))?;
-        result
-            .check_others_are_down(sealing)
-            .await
-            .map_err(|error| failed(&error))?
-            .into_iter()
-            .for_each(warn);
+        let tls = peer_tls(&config).map_err(|error| failed(&error))?;
+        result.check_others_are_down(tls).await.map_err(|error| failed(&error))?.into_iter().for_each(warn);
     }
     preview(meta.node_id, &recovery, &result).into_iter().for_each(note);
     if let Some(loss) = &result.known_loss {

@@ -13,7 +13,7 @@ use std::{
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::{answered, is_retriable},
+    connection::{is_retriable, kafka_failure},
     failure::{Exit, Failure},
     group_member::commit_topics,
 };
@@ -99,7 +99,7 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
             .iter()
             .map(|member| format!("{} at {}", member.client_id, member.client_host.trim_start_matches('/')))
             .collect();
-        return Err(answered(
+        return Err(kafka_failure(
             ErrorCode::NonEmptyGroup.number(),
             group,
             &format!("group '{group}' cannot be moved"),
@@ -219,10 +219,15 @@ fn seek_report(
             Column::right("SKIPPED", "skipped"),
         ],
     );
-    for (partition, then) in new {
+    for (partition, new_offset) in new {
         if let Some(code) = codes.get(partition).copied().filter(|code| *code != 0) {
             let item = partition.to_string();
-            report.fail(answered(code, &item, &format!("{item} of group '{group}' was not moved"), None));
+            report.fail(kafka_failure(
+                code,
+                &item,
+                &format!("{item} of group '{group}' was not moved"),
+                None,
+            ));
             continue;
         }
         let now = committed.get(partition);
@@ -230,9 +235,9 @@ fn seek_report(
             "topic": &*partition.topic,
             "partition": partition.partition,
             "now": now,
-            "then": then,
-            "replayed": now.map(|now| (now - then).max(0)),
-            "skipped": now.map(|now| (then - now).max(0)),
+            "then": new_offset,
+            "replayed": now.map(|now| (now - new_offset).max(0)),
+            "skipped": now.map(|now| (new_offset - now).max(0)),
         }));
     }
     report

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_formats::{
@@ -176,12 +176,12 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
     }
     let disk = match context.terminal.mode {
         OutputMode::Table | OutputMode::Name => None,
-        _ => Some(client.disk_use().await),
+        _ => Some(client.disk_usage().await),
     };
     for topic in topics.iter().filter(|topic| shown(topic)) {
         let name = topic.name.as_deref().unwrap_or_default();
         if topic.error_code != 0 {
-            report.fail(answered(topic.error_code, name, &format!("topic '{name}'"), None));
+            report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}'"), None));
             continue;
         }
         let bytes = |partition: &MetadataPartition| {
@@ -235,7 +235,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
             context.terminal.warn(&format!("topic '{}': {notice}", topic.name));
         }
         if topic.error_code == 0 {
-            replication::warn_of_two(context, &topic.name, topic.replication_factor);
+            replication::warn_if_two_replicas(context, &topic.name, topic.replication_factor);
         }
         let result = match ErrorCode::from_number(topic.error_code) {
             Some(ErrorCode::None) if arguments.dry_run => "would be created",
@@ -243,7 +243,8 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
             Some(ErrorCode::TopicAlreadyExists) if arguments.if_not_exists => "exists",
             _ => {
                 let what = format!("topic '{}' was not created", topic.name);
-                let failure = answered(topic.error_code, &topic.name, &what, topic.error_message.as_deref());
+                let failure =
+                    kafka_failure(topic.error_code, &topic.name, &what, topic.error_message.as_deref());
                 report.fail(match ErrorCode::from_number(topic.error_code) {
                     Some(ErrorCode::TopicAlreadyExists) => {
                         failure.hint("--if-not-exists accepts an existing topic")
@@ -286,11 +287,11 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
         ],
     );
     missing.into_iter().for_each(|failure| report.fail(failure));
-    let disk = client.disk_use().await;
+    let disk = client.disk_usage().await;
     for topic in &response.topics {
         let name = topic.name.as_deref().unwrap_or_default();
         if topic.error_code != 0 {
-            report.fail(answered(topic.error_code, name, &format!("topic '{name}'"), None));
+            report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}'"), None));
             continue;
         }
         let mut partitions: Vec<_> = topic.partitions.iter().collect();
@@ -314,7 +315,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             }));
             if partition.error_code != 0 {
                 let item = format!("{name}-{}", partition.partition_index);
-                report.fail(answered(partition.error_code, &item, &format!("partition {item}"), None));
+                report.fail(kafka_failure(partition.error_code, &item, &format!("partition {item}"), None));
             }
         }
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use alluvium_client::{
     Client,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{
@@ -24,7 +24,7 @@ use serde_json::json;
 
 use super::{
     Context,
-    ask::Consent,
+    confirmation::Consent,
     output::{Column, Report},
     topic::matches_pattern,
 };
@@ -146,7 +146,7 @@ async fn descriptions(client: &Client, ids: &[String], report: &mut Report) -> V
     for id in BTreeSet::from_iter(ids) {
         if is_unused {
             let code = ErrorCode::TransactionalIdNotFound.number();
-            report.fail(answered(code, id, &format!("transactional id '{id}'"), None));
+            report.fail(kafka_failure(code, id, &format!("transactional id '{id}'"), None));
             continue;
         }
         match description(client, id).await {
@@ -218,11 +218,11 @@ async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) ->
     let is_ongoing = |it: &&TransactionDescription| *it.transaction_state == *ONGOING;
     let ongoing = described.iter().filter(is_ongoing);
     let ongoing = ongoing.map(|it| format!("{}, in {}", it.transactional_id, partitions(it).join(", ")));
-    let is_real = arguments.consent.allows("Abort", ongoing.collect(), "transaction").await?;
+    let should_apply = arguments.consent.allows("Abort", ongoing.collect(), "transaction").await?;
     for transaction in &described {
         let result = match is_ongoing(&transaction) {
             false => "not ongoing",
-            true if !is_real => "would be aborted",
+            true if !should_apply => "would be aborted",
             true => match fence(client, transaction).await {
                 Ok(true) => "aborted",
                 Ok(false) => "not ongoing",

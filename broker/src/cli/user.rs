@@ -28,7 +28,7 @@ use serde_json::json;
 
 use super::{
     Context,
-    ask::Consent,
+    confirmation::Consent,
     output::{Column, Report},
 };
 use crate::cli::error::CommandError;
@@ -69,7 +69,7 @@ impl UserCommand {
 
 pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let known = client.ask(&DescribeUserScramCredentialsRequest::default()).await?;
+    let known = client.request(&DescribeUserScramCredentialsRequest::default()).await?;
     succeeded(known.error_code, "users", known.error_message.as_deref())?;
     let find = |user: &str| known.results.iter().find(|known| &*known.user == user);
     let second = match command {
@@ -111,9 +111,9 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 );
                 report.fail(failure.hint("alluvium user list"));
             }
-            let is_real = consent.deletes(to_delete.clone(), "user").await?;
+            let should_apply = consent.confirm_deletion(to_delete.clone(), "user").await?;
             for known in to_delete.iter().filter_map(|user| find(user)) {
-                match if is_real { delete(&client, known).await } else { Ok(()) } {
+                match if should_apply { delete(&client, known).await } else { Ok(()) } {
                     Ok(()) => report.row(json!({"user": *known.user, "result": consent.result()})),
                     Err(failure) => report.fail(failure),
                 }

@@ -88,7 +88,7 @@ pub fn pick(
     is_wanted: impl Fn(i64) -> bool,
 ) -> Result<Picked, String> {
     let mut picked = Picked::default();
-    for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_seen)| *is_seen) {
+    for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_visible)| *is_visible) {
         for_each(&batch, |record| {
             let offset = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
             match record {

@@ -92,12 +92,12 @@ enum Layout {
     /// A sequence of multi-line objects, as `jq .` prints them.
     Objects,
     /// A JSON array, with the parser's current state.
-    Array(Between),
+    Array(ArrayState),
 }
 
 /// What the parser expects next in an array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Between {
+enum ArrayState {
     RecordOrEnd,
     Record,
     CommaOrEnd,
@@ -190,7 +190,7 @@ impl JsonReader {
         let layout = match self.layout {
             Some(layout) => layout,
             None => match first_byte(text)? {
-                Some(b'[') => Layout::Array(Between::Closed),
+                Some(b'[') => Layout::Array(ArrayState::Closed),
                 _ => Layout::Lines,
             },
         };
@@ -211,7 +211,7 @@ impl JsonReader {
                 let Some(first) = first_byte(text)? else { return Ok(None) };
                 let number = text.number() + 1;
                 if first != b'{' {
-                    return Err(misplaced(number, first, "a JSON object"));
+                    return Err(unexpected_byte(number, first, "a JSON object"));
                 }
                 self.next_object(text, number)?;
                 number
@@ -222,7 +222,7 @@ impl JsonReader {
                 }
                 let number = text.number() + 1;
                 self.next_object(text, number)?;
-                self.layout = Some(Layout::Array(Between::CommaOrEnd));
+                self.layout = Some(Layout::Array(ArrayState::CommaOrEnd));
                 number
             }
         };
@@ -237,7 +237,7 @@ impl JsonReader {
     /// Reads the next line that is not blank.
     fn next_line(&mut self, text: &mut TextInput) -> Result<bool, InputError> {
         loop {
-            if !text.next_line(&mut self.record).map_err(|why| text.broken(why))? {
+            if !text.next_line(&mut self.record).map_err(|why| text.read_error(why))? {
                 return Ok(false);
             }
             if !self.record.trim_ascii().is_empty() {
@@ -247,26 +247,30 @@ impl JsonReader {
     }
 
     /// Skips brackets and commas up to the next array element. Returns false at the end of the input.
-    fn next_element(&mut self, text: &mut TextInput, mut between: Between) -> Result<bool, InputError> {
+    fn next_element(&mut self, text: &mut TextInput, mut between: ArrayState) -> Result<bool, InputError> {
         loop {
             between = match (first_byte(text)?, between) {
-                (None, Between::Closed) => return Ok(false),
+                (None, ArrayState::Closed) => return Ok(false),
                 (None, _) => {
                     let why = "the array ends without its ']': is the file truncated?".to_owned();
                     return Err(InputError { number: text.number() + 1, why, hint: None, last: true });
                 }
-                (Some(b'{'), Between::Record | Between::RecordOrEnd) => return Ok(true),
-                (Some(b'['), Between::Closed) => Between::RecordOrEnd,
-                (Some(b','), Between::CommaOrEnd) => Between::Record,
-                (Some(b']'), Between::CommaOrEnd | Between::RecordOrEnd) => Between::Closed,
-                (Some(other), Between::CommaOrEnd) => {
-                    return Err(misplaced(text.number() + 1, other, "a comma or ']'"));
+                (Some(b'{'), ArrayState::Record | ArrayState::RecordOrEnd) => return Ok(true),
+                (Some(b'['), ArrayState::Closed) => ArrayState::RecordOrEnd,
+                (Some(b','), ArrayState::CommaOrEnd) => ArrayState::Record,
+                (Some(b']'), ArrayState::CommaOrEnd | ArrayState::RecordOrEnd) => ArrayState::Closed,
+                (Some(other), ArrayState::CommaOrEnd) => {
+                    return Err(unexpected_byte(text.number() + 1, other, "a comma or ']'"));
                 }
-                (Some(other), Between::Closed) => {
-                    return Err(misplaced(text.number() + 1, other, "the end of the input or another array"));
+                (Some(other), ArrayState::Closed) => {
+                    return Err(unexpected_byte(
+                        text.number() + 1,
+                        other,
+                        "the end of the input or another array",
+                    ));
                 }
                 (Some(other), _) => {
-                    return Err(misplaced(text.number() + 1, other, "a JSON object"));
+                    return Err(unexpected_byte(text.number() + 1, other, "a JSON object"));
                 }
             };
             text.consume(1);
@@ -325,7 +329,7 @@ fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
     }
 }
 
-fn misplaced(number: u64, found: u8, wanted: &str) -> InputError {
+fn unexpected_byte(number: u64, found: u8, wanted: &str) -> InputError {
     let why = format!("found '{}', expected {wanted}", found.escape_ascii());
     InputError { number, why, hint: None, last: true }
 }
@@ -352,21 +356,22 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     })?;
     let has = |field: &str| fields.iter().any(|(name, _)| name == field);
     if !["value", "key", "payload"].iter().any(|field| has(field)) {
-        let there: Vec<String> = fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
-        let there = if there.is_empty() { "braces".to_owned() } else { there.join(", ") };
+        let present: Vec<String> =
+            fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
+        let present = if present.is_empty() { "braces".to_owned() } else { present.join(", ") };
         let hint = Some(if has("records") { Hint::UnwrapList } else { Hint::SendAsValue });
-        return Err(RecordError { why: format!("found neither 'value' nor 'key', only {there}"), hint });
+        return Err(RecordError { why: format!("found neither 'value' nor 'key', only {present}"), hint });
     }
-    let from_a_log = has("offset");
+    let is_exported = has("offset");
     let mut record = ProducedRecord::default();
     for (field, json) in &fields {
-        let ill_typed = |wanted: &str| format!("field '{field}' is not {wanted}");
+        let type_error = |wanted: &str| format!("field '{field}' is not {wanted}");
         let value = &match field.as_str() {
             "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
                 return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes").into());
             }
             "partition" | "timestamp" | "ts" | "headers" => {
-                serde_json::from_str(json.get()).map_err(|_| ill_typed("valid JSON"))?
+                serde_json::from_str(json.get()).map_err(|_| type_error("valid JSON"))?
             }
             _ => Value::Null,
         };
@@ -374,12 +379,12 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             "partition" => {
                 let partition = value.as_i64().and_then(|number| i32::try_from(number).ok());
                 record.partition = match (partition.filter(|number| *number >= 0), value.is_null()) {
-                    (None, false) => return Err(ill_typed("a partition number").into()),
+                    (None, false) => return Err(type_error("a partition number").into()),
                     (partition, _) => partition,
                 };
             }
             "timestamp" | "ts" => {
-                let time = parse_time(value, from_a_log).ok_or_else(|| {
+                let time = parse_time(value, is_exported).ok_or_else(|| {
                     let value = value.to_string();
                     format!("field '{field}' is {value:.100}, which is not a valid time; write {TIME_FORMS}")
                 })?;
@@ -390,15 +395,16 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             "value" | "payload" => record.value = parse_bytes(field, json, |json| json.get().to_owned())?,
             "headers" => {
                 record.headers = parse_headers(value)
-                    .ok_or_else(|| ill_typed("[[\"name\", \"value\"], ..] with text or null as values"))?;
+                    .ok_or_else(|| type_error("[[\"name\", \"value\"], ..] with text or null as values"))?;
             }
             field if IGNORED_FIELDS.contains(&field) => {}
             field => {
                 let field = &field[..field.floor_char_boundary(100)];
-                let near =
-                    closest(field, FIELDS).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
+                let suggestion = closest(field, FIELDS)
+                    .map(|suggestion| format!("did you mean '{suggestion}'? "))
+                    .unwrap_or_default();
                 return Err(format!(
-                    "unknown field '{field}'; {near}a record has {}; put any other data in its value",
+                    "unknown field '{field}'; {suggestion}a record has {}; put any other data in its value",
                     FIELDS[..5].join(", ")
                 )
                 .into());
@@ -433,12 +439,12 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
 
 /// A time in any of the forms of [`crate::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
 /// of a log, or if it is too small for any other unit.
-fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
+fn parse_time(value: &Value, is_exported: bool) -> Option<Option<Instant>> {
     match value {
         Value::Null => Some(None),
         Value::String(text) => Instant::parse(text).map(Some),
         Value::Number(number) => match number.as_i64() {
-            Some(ms) if from_a_log => Some(Some(Instant::exact(ms))),
+            Some(ms) if is_exported => Some(Some(Instant::exact(ms))),
             Some(number) => Some(Some(Instant::from_number(number))),
             // A float such as 1358244000000.0. `to_string` formats it without an exponent.
             None => {
@@ -467,8 +473,8 @@ fn parse_bytes(
     let bytes = match (json.get(), &fields[..]) {
         ("null", _) => return Ok(None),
         (text, _) if text.starts_with('"') => string(json)?.into_bytes(),
-        (_, [(name, coded)]) if name == "base64" && coded.get().starts_with('"') => {
-            decode_base64(&string(coded)?)
+        (_, [(name, encoded)]) if name == "base64" && encoded.get().starts_with('"') => {
+            decode_base64(&string(encoded)?)
                 .ok_or_else(|| format!("field '{field}' is not {{\"base64\": \"..\"}} with base64 in it"))?
         }
         _ => as_text(json).into_bytes(),
@@ -537,7 +543,7 @@ mod tests {
 
     #[test]
     fn base64_of_rfc_4648() {
-        for (plain, coded) in [
+        for (plain, encoded) in [
             ("", ""),
             ("f", "Zg=="),
             ("fo", "Zm8="),
@@ -545,8 +551,8 @@ mod tests {
             ("foob", "Zm9vYg=="),
             ("foobar", "Zm9vYmFy"),
         ] {
-            assert_eq!(encode_base64(plain.as_bytes()), coded);
-            assert_eq!(decode_base64(coded).unwrap(), plain.as_bytes());
+            assert_eq!(encode_base64(plain.as_bytes()), encoded);
+            assert_eq!(decode_base64(encoded).unwrap(), plain.as_bytes());
         }
         assert_eq!(decode_base64("Zm9*"), None);
         assert_eq!(decode_base64("Z"), None);

@@ -33,7 +33,7 @@ fn check(setting: &Setting, value: &str) -> Result<(), String> {
         return Ok(());
     }
     let number = value.parse::<i64>();
-    let taken = match (setting.topic, setting.kind) {
+    let is_valid = match (setting.topic, setting.kind) {
         (Some(topic), _) => topic.check(value).is_ok(),
         (None, Kind::Bool) => value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false"),
         (None, Kind::Integer { min, max }) => {
@@ -42,8 +42,8 @@ fn check(setting: &Setting, value: &str) -> Result<(), String> {
         (None, Kind::OneOf(words)) => words.contains(&value),
         (None, Kind::Double { .. } | Kind::Text | Kind::List) => true,
     };
-    let takes = match (setting.topic, setting.kind) {
-        _ if taken => return Ok(()),
+    let expected = match (setting.topic, setting.kind) {
+        _ if is_valid => return Ok(()),
         (_, Kind::Integer { .. }) if number.is_err() => "a whole number without a unit".to_owned(),
         (_, Kind::OneOf(words)) => {
             let suggestion = closest(value, words.iter().copied());
@@ -58,7 +58,7 @@ fn check(setting: &Setting, value: &str) -> Result<(), String> {
             unreachable!("any string is valid for these kinds")
         }
     };
-    Err(format!("expected {takes}"))
+    Err(format!("expected {expected}"))
 }
 
 /// Validates the constraints that a setting's `Kind` cannot express. After this, a setting can only fail at startup
@@ -67,32 +67,32 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
     let text = |name: &str| values[name].0.as_str();
     let has_port =
         |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     if text("log.dir").is_empty() {
-        wrong.push(("log.dir", "expected the path of a directory".to_owned()));
+        problems.push(("log.dir", "expected the path of a directory".to_owned()));
     }
     if text("log.dir").contains(',') {
         let reason = "expected one directory: spreading partitions over several disks is not supported yet";
-        wrong.push(("log.dir", reason.to_owned()));
+        problems.push(("log.dir", reason.to_owned()));
     }
     if text("wal.file.bytes").parse::<usize>().is_ok_and(|bytes| bytes % DIRECT_ALIGNMENT != 0) {
-        wrong.push(("wal.file.bytes", format!("expected a multiple of {DIRECT_ALIGNMENT}")));
+        problems.push(("wal.file.bytes", format!("expected a multiple of {DIRECT_ALIGNMENT}")));
     }
     for name in ["admin.listen", "http.listen"] {
         if !text(name).is_empty() && !has_port(text(name)) {
-            wrong.push((name, "expected HOST:PORT or an empty value".to_owned()));
+            problems.push((name, "expected HOST:PORT or an empty value".to_owned()));
         }
     }
     let like = text("http.listener.name");
     let mut listeners = text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
     if !like.is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(like)) {
-        wrong.push(("http.listener.name", "no listener has this name".to_owned()));
+        problems.push(("http.listener.name", "no listener has this name".to_owned()));
     }
     let (policy, policies) =
         ("group.consumer.migration.policy", ["bidirectional", "upgrade", "downgrade", "disabled"]);
     if !policies.iter().any(|known| known.eq_ignore_ascii_case(text(policy))) {
-        wrong.push((policy, format!("expected one of {}", policies.join(", "))));
+        problems.push((policy, format!("expected one of {}", policies.join(", "))));
     }
-    wrong.extend(log_filter(text("log.level")).err().map(|reason| ("log.level", reason)));
-    wrong.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()
+    problems.extend(log_filter(text("log.level")).err().map(|reason| ("log.level", reason)));
+    problems.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()
 }

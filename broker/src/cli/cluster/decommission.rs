@@ -44,11 +44,11 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     let mut last_progress = (0, begun);
     let (left, bytes) = loop {
         let response = client.metadata(None).await?;
-        let disk = client.disk_use_of(broker).await;
+        let disk = client.disk_usage_of(broker).await;
         let has = |replicas: &[i32]| replicas.contains(&broker);
         let left = partitions(&response).filter(|(_, it)| has(&it.replica_nodes)).count();
-        let is_there = response.brokers.iter().any(|other| other.node_id == broker);
-        if !arguments.wait || left == 0 && !is_there {
+        let is_present = response.brokers.iter().any(|other| other.node_id == broker);
+        if !arguments.wait || left == 0 && !is_present {
             break (left, disk);
         }
         let (all, all_bytes) = *first.get_or_insert((left, disk));
@@ -96,7 +96,7 @@ async fn explain(client: &Client, response: &MetadataResponse, broker: i32) {
     // These lookups are best-effort: an error must not abort the wait.
     let settings = client.settings_of_broker(response.controller_id).await.unwrap_or_default();
     let mut adding = BTreeMap::new();
-    for topic in client.moving().await.unwrap_or_default() {
+    for topic in client.reassignments().await.unwrap_or_default() {
         let named = topic.partitions.into_iter();
         adding.extend(named.map(|it| (format!("{}-{}", topic.name, it.partition_index), it.adding_replicas)));
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_client::{
     Client,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::messages::alter_partition_reassignments::PIN;
@@ -135,8 +135,8 @@ pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Resul
     }
     let columns = [Column::left("MOVES", "moves"), Column::right("UNDER-WAY", "under_way")];
     let mut report = Report::new("cluster balance", &columns);
-    let under_way: usize = client.moving().await?.iter().map(|topic| topic.partitions.len()).sum();
-    report.row(json!({ "moves": moves, "under_way": under_way }));
+    let in_progress: usize = client.reassignments().await?.iter().map(|topic| topic.partitions.len()).sum();
+    report.row(json!({ "moves": moves, "under_way": in_progress }));
     report.print(&context.terminal)
 }
 
@@ -155,7 +155,12 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
     for (partition, code, message) in client.reassign(topic, &moves, PIN).await? {
         if code != 0 {
             let item = format!("{topic}-{partition}");
-            report.fail(answered(code, &item, &format!("{item} was not reassigned"), message.as_deref()));
+            report.fail(kafka_failure(
+                code,
+                &item,
+                &format!("{item} was not reassigned"),
+                message.as_deref(),
+            ));
             continue;
         }
         let replicas = wanted.get(&partition).cloned().flatten();
@@ -167,16 +172,16 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
 
 /// Parses `PARTITION:BROKERS`, such as `0:1,2,3`.
 fn parse(text: &str) -> Result<(i32, Option<Vec<i32>>), Failure> {
-    let wrong = || {
+    let invalid = || {
         Failure::usage(text, format!("'{text}' is not PARTITION:BROKERS"))
             .hint("0:1,2,3, or 0: to cancel a reassignment")
     };
-    let (partition, brokers) = text.split_once(':').ok_or_else(wrong)?;
-    let partition = partition.trim().parse().map_err(|_| wrong())?;
+    let (partition, brokers) = text.split_once(':').ok_or_else(invalid)?;
+    let partition = partition.trim().parse().map_err(|_| invalid())?;
     if brokers.trim().is_empty() {
         return Ok((partition, None));
     }
-    let brokers = brokers.split(',').map(|broker| broker.trim().parse().map_err(|_| wrong()));
+    let brokers = brokers.split(',').map(|broker| broker.trim().parse().map_err(|_| invalid()));
     Ok((partition, Some(brokers.collect::<Result<_, _>>()?)))
 }
 
@@ -190,7 +195,7 @@ pub(super) async fn moves(context: &Context) -> Result<Exit, CommandError> {
         Column::left("REMOVING", "removing").in_csv("go"),
     ];
     let mut report = Report::new("cluster moves", &columns);
-    for topic in client.moving().await? {
+    for topic in client.reassignments().await? {
         for partition in topic.partitions {
             report.row(json!({
                 "topic": &*topic.name,
@@ -238,8 +243,8 @@ pub(super) async fn features(context: &Context, arguments: &FeaturesArgs) -> Res
     let raise = arguments.raise.as_deref().map(|text| {
         let parsed =
             text.split_once('=').and_then(|(name, level)| Some((name.trim(), level.trim().parse().ok()?)));
-        let wrong = || Failure::usage(text, format!("'{text}' is not FEATURE=LEVEL"));
-        parsed.ok_or_else(wrong)
+        let invalid = || Failure::usage(text, format!("'{text}' is not FEATURE=LEVEL"));
+        parsed.ok_or_else(invalid)
     });
     let raise = raise.transpose()?;
     let client = Client::connect(&context.settings).await?;

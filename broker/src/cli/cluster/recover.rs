@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use alluvium_client::{
     Client,
-    connection::{answered, succeeded},
+    connection::{kafka_failure, succeeded},
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{
@@ -19,7 +19,7 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        ask::Consent,
+        confirmation::Consent,
         notice::note,
         output::{Column, Report},
     },
@@ -132,7 +132,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
                 "result": if arguments.consent.is_dry_run() { "would be recovered" } else { "recovered" },
             }));
         } else if it.error_code != ErrorCode::ElectionNotNeeded.number() || is_refused {
-            report.fail(answered(
+            report.fail(kafka_failure(
                 it.error_code,
                 &item,
                 &format!("{item} is not recovered"),

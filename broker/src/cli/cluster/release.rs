@@ -1,6 +1,6 @@
 //! `alluvium cluster release`: returns explicitly assigned partitions to the balancer's control.
 
-use alluvium_client::{Client, connection::answered, failure::Exit};
+use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use alluvium_protocol::messages::alter_partition_reassignments::RELEASE;
 use clap::Args;
 use serde_json::json;
@@ -37,9 +37,12 @@ pub(super) async fn run(context: &Context, arguments: &ReleaseArgs) -> Result<Ex
             let item = format!("{topic}-{partition}");
             match code {
                 0 => report.row(json!({ "topic": topic, "partition": partition, "result": "released" })),
-                _ => {
-                    report.fail(answered(code, &item, &format!("{item} is not released"), message.as_deref()))
-                }
+                _ => report.fail(kafka_failure(
+                    code,
+                    &item,
+                    &format!("{item} is not released"),
+                    message.as_deref(),
+                )),
             }
         }
     }

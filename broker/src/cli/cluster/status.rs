@@ -82,20 +82,20 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
 
 async fn checks(context: &Context) -> Result<Vec<HealthCheck>, Failure> {
     let client = Client::connect(&context.settings).await?;
-    match client.assessment().await? {
+    match client.cluster_health().await? {
         Some(response) => Ok(response.health),
         None => Ok(checks_of_metadata(&client.metadata(None).await?)),
     }
 }
 
 fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
-    let living: BTreeSet<i32> = response.brokers.iter().map(|broker| broker.node_id).collect();
+    let online: BTreeSet<i32> = response.brokers.iter().map(|broker| broker.node_id).collect();
     let missing: BTreeSet<i32> = partitions(response)
         .flat_map(|(_, partition)| partition.replica_nodes.iter().copied())
-        .filter(|node| !living.contains(node))
+        .filter(|node| !online.contains(node))
         .collect();
-    let named = |wrong: &dyn Fn(&MetadataPartition) -> bool| -> Vec<String> {
-        partitions(response).filter(|(_, partition)| wrong(partition)).map(|(name, _)| name).collect()
+    let named = |is_failing: &dyn Fn(&MetadataPartition) -> bool| -> Vec<String> {
+        partitions(response).filter(|(_, partition)| is_failing(partition)).map(|(name, _)| name).collect()
     };
     let rows = [
         ("brokers that answer", missing.iter().map(i32::to_string).collect()),
@@ -122,12 +122,12 @@ fn report(checks: &[HealthCheck]) -> Report {
     ];
     let mut report = Report::new("cluster health", &columns);
     for HealthCheck { name, failures, first } in checks {
-        let mut which = first.iter().map(|it| &**it).collect::<Vec<_>>().join(", ");
+        let mut failing = first.iter().map(|it| &**it).collect::<Vec<_>>().join(", ");
         let more = usize::try_from(*failures).unwrap_or(0).saturating_sub(first.len());
         if more > 0 && !first.is_empty() {
-            which.push_str(&format!(" and {more} more"));
+            failing.push_str(&format!(" and {more} more"));
         }
-        report.row(json!({ "check": &**name, "well": *failures == 0, "wrong": failures, "which": which }));
+        report.row(json!({ "check": &**name, "well": *failures == 0, "wrong": failures, "which": failing }));
     }
     report
 }
@@ -155,7 +155,7 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         is_fenced: false,
         state: Str::from_static("up"),
     });
-    let mut brokers = client.assessment().await?.map_or_else(|| listed.collect(), |it| it.brokers);
+    let mut brokers = client.cluster_health().await?.map_or_else(|| listed.collect(), |it| it.brokers);
     brokers.sort_by_key(|broker| broker.broker_id);
     for broker in brokers {
         let leads = response

@@ -70,7 +70,7 @@ pub(super) async fn consume(
     mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
-    if client.queues_of(group, false).await.is_ok_and(|queues| queues.is_empty())
+    if client.share_group_offsets(group, false).await.is_ok_and(|queues| queues.is_empty())
         && settings_of(client, group)
             .await
             .is_ok_and(|all| all.iter().any(|it| *it.name == *RESET && it.value.as_deref() == Some("latest")))
@@ -283,7 +283,7 @@ impl Member<'_> {
                 topics,
                 is_renew_ack: false,
             };
-            let answer = session.connection.ask(&request).await.map_err(ConnectionError::into_failure)?;
+            let answer = session.connection.request(&request).await.map_err(ConnectionError::into_failure)?;
             succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
             answer
                 .responses

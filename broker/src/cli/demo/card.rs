@@ -121,7 +121,7 @@ fn program(executable: &Path, path: &str, folder: &Path) -> String {
         Some(below) => below.display().to_string(),
         None => executable.display().to_string(),
     };
-    let plain = |letter: char| letter.is_alphanumeric() || "/._-+@".contains(letter);
+    let plain = |character: char| character.is_alphanumeric() || "/._-+@".contains(character);
     match name.chars().all(plain) {
         true => name,
         false => format!("'{}'", name.replace('\'', "'\\''")),

@@ -50,7 +50,7 @@ pub(in crate::cli) async fn settings_of(
         configuration_keys: None,
     }];
     let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
-    let result = client.ask(&request).await?.results.pop().unwrap_or_default();
+    let result = client.request(&request).await?.results.pop().unwrap_or_default();
     succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())
         .map(|()| result.configs)
 }

@@ -1,6 +1,6 @@
 //! `alluvium group delete`: deletes groups after confirmation.
 
-use alluvium_client::{Client, connection::answered, failure::Exit};
+use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use alluvium_protocol::{ErrorCode, Str, messages::delete_groups::DeleteGroupsRequest};
 use clap::Args;
 use serde_json::json;
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        ask::ask,
+        confirmation::confirm,
         output::{Column, Report, count_of},
     },
     known,
@@ -43,7 +43,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         match known(&client, group).await {
             // Fail early with NON_EMPTY_GROUP, as the coordinator would.
             Ok(known) if !known.described.members.is_empty() => {
-                report.fail(answered(
+                report.fail(kafka_failure(
                     ErrorCode::NonEmptyGroup.number(),
                     group,
                     &format!("group '{group}' was not deleted"),
@@ -55,7 +55,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
                 if failure.error_code() == Some(ErrorCode::GroupIdNotFound)
                     && client.share_group(group).await?.is_some() =>
             {
-                to_delete.push((group, client.queues_of(group, false).await?.len()));
+                to_delete.push((group, client.share_group_offsets(group, false).await?.len()));
             }
             Err(failure) if failure.code.is_some() => report.fail(failure),
             Err(failure) => return Err(failure.into()),
@@ -70,7 +70,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             count_of(to_delete.len(), "group"),
             count_of(to_delete.iter().map(|(_, partitions)| partitions).sum(), "partition")
         );
-        ask(list.collect(), question, "groups").await?;
+        confirm(list.collect(), question, "groups").await?;
     }
     for (group, partitions) in to_delete {
         if !arguments.dry_run {

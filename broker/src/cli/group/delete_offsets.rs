@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
     group_member::decode_subscription,
 };
@@ -18,7 +18,7 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        ask::ask,
+        confirmation::confirm,
         output::{Column, Report, count_of},
         topic::matches_pattern,
     },
@@ -81,7 +81,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
         let list = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
         let offsets = count_of(to_delete.len(), "committed offset");
         let question = format!("Delete {offsets} of group '{group}'?");
-        ask(list.collect(), question, "offsets").await?;
+        confirm(list.collect(), question, "offsets").await?;
     }
     let codes = match to_delete.is_empty() || arguments.dry_run {
         true => BTreeMap::new(),
@@ -106,7 +106,7 @@ fn refused(code: i16, group: &str, partition: &TopicPartition) -> Failure {
     let why = (code == ErrorCode::GroupSubscribedToTopic.number())
         .then_some("a member of the group reads this topic");
     let what = format!("the offset of {partition} was not deleted");
-    let failure = answered(code, &partition.to_string(), &what, why);
+    let failure = kafka_failure(code, &partition.to_string(), &what, why);
     match ErrorCode::from_number(code) {
         Some(ErrorCode::GroupSubscribedToTopic) => {
             failure.hint(format!("stop its members: alluvium group describe {group}"))

@@ -2,7 +2,7 @@
 
 use std::{str::FromStr, sync::Arc};
 
-use alluvium_client::{Client, connection::answered, failure::Exit};
+use alluvium_client::{Client, connection::kafka_failure, failure::Exit};
 use clap::Args;
 use serde_json::json;
 
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
         let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
         if topic.error_code != 0 {
             let what = format!("no partitions were added to topic '{name}'");
-            report.fail(answered(topic.error_code, &name, &what, None));
+            report.fail(kafka_failure(topic.error_code, &name, &what, None));
             continue;
         }
         let partitions = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
@@ -81,7 +81,7 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
         let answer = answers.iter().find(|answer| *answer.name == *name);
         if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
             let what = format!("no partitions were added to topic '{name}'");
-            report.fail(answered(answer.error_code, &name, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(answer.error_code, &name, &what, answer.error_message.as_deref()));
             continue;
         }
         report.row(json!({

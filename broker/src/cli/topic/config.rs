@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_client::{
     Client,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
@@ -163,7 +163,7 @@ async fn settings_of(
     {
         if error_code != 0 {
             let what = format!("settings of topic '{topic}'");
-            report.fail(answered(error_code, &topic, &what, error_message.as_deref()));
+            report.fail(kafka_failure(error_code, &topic, &what, error_message.as_deref()));
             continue;
         }
         configs.sort_by(|left, right| left.name.cmp(&right.name));
@@ -243,7 +243,7 @@ async fn change(
         true => Vec::new(),
         false => client.settings_of(&topics).await?,
     };
-    let in_force = |topic: &str, key: &str| {
+    let effective = |topic: &str, key: &str| {
         let settings = &after.iter().find(|result| *result.resource_name == *topic)?.configs;
         settings.iter().find(|setting| *setting.name == *key).and_then(inherited)
     };
@@ -257,7 +257,7 @@ async fn change(
         let answer = answers.iter().find(|answer| *answer.resource_name == *topic);
         if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
             let what = format!("settings of topic '{topic}' were not changed");
-            report.fail(answered(answer.error_code, &topic, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(answer.error_code, &topic, &what, answer.error_message.as_deref()));
             continue;
         }
         if let Some(notice) = answer.and_then(|answer| answer.error_message.as_deref()) {
@@ -269,7 +269,7 @@ async fn change(
                 "topic": &*topic,
                 "name": key,
                 "now": setting.value.as_deref(),
-                "then": value.or_else(|| in_force(&topic, key)).or_else(|| inherited(setting)),
+                "then": value.or_else(|| effective(&topic, key)).or_else(|| inherited(setting)),
                 "result": result,
             }));
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{ErrorCode, messages::metadata::MetadataTopic};
@@ -14,7 +14,7 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        ask::ask,
+        confirmation::confirm,
         output::{Column, Report, count_of},
     },
     named::resolve_topics,
@@ -86,7 +86,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             continue;
         }
         let name = topic.name.as_deref().unwrap_or_default();
-        report.fail(answered(topic.error_code, name, &format!("topic '{name}' was not deleted"), None));
+        report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}' was not deleted"), None));
     }
     if !to_delete.is_empty() && !client.may_delete_topics().await? {
         let message = "no topic was deleted: delete.topic.enable is false";
@@ -104,7 +104,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             count_of(to_delete.len(), "topic"),
             records_of(to_delete.iter().map(|topic| topic.records).sum()),
         );
-        ask(list.collect(), question, "topics").await?;
+        confirm(list.collect(), question, "topics").await?;
     }
     let mut answers = Vec::new();
     if !arguments.dry_run && !to_delete.is_empty() {
@@ -114,7 +114,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         let answer = answers.iter().find(|answer| answer.name.as_deref() == Some(&name));
         if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
             let what = format!("topic '{name}' was not deleted");
-            report.fail(answered(answer.error_code, &name, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(answer.error_code, &name, &what, answer.error_message.as_deref()));
             continue;
         }
         report.row(json!({

@@ -10,7 +10,7 @@ use std::{
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{ErrorCode, messages::metadata::MetadataResponse};
@@ -22,7 +22,7 @@ use self::plan::Planner;
 use super::{
     super::{
         Context,
-        ask::Consent,
+        confirmation::Consent,
         notice::note,
         output::{Column, Report, count_of},
     },
@@ -60,7 +60,7 @@ struct Change {
 
 /// Warns about replication factor 2: a Raft majority needs both replicas, regardless of `min.insync.replicas`, which
 /// surprises Kafka users.
-pub(super) fn warn_of_two(context: &Context, topic: &str, factor: i16) {
+pub(super) fn warn_if_two_replicas(context: &Context, topic: &str, factor: i16) {
     if factor == 2 {
         context.terminal.warn(&format!(
             "topic '{topic}': two replicas tolerate no failure, because writes need a majority; three tolerate one"
@@ -82,7 +82,7 @@ async fn eligible(client: &Client, metadata: &MetadataResponse) -> Result<BTreeS
 /// The target replicas of each reassignment in progress.
 async fn targets(client: &Client) -> Result<BTreeMap<TopicPartition, Vec<i32>>, Failure> {
     let mut targets = BTreeMap::new();
-    for topic in client.moving().await? {
+    for topic in client.reassignments().await? {
         for mut moving in topic.partitions {
             moving.replicas.retain(|node| !moving.removing_replicas.contains(node));
             let partition =
@@ -109,7 +109,7 @@ async fn plan(
     let mut changes = Vec::new();
     for name in topics {
         let failure = |error: ErrorCode, reason: Option<&str>| {
-            answered(error.number(), name, &format!("topic '{name}' keeps its replicas"), reason)
+            kafka_failure(error.number(), name, &format!("topic '{name}' keeps its replicas"), reason)
         };
         let Some(topic) = by_name.get(&**name) else {
             report.fail(failure(ErrorCode::UnknownTopicOrPartition, None));
@@ -176,7 +176,12 @@ async fn submit(
         {
             let partition = TopicPartition { topic: Arc::clone(topic), partition: index };
             let item = partition.to_string();
-            report.fail(answered(code, &item, &format!("{item} keeps its replicas"), message.as_deref()));
+            report.fail(kafka_failure(
+                code,
+                &item,
+                &format!("{item} keeps its replicas"),
+                message.as_deref(),
+            ));
             rejected.insert(partition);
         }
     }
@@ -196,7 +201,7 @@ async fn wait_for(client: &Client, changes: &[Change], factor: usize) -> Result<
         for topic in &metadata.topics {
             let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
             if topic.error_code == ErrorCode::UnknownTopicOrPartition.number() {
-                return Err(answered(topic.error_code, &name, &format!("topic '{name}'"), None));
+                return Err(kafka_failure(topic.error_code, &name, &format!("topic '{name}'"), None));
             }
             for it in &topic.partitions {
                 let partition = TopicPartition { topic: Arc::clone(&name), partition: it.partition_index };
@@ -230,13 +235,13 @@ pub(super) async fn run(context: &Context, arguments: &ReplicationArgs) -> Resul
     let factor = usize::from(arguments.replication_factor.unsigned_abs());
     let mut changes = plan(&client, &topics, factor, &mut report).await?;
     for topic in BTreeSet::from_iter(changes.iter().map(|it| &it.partition.topic)) {
-        warn_of_two(context, topic, arguments.replication_factor);
+        warn_if_two_replicas(context, topic, arguments.replication_factor);
     }
     let removed = changes.iter().filter(|it| it.is_due()).flat_map(|it| {
         let nodes = it.current.iter().filter(|node| !it.new.contains(node));
         nodes.map(|node| format!("{} on broker {node}", it.partition))
     });
-    arguments.consent.deletes(removed.collect(), "replica").await?;
+    arguments.consent.confirm_deletion(removed.collect(), "replica").await?;
     if !arguments.consent.is_dry_run() {
         let rejected = submit(&client, &changes, &mut report).await?;
         changes.retain(|it| !rejected.contains(&it.partition));

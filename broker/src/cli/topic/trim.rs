@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use alluvium_client::{
     Client, TopicPartition,
-    connection::answered,
+    connection::kafka_failure,
     failure::{Exit, Failure},
 };
 use alluvium_formats::offset_spec::Bound;
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        ask::ask,
+        confirmation::confirm,
         output::{Column, Report, count_of},
     },
     check_reached,
@@ -90,7 +90,7 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
             records_of(Some(to_delete.iter().map(|(partition, then)| lost(partition, *then)).sum())),
             count_of(to_delete.len(), "partition"),
         );
-        ask(list.collect(), question, "records").await?;
+        confirm(list.collect(), question, "records").await?;
     }
     let mut answers = BTreeMap::new();
     if !to_delete.is_empty() && !arguments.dry_run {
@@ -140,7 +140,7 @@ async fn partitions(
             let topic = &*settings.resource_name;
             let why = "its cleanup.policy is 'compact', which keeps the last record of each key";
             let what = format!("records of topic '{topic}' cannot be deleted");
-            report.fail(answered(ErrorCode::PolicyViolation.number(), topic, &what, Some(why)));
+            report.fail(kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some(why)));
             refused.insert(topic.to_owned());
         }
     }
@@ -149,9 +149,9 @@ async fn partitions(
         let name = topic.name.as_deref().unwrap_or_default();
         let what = format!("records of topic '{name}' cannot be deleted");
         if topic.error_code != 0 {
-            report.fail(answered(topic.error_code, name, &what, None));
+            report.fail(kafka_failure(topic.error_code, name, &what, None));
         } else if topic.is_internal {
-            report.fail(answered(
+            report.fail(kafka_failure(
                 ErrorCode::InvalidTopicException.number(),
                 name,
                 &what,
@@ -161,7 +161,7 @@ async fn partitions(
             let has = |partition: i32| topic.partitions.iter().any(|has| has.partition_index == partition);
             for partition in arguments.partitions.iter().filter(|partition| !has(**partition)) {
                 let item = format!("{name}-{partition}");
-                report.fail(answered(
+                report.fail(kafka_failure(
                     ErrorCode::UnknownTopicOrPartition.number(),
                     &item,
                     &format!("partition {item}"),

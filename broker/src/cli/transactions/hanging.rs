@@ -8,7 +8,7 @@ use std::{
 
 use alluvium_client::{
     Client,
-    connection::{ConnectionError, answered, succeeded},
+    connection::{ConnectionError, kafka_failure, succeeded},
     failure::Failure,
 };
 use alluvium_protocol::{
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{OPEN, description};
 use crate::cli::{
-    ask::Consent,
+    confirmation::Consent,
     notice::warn,
     output::{Column, Report, count_of},
 };
@@ -61,7 +61,7 @@ async fn list_open_transactions(client: &Client) -> Result<(BTreeSet<Open>, Vec<
             } else if *name == *TRANSACTION_STATE {
                 let item = format!("{name}-{}", partition.partition_index);
                 let why = Some("its transactions would seem to hang");
-                return Err(answered(
+                return Err(kafka_failure(
                     ErrorCode::LeaderNotAvailable.number(),
                     &item,
                     &format!("{item} is offline"),
@@ -78,7 +78,7 @@ async fn list_open_transactions(client: &Client) -> Result<(BTreeSet<Open>, Vec<
             .into_iter()
             .map(|(name, partition_indexes)| TopicRequest { name, partition_indexes })
             .collect();
-        let response = client.node(leader).await?.ask(&DescribeProducersRequest { topics }).await;
+        let response = client.node(leader).await?.request(&DescribeProducersRequest { topics }).await;
         for topic in response.map_err(ConnectionError::into_failure)?.topics {
             for it in topic.partitions {
                 succeeded(
@@ -158,7 +158,7 @@ async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
         ..Default::default()
     };
     let response =
-        client.node(open.leader).await?.ask(&WriteTxnMarkersRequest { markers: vec![marker] }).await;
+        client.node(open.leader).await?.request(&WriteTxnMarkersRequest { markers: vec![marker] }).await;
     let results =
         response.map_err(ConnectionError::into_failure)?.markers.into_iter().flat_map(|it| it.topics);
     let item = format!("{}-{}", open.topic, open.partition);
@@ -185,8 +185,8 @@ pub(super) async fn abort(
             it.producer.0, it.topic, it.partition, it.start_offset
         )
     });
-    let is_real = consent.allows("Abort", shown.collect(), "transaction").await?;
-    if is_real && !found.is_empty() {
+    let should_apply = consent.allows("Abort", shown.collect(), "transaction").await?;
+    if should_apply && !found.is_empty() {
         // Check again: a transaction may have ended during the confirmation prompt.
         let (still_hanging, offline) = hanging(client).await?;
         found = &found & &still_hanging;
@@ -197,7 +197,7 @@ pub(super) async fn abort(
         warn(format!("{count} could not be checked, such as {first}: repeat this once they have leaders"));
     }
     for open in found {
-        if is_real && let Err(failure) = write_marker(client, &open).await {
+        if should_apply && let Err(failure) = write_marker(client, &open).await {
             report.fail(failure);
             continue;
         }
@@ -206,7 +206,7 @@ pub(super) async fn abort(
             "partition": open.partition,
             "producer_id": open.producer.0,
             "start_offset": open.start_offset,
-            "result": if is_real { "aborted" } else { "would be aborted" },
+            "result": if should_apply { "aborted" } else { "would be aborted" },
         }));
     }
     Ok(report)

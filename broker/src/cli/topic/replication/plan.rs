@@ -40,7 +40,7 @@ impl Planner {
 
     /// Placement score of `node`, lower is better: the number of the partition's other replicas in the same rack, then
     /// the node's load.
-    fn crowding(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
+    fn placement_cost(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
         let rack = |node: &i32| self.racks.get(node)?.as_ref();
         let beside =
             replicas.iter().filter(|it| **it != node && rack(it).is_some() && rack(it) == rack(&node));
@@ -52,14 +52,14 @@ impl Planner {
         let mut replicas = partition.replica_nodes.clone();
         while replicas.len() < factor {
             let others = self.eligible.iter().copied().filter(|node| !replicas.contains(node));
-            let added = others.min_by_key(|node| self.crowding(*node, &replicas))?;
+            let added = others.min_by_key(|node| self.placement_cost(*node, &replicas))?;
             replicas.push(added);
             self.count(added, 1);
         }
         while replicas.len() > factor {
             let (at, _) = replicas.iter().enumerate().max_by_key(|(at, node)| {
                 let is_unhealthy = !self.racks.contains_key(node) || !partition.isr_nodes.contains(node);
-                (is_unhealthy, !self.eligible.contains(node), *at > 0, self.crowding(**node, &replicas))
+                (is_unhealthy, !self.eligible.contains(node), *at > 0, self.placement_cost(**node, &replicas))
             })?;
             self.count(replicas.remove(at), -1);
         }

@@ -20,18 +20,18 @@ pub(super) struct Consent {
 
 impl Consent {
     /// Returns whether to go ahead with the deletion. Prompts unless `--yes` or `--dry-run` is set.
-    pub(super) async fn deletes(&self, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
+    pub(super) async fn confirm_deletion(&self, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
         self.allows("Delete", targets, noun).await
     }
 
     /// Like `deletes`, with a custom verb in the prompt.
     pub(super) async fn allows(&self, verb: &str, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
-        let is_real = !self.dry_run && !targets.is_empty();
-        if is_real && !self.yes {
+        let should_apply = !self.dry_run && !targets.is_empty();
+        if should_apply && !self.yes {
             let question = format!("{verb} {}?", count_of(targets.len(), noun));
-            ask(targets, question, noun).await?;
+            confirm(targets, question, noun).await?;
         }
-        Ok(is_real)
+        Ok(should_apply)
     }
 
     pub(super) fn is_dry_run(&self) -> bool {
@@ -47,18 +47,18 @@ impl Consent {
 /// Lists the affected items on stderr and prompts for confirmation. Ctrl-C still works during the prompt.
 ///
 /// Fails if the user declines or standard input is not a terminal.
-pub(super) async fn ask(lost: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
+pub(super) async fn confirm(affected: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         let message =
             format!("{question} Cannot prompt because standard input is not a terminal; nothing was done.");
         return Err(Failure::usage(what, message).hint("--yes to do it, --dry-run to see what would be done"));
     }
-    let asking = move || {
-        let list: String = lost.iter().map(|line| format!("  {line}\n")).collect();
+    let show_prompt = move || {
+        let list: String = affected.iter().map(|line| format!("  {line}\n")).collect();
         io::stderr().write_all(list.as_bytes())?;
-        confirm(&question, &mut io::stdin().lock())
+        prompt(&question, &mut io::stdin().lock())
     };
-    match tokio::task::spawn_blocking(asking).await.map_err(io::Error::other).flatten() {
+    match tokio::task::spawn_blocking(show_prompt).await.map_err(io::Error::other).flatten() {
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::local(Exit::Failed, "ABORTED", what, "nothing was done")),
         Err(error) => {
@@ -68,7 +68,7 @@ pub(super) async fn ask(lost: Vec<String>, question: String, what: &str) -> Resu
 }
 
 /// Prompts on stderr and reads a line from `input`. Anything other than `y` or `yes`, including EOF, means no.
-fn confirm(question: &str, input: &mut dyn io::BufRead) -> io::Result<bool> {
+fn prompt(question: &str, input: &mut dyn io::BufRead) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "{question} [y/N] ")?;
     stderr.flush()?;
@@ -86,8 +86,8 @@ mod tests {
 
     #[test]
     fn end_of_input_is_no() {
-        assert!(!confirm("?", &mut io::Cursor::new("")).unwrap());
-        assert!(!confirm("?", &mut io::Cursor::new("\n")).unwrap());
-        assert!(confirm("?", &mut io::Cursor::new("YES\n")).unwrap());
+        assert!(!prompt("?", &mut io::Cursor::new("")).unwrap());
+        assert!(!prompt("?", &mut io::Cursor::new("\n")).unwrap());
+        assert!(prompt("?", &mut io::Cursor::new("YES\n")).unwrap());
     }
 }
