@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Broker, Running, rows, run_ok, run_with};
+use super::{Broker, Running, rows, run_ok, run_with, topic_at};
 use crate::support::wait::eventually;
 
 /// Masks every character of `found` with `letter`.
@@ -93,4 +93,42 @@ fn api_versions_names_each_api() {
     let printed: Vec<Vec<&str>> =
         table.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(printed, apis.iter().map(cells).collect::<Vec<_>>());
+}
+
+/// Scripts depend on CSV headers and values, so these do not follow the wording of tables.
+#[test]
+fn csv_is_independent_of_table_wording() {
+    let broker = Broker::ephemeral();
+    topic_at(&broker.bootstrap, "t", 4);
+    let stdout = |line: &str| {
+        let ran = run_with(&broker.bootstrap, line, "");
+        assert_eq!(ran.code, 0, "{line}: {ran:?}");
+        ran.stdout
+    };
+    stdout("consume t -g g -o start -e");
+    for (line, csv, table) in [
+        ("topic describe t", "behind,to-compact,compacted-away", "LAG-BYTES DIRTY-BYTES RECLAIMED-BYTES"),
+        ("topic config set t retention.ms=1000 --dry-run", "name,now,then", "NAME CURRENT NEW"),
+        ("topic add-partitions t -p +1 --dry-run", "name,now,then", "NAME CURRENT NEW"),
+        ("topic trim t --before 1 --dry-run", "log-start,then", "LOG-START NEW-LOG-START"),
+        ("group seek g --to start --dry-run", "partition,now,then", "PARTITION CURRENT NEW"),
+        ("group config g", "value,from,meaning", "VALUE SOURCE DESCRIPTION"),
+        ("queue seek q t --to start", "start,unfinished", "START BACKLOG"),
+        ("cluster info", "controller,leads", "CONTROLLER LEADERS"),
+        ("cluster health --wait", "well,wrong,which\nbrokers that answer", "OK COUNT FAILING brokers up"),
+        ("cluster maintenance off 1", "state,leads\n1,serves", "STATE LEADERS 1 active"),
+        ("cluster balance on", "moves,under-way", "ENABLED IN-PROGRESS"),
+        ("cluster moves", "come,go", "ADDING REMOVING"),
+        ("cluster quorum", "log-end,behind", "LOG-END LAG"),
+        ("cluster features", "newest,meaning", "MAX-SUPPORTED DESCRIPTION"),
+        ("server --check-config", "setting,value,from", "SETTING VALUE SOURCE"),
+    ] {
+        let printed = stdout(&format!("{line} -O csv"));
+        assert!(printed.contains(csv), "{line}: {printed}");
+        let printed = stdout(&format!("{line} -O wide"));
+        assert!(
+            printed.split_whitespace().collect::<Vec<_>>().join(" ").contains(table),
+            "{line}: {printed}"
+        );
+    }
 }

@@ -91,8 +91,10 @@ fn issue(
 pub(super) fn generate(context: &Context, arguments: &CertsArgs) -> Result<Exit, CommandError> {
     let files = create_certificates(&arguments.host)
         .map_err(|error| Failure::usage("--host", format!("--host: {error}")))?;
-    let mut report =
-        Report::new("generate certs", &[Column::left("FILE", "file"), Column::left("WHAT", "what")]);
+    let mut report = Report::new(
+        "generate certs",
+        &[Column::left("FILE", "file"), Column::left("DESCRIPTION", "what").in_csv("what")],
+    );
     if let Some(taken) = files.iter().map(|(name, ..)| arguments.folder.join(name)).find(|path| path.exists())
     {
         return Err(failed(&taken, &io::Error::other("already exists; nothing was written")).into());

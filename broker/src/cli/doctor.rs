@@ -64,7 +64,7 @@ pub(super) struct DirectoryArgs {
 
 const COLUMNS: [Column; 5] = [
     Column::left("PATH", "path"),
-    Column::left("STATE", "state"),
+    Column::left("STATE", "state").labels(&[("whole", "ok")]),
     Column::right("START", "start_offset"),
     Column::right("END", "end_offset"),
     Column::right("LOST", "lost_records"),

@@ -98,7 +98,7 @@ const PRODUCERS: [Column; 8] = [
     Column::right("OFFSET-DELTA", "offset_delta"),
     Column::right("TIMESTAMP", "timestamp").at_least(13),
     Column::right("COORDINATOR-EPOCH", "coordinator_epoch").wide(),
-    Column::right("OPEN-SINCE", "transaction_first_offset").wide(),
+    Column::right("TXN-START-OFFSET", "transaction_first_offset").in_csv("open-since").wide(),
 ];
 
 pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, CommandError> {

@@ -70,6 +70,7 @@ pub(crate) struct Column {
     /// Separate from `header` because scripts depend on CSV headers staying stable.
     csv_header: &'static str,
     field: &'static str,
+    labels: &'static [(&'static str, &'static str)],
     right: bool,
     wide: bool,
     width: usize,
@@ -78,12 +79,12 @@ pub(crate) struct Column {
 impl Column {
     /// A left-aligned column.
     pub(crate) const fn left(header: &'static str, field: &'static str) -> Self {
-        Self { header, csv_header: header, field, right: false, wide: false, width: 0 }
+        Self { header, csv_header: header, field, labels: &[], right: false, wide: false, width: 0 }
     }
 
     /// A right-aligned column, for numbers.
     pub(crate) const fn right(header: &'static str, field: &'static str) -> Self {
-        Self { header, csv_header: header, field, right: true, wide: false, width: 0 }
+        Self { header, csv_header: header, field, labels: &[], right: true, wide: false, width: 0 }
     }
 
     /// Shows the column only in `wide` and `csv` output.
@@ -95,6 +96,12 @@ impl Column {
     /// Overrides the header in `csv` output.
     pub(crate) const fn in_csv(mut self, header: &'static str) -> Self {
         self.csv_header = header;
+        self
+    }
+
+    /// Sets (value, label) pairs. Tables show the label; machine-readable modes keep the value.
+    pub(crate) const fn labels(mut self, labels: &'static [(&'static str, &'static str)]) -> Self {
+        self.labels = labels;
         self
     }
 
@@ -282,7 +289,10 @@ fn table_cell(row: &Value, column: &Column) -> String {
     if raw.is_empty() {
         return "-".to_owned();
     }
-    printable::line(&raw).into_owned()
+    match column.labels.iter().find(|(value, _)| *value == raw) {
+        Some((_, label)) => (*label).to_owned(),
+        None => printable::line(&raw).into_owned(),
+    }
 }
 
 /// Writes one line of CSV (RFC 4180, but lines end in LF).

@@ -117,7 +117,7 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         Column::left("TOPIC", "topic"),
         Column::right("PARTITION", "partition"),
         Column::right("START", "start"),
-        Column::right("UNFINISHED", "unfinished"),
+        Column::right("BACKLOG", "unfinished").in_csv("unfinished"),
     ];
     // Omit the extra columns from CSV, because scripts depend on its column count.
     columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));

@@ -213,8 +213,8 @@ fn seek_report(
         &[
             Column::left("TOPIC", "topic"),
             Column::right("PARTITION", "partition"),
-            Column::right("NOW", "now"),
-            Column::right("THEN", "then"),
+            Column::right("CURRENT", "now").in_csv("now"),
+            Column::right("NEW", "then").in_csv("then"),
             Column::right("REPLAYED", "replayed"),
             Column::right("SKIPPED", "skipped"),
         ],

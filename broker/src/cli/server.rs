@@ -116,7 +116,7 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
         let columns = [
             Column::left("SETTING", "setting"),
             Column::left("VALUE", "value"),
-            Column::left("FROM", "origin"),
+            Column::left("SOURCE", "origin").in_csv("from"),
         ];
         let mut report = Report::new("server", &columns);
         for (name, value, origin) in config.shown() {

@@ -281,9 +281,9 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             Column::left("OFFLINE", "offline").wide(),
             Column::left("TOPIC-ID", "topic_id").wide(),
             Column::right("BYTES", "bytes"),
-            Column::right("BEHIND", "bytes_behind").wide(),
-            Column::right("TO-COMPACT", "bytes_to_compact").wide(),
-            Column::right("COMPACTED-AWAY", "bytes_compacted_away").wide(),
+            Column::right("LAG-BYTES", "bytes_behind").in_csv("behind").wide(),
+            Column::right("DIRTY-BYTES", "bytes_to_compact").in_csv("to-compact").wide(),
+            Column::right("RECLAIMED-BYTES", "bytes_compacted_away").in_csv("compacted-away").wide(),
         ],
     );
     missing.into_iter().for_each(|failure| report.fail(failure));

@@ -76,7 +76,7 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
         "cluster decommission",
         &[
             Column::right("BROKER", "broker"),
-            Column::left("STATE", "state"),
+            Column::left("STATE", "state").labels(&[("serves", "active")]),
             Column::right("PARTITIONS", "partitions"),
             Column::right("BYTES", "bytes"),
         ],

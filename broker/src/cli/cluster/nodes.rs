@@ -117,7 +117,11 @@ pub(super) async fn maintenance(
     };
     let mut report = Report::new(
         "cluster maintenance",
-        &[Column::right("BROKER", "broker"), Column::left("STATE", "state"), Column::right("LEADS", "leads")],
+        &[
+            Column::right("BROKER", "broker"),
+            Column::left("STATE", "state").labels(&[("serves", "active")]),
+            Column::right("LEADERS", "leads").in_csv("leads"),
+        ],
     );
     report.row(json!({ "broker": arguments.broker, "state": state.unwrap_or("serves"), "leads": leads }));
     report.print(&context.terminal)
@@ -133,7 +137,10 @@ pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Resul
         client.set_on_broker(None, PAUSE, None).await?;
         client.set_on_broker(None, MOVES, (!moves).then_some("false")).await?;
     }
-    let columns = [Column::left("MOVES", "moves"), Column::right("UNDER-WAY", "under_way")];
+    let columns = [
+        Column::left("ENABLED", "moves").in_csv("moves"),
+        Column::right("IN-PROGRESS", "under_way").in_csv("under-way"),
+    ];
     let mut report = Report::new("cluster balance", &columns);
     let in_progress: usize = client.reassignments().await?.iter().map(|topic| topic.partitions.len()).sum();
     report.row(json!({ "moves": moves, "under_way": in_progress }));
@@ -216,7 +223,7 @@ pub(super) async fn quorum(context: &Context) -> Result<Exit, CommandError> {
         Column::right("BROKER", "broker"),
         Column::left("ROLE", "role"),
         Column::right("LOG-END", "log_end"),
-        Column::right("BEHIND", "behind"),
+        Column::right("LAG", "behind").in_csv("behind"),
         Column::right("EPOCH", "epoch").wide(),
     ];
     let mut report = Report::new("cluster quorum", &columns);
@@ -255,8 +262,8 @@ pub(super) async fn features(context: &Context, arguments: &FeaturesArgs) -> Res
     let columns = [
         Column::left("FEATURE", "feature"),
         Column::right("LEVEL", "level"),
-        Column::right("NEWEST", "newest"),
-        Column::left("MEANING", "meaning"),
+        Column::right("MAX-SUPPORTED", "newest").in_csv("newest"),
+        Column::left("DESCRIPTION", "meaning").in_csv("meaning"),
     ];
     let mut report = Report::new("cluster features", &columns);
     for feature in known.supported_features {

@@ -115,7 +115,7 @@ fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
 
 fn report(checks: &[HealthCheck]) -> Report {
     let columns = [
-        Column::left("CHECK", "check"),
+        Column::left("CHECK", "check").labels(&[("brokers that answer", "brokers up")]),
         Column::left("OK", "well").in_csv("well"),
         Column::right("COUNT", "wrong").in_csv("wrong"),
         Column::left("FAILING", "which").in_csv("which"),
@@ -141,7 +141,7 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             Column::right("BROKER", "broker"),
             Column::left("ADDRESS", "address"),
             Column::left("CONTROLLER", "controller"),
-            Column::right("LEADS", "leads"),
+            Column::right("LEADERS", "leads").in_csv("leads"),
             Column::left("CLUSTER-ID", "cluster_id"),
             Column::left("RACK", "rack").wide(),
             Column::left("STATE", "state"),

@@ -89,8 +89,8 @@ pub(super) async fn run(
     let columns = [
         Column::left("SETTING", "setting"),
         Column::left("VALUE", "value"),
-        Column::left("FROM", "source"),
-        Column::left("MEANING", "meaning").wide(),
+        Column::left("SOURCE", "source").in_csv("from"),
+        Column::left("DESCRIPTION", "meaning").in_csv("meaning").wide(),
     ];
     let mut report = Report::new("group config", &columns);
     for it in settings {

@@ -51,8 +51,8 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
         "topic add-partitions",
         &[
             Column::left("NAME", "name"),
-            Column::right("NOW", "now"),
-            Column::right("THEN", "then"),
+            Column::right("CURRENT", "now").in_csv("now"),
+            Column::right("NEW", "then").in_csv("then"),
             Column::left("RESULT", "result"),
         ],
     );

@@ -222,8 +222,8 @@ async fn change(
         &[
             Column::left("TOPIC", "topic"),
             Column::left("NAME", "name"),
-            Column::left("NOW", "now"),
-            Column::left("THEN", "then"),
+            Column::left("CURRENT", "now").in_csv("now"),
+            Column::left("NEW", "then").in_csv("then"),
             Column::left("RESULT", "result"),
         ],
     );
