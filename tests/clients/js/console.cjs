@@ -55,9 +55,9 @@ async function theConsole(page) {
   await open("topics");
   await press("New topic");
   await type("Name", "mail\n");
-  await press("Send a record");
+  await press("Produce a record");
   await type("Value", MARKUP);
-  await press("Send");
+  await press("Produce");
   await page.getByRole("cell").getByText(MARKUP).waitFor();
   await page.keyboard.press("/");
   await page.keyboard.type("even");
@@ -83,8 +83,8 @@ async function theConsole(page) {
   await press(decodeURIComponent(queue));
   await press("Dead letters");
   await sees("rejected by its reader");
-  await press("Send all back");
-  await sees("1 sent back.");
+  await press("Redrive all");
+  await sees("1 redriven.");
   for (const [group, lag] of [[`queues/${queue}`, "2,002"], [`groups/${queue}.redrive`, "1"]]) {
     await open(group);
     await press("Seek");

@@ -1,12 +1,12 @@
-// Shows the page that the address names: #/SECTION/NAME/TAB?QUERY.
+// Renders the page for the URL fragment: #/SECTION/NAME/TAB?QUERY.
 
 import { groupPage, groupsPage } from "./groups.js";
-import { api, failure, figures, h, refreshed, styled, table } from "./parts.js";
+import { api, autoRefresh, failure, h, stats, styled, table } from "./parts.js";
 import { topicPage, topicsPage } from "./topics.js";
 
 async function health() {
   const { healthy, problems, nodes, leaderless, under_replicated } = await api("cluster");
-  const named = (title, partitions) => (partitions.length ? [h("h2", {}, title), h("p", {}, partitions.slice(0, 200).join(", "))] : []);
+  const partitionList = (title, partitions) => (partitions.length ? [h("h2", {}, title), h("p", {}, partitions.slice(0, 200).join(", "))] : []);
   const columns = {
     Node: (it) => (it.controller ? `${it.id} (controller)` : `${it.id}`),
     State: (it) => styled(it.alive ? "good" : "bad", it.state[0].toUpperCase() + it.state.slice(1)),
@@ -16,16 +16,16 @@ async function health() {
     "#Replicas": (it) => it.replicas,
   };
   return [
-    figures({
+    stats({
       Health: healthy ? styled("good", "Healthy") : styled("bad", "Degraded"),
       Nodes: `${nodes.filter((it) => it.alive).length} of ${nodes.length}`,
-      "Without a leader": leaderless.length,
-      "Not in sync": under_replicated.length,
+      "Offline partitions": leaderless.length,
+      "Under-replicated": under_replicated.length,
     }),
     ...problems.map((it) => h("p", {}, styled("bad", it))),
     table(columns, nodes),
-    ...named("Partitions without a leader", leaderless),
-    ...named("Partitions with a replica that is not in sync", under_replicated),
+    ...partitionList("Offline partitions", leaderless),
+    ...partitionList("Under-replicated partitions", under_replicated),
   ];
 }
 
@@ -33,21 +33,21 @@ const sections = new Map([
   ["topics", ["Topics", topicsPage, topicPage]],
   ["groups", ["Groups", groupsPage, groupPage]],
   ["queues", ["Queues", groupsPage, groupPage]],
-  ["cluster", ["Cluster", async ({ signal }) => [await refreshed(signal, health)]]],
+  ["cluster", ["Cluster", async ({ signal }) => [await autoRefresh(signal, health)]]],
 ]);
 const main = document.querySelector("main");
-let visit;
+let navigation;
 
 async function show(event) {
-  visit?.abort();
-  const { signal } = (visit = new AbortController());
+  navigation?.abort();
+  const { signal } = (navigation = new AbortController());
   let [title, content] = ["Not found", []];
   try {
-    const [where, query] = (location.hash.slice(2) || "topics").split("?");
-    const [section, name, tab] = where.split("/").map(decodeURIComponent);
-    const [heading, all, one] = sections.get(section) ?? [];
-    const page = name ? one : all;
-    if (!page) throw new Error("The console has no such page.");
+    const [route, query] = (location.hash.slice(2) || "topics").split("?");
+    const [section, name, tab] = route.split("/").map(decodeURIComponent);
+    const [heading, listPage, detailPage] = sections.get(section) ?? [];
+    const page = name ? detailPage : listPage;
+    if (!page) throw new Error("Page not found.");
     for (const to of document.querySelectorAll("header a")) to.ariaCurrent = to.hash === `#/${section}` ? "page" : null;
     title = name || heading;
     content = await page({ section, name, tab, signal, query: Object.fromEntries(new URLSearchParams(query)) });

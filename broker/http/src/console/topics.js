@@ -1,6 +1,6 @@
-// The list of topics, and the page of one.
+// The topic list and the topic detail page.
 
-import { api, field, figures, fold, form, link, listing, path, refreshed, settings, styled, sum, table, tabs } from "./parts.js";
+import { api, autoRefresh, collapsible, field, form, link, listing, path, settings, stats, styled, sum, table, tabs } from "./parts.js";
 import { recordsView } from "./records.js";
 
 export async function topicsPage() {
@@ -9,10 +9,10 @@ export async function topicsPage() {
     await api("topics", "POST", { name: topic, partitions: partitions ? Number(partitions) : null });
     location.hash = path`#/topics/${topic}`;
   };
-  const fields = [field("Name", "topic", { required: "" }), field("Partitions", "partitions", { type: "number", min: 1, placeholder: "the default" })];
+  const fields = [field("Name", "topic", { required: "" }), field("Partitions", "partitions", { type: "number", min: 1, placeholder: "default" })];
   const columns = { Topic: (it) => link(path`topics/${it.name}`, it.name), "#Partitions": (it) => it.partitions, "#Replicas": (it) => it.replicas };
   topics.sort((one, other) => one.internal - other.internal);
-  return [fold("New topic", form(fields, "Create", create)), listing(columns, topics, "There is no topic yet.")];
+  return [collapsible("New topic", form(fields, "Create", create)), listing(columns, topics, "No topics yet.")];
 }
 
 async function partitionsOf(topic) {
@@ -21,16 +21,16 @@ async function partitionsOf(topic) {
     "#Partition": (it) => it.partition,
     Leader: (it) => (it.leader < 0 ? styled("bad", "none") : `${it.leader}`),
     Replicas: (it) => it.replicas.join(", "),
-    "In sync": (it) => (it.in_sync.length < it.replicas.length ? styled("bad", `only ${it.in_sync.join(", ")}`) : "all"),
-    "#Start": (it) => it.start,
-    "#End": (it) => it.end,
+    "In-sync replicas": (it) => (it.in_sync.length < it.replicas.length ? styled("bad", `only ${it.in_sync.join(", ")}`) : "all"),
+    "#Start offset": (it) => it.start,
+    "#End offset": (it) => it.end,
   };
-  return [figures({ Partitions: partitions.length, "Offsets kept": sum(partitions, (it) => it.end - it.start) }), table(columns, partitions)];
+  return [stats({ Partitions: partitions.length, "Retained offsets": sum(partitions, (it) => it.end - it.start) }), table(columns, partitions)];
 }
 
 export const topicPage = (page) =>
   tabs(page, {
     Records: recordsView,
-    Partitions: async () => [await refreshed(page.signal, () => partitionsOf(page.name))],
+    Partitions: async () => [await autoRefresh(page.signal, () => partitionsOf(page.name))],
     Settings: () => settings(page, path`topics/${page.name}`),
   });
