@@ -58,7 +58,7 @@ use crate::{
 /// wait.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size. A single batch may exceed it.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// A consumer's acknowledgements, in offset order.
 pub type AckRanges = Vec<(RangeInclusive<i64>, Verdict)>;
@@ -161,7 +161,7 @@ impl Queues {
         mut partitions: Vec<PartitionId>,
         mut room: Room,
     ) -> Vec<(PartitionId, Result<Taken, ServiceError>)> {
-        room.bytes = room.bytes.min(MOST_BYTES);
+        room.bytes = room.bytes.min(MAX_RESPONSE_BYTES);
         // This reservation only covers the read. The caller charges the batches again as part of its response.
         let mut memory = budget.charge(0);
         // Start at a random partition, so that none is starved.
@@ -173,7 +173,7 @@ impl Queues {
                 Ok(Some(queue)) => queue.take(broker, budget, &reader.member, &mut room, &mut memory).await,
                 // `wait` could not load the queue. Report the memory limit if that was the cause.
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
-                Err(refused) => Err(refused),
+                Err(error) => Err(error),
             };
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
                 TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);

@@ -33,7 +33,6 @@ use crate::{
     broker::{Broker, Context},
     config::Config,
     coordinators::{Coordinators, Host, Refusal, StateMachine},
-    error::HasErrorCode,
     features, topics,
     topics::TRANSACTION_STATE,
 };
@@ -41,7 +40,7 @@ use crate::{
 type Machine = consumer_groups::transactions::Transactions;
 
 /// How long requests wait for a coordinator to load, measured from the start of loading.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check for transactions that still need markers: those that timed out or were inherited from a previous
 /// coordinator.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -79,7 +78,7 @@ impl Transactions {
     ///
     /// # Errors
     /// The id is empty; this node does not coordinate it, or is still loading it.
-    pub async fn ask(
+    pub async fn submit(
         &self,
         broker: &Broker,
         id: &str,
@@ -89,7 +88,7 @@ impl Transactions {
             return Err(TransactionError::EmptyId);
         }
         let host = self.coordinators.of(broker, id)?;
-        host.wait_until_loaded(PATIENCE).await;
+        host.wait_until_loaded(LOAD_TIMEOUT).await;
         // Confirm leadership: a deposed coordinator would mistake a new transaction's commit for a retry of the last
         // one it knows.
         let is_retriable = |response: &Response| {
@@ -117,20 +116,20 @@ impl Transactions {
     }
 
     /// Submits a request to every coordinator on this node. Partitions that are still loading yield an error.
-    pub async fn ask_all(
+    pub async fn submit_to_all(
         &self,
         broker: &Broker,
         request: Request,
     ) -> Vec<Result<Response, TransactionError>> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for host in self.coordinators.all(broker) {
-            host.wait_until_loaded(PATIENCE).await;
-            answers.push(match host.ask(request.clone()) {
-                Ok(answer) => answer.await.map_err(|_| TransactionError::NotCoordinator),
-                Err(refusal) => Err(refusal.into()),
+            host.wait_until_loaded(LOAD_TIMEOUT).await;
+            responses.push(match host.ask(request.clone()) {
+                Ok(response) => response.await.map_err(|_| TransactionError::NotCoordinator),
+                Err(error) => Err(error.into()),
             });
         }
-        answers
+        responses
     }
 
     /// Stops the coordinators if the deleted topic is `__transaction_state`.
@@ -183,7 +182,7 @@ impl Transactions {
 
     /// The commit and abort decisions that still need markers at the coordinator for `id`.
     async fn decisions(&self, broker: &Broker, id: &str) -> Vec<Decision> {
-        match self.ask(broker, id, Request::Decided).await {
+        match self.submit(broker, id, Request::Decided).await {
             Ok(Response::Decided(decided)) => decided,
             _ => Vec::new(),
         }
@@ -206,7 +205,7 @@ impl Transactions {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
-        let begun = match features::raise(broker, FEATURE).await.map_err(|refused| refused.reason) {
+        let begun = match features::raise(broker, FEATURE).await.map_err(|error| error.reason) {
             Ok(()) => {
                 topics::create_with_defaults(broker, TRANSACTION_STATE).await.map_err(|it| it.to_string())
             }
@@ -240,9 +239,9 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     {
         return;
     }
-    if let Ok(noted) = host.ask(Request::Complete(decision)) {
+    if let Ok(completed) = host.ask(Request::Complete(decision)) {
         // If the completion record is lost, the next coordinator writes the markers again.
-        let _ = noted.await;
+        let _ = completed.await;
     }
 }
 
@@ -257,15 +256,15 @@ pub async fn watch(broker: Weak<Broker>) {
         for host in broker.transactions.coordinators.all(&broker) {
             let mut has_decided = false;
             host.read(|machine| has_decided = machine.has_decided());
-            if !has_decided || waiting.iter().any(|(asked, _)| asked.as_ptr() == Arc::as_ptr(&host)) {
+            if !has_decided || waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host)) {
                 continue;
             }
             // The response arrives only once the decisions are committed, so await it in a task to avoid delaying the
             // other coordinators.
-            let Ok(answer) = host.ask(Request::Decided) else { continue };
+            let Ok(response) = host.ask(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
             let task = tokio::spawn(async move {
-                if let Ok(Response::Decided(decided)) = answer.await {
+                if let Ok(Response::Decided(decided)) = response.await {
                     decided
                         .into_iter()
                         .for_each(|decision| broker.transactions.spawn_marker_writes(&broker, decision));
@@ -276,17 +275,9 @@ pub async fn watch(broker: Weak<Broker>) {
     }
 }
 
-/// Maps an error to its code. Clients too old to know PRODUCER_FENCED get INVALID_PRODUCER_EPOCH instead.
-pub fn compatible_error_code(error: &TransactionError, knows_fenced: bool) -> ErrorCode {
-    match error.code() {
-        ErrorCode::ProducerFenced if !knows_fenced => ErrorCode::InvalidProducerEpoch,
-        code => code,
-    }
-}
-
 impl From<Refusal> for TransactionError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
+    fn from(error: Refusal) -> Self {
+        match error {
             Refusal::Elsewhere => Self::NotCoordinator,
             Refusal::Loading => Self::Loading,
             Refusal::Unavailable => Self::NotAvailable,

@@ -18,79 +18,30 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
-    transactions::compatible_error_code,
+    operations::transactions,
 };
-use consumer_groups::transactions::{Request, Response, TransactionError};
+
+use super::permissions::Guarded;
 
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    match producer(broker, context, &request).await {
+    let current = Some((request.producer_id, request.producer_epoch)).filter(|it| *it != (-1, -1));
+    let id = request.transactional_id.as_deref();
+    match transactions::init_producer(broker, context, id, request.transaction_timeout_ms, current).await {
         Ok((producer_id, producer_epoch)) => {
             InitProducerIdResponse { producer_id, producer_epoch, ..InitProducerIdResponse::default() }
         }
-        Err(code) => InitProducerIdResponse {
-            error_code: code.number(),
-            producer_epoch: -1,
-            ..InitProducerIdResponse::default()
-        },
+        Err(code) => request.refusal(compatible_error_code(code, context.version >= 4)),
     }
 }
 
-async fn producer(
-    broker: &Arc<Broker>,
-    context: &Context,
-    request: &InitProducerIdRequest,
-) -> Result<(i64, i16), ErrorCode> {
-    let current = match (request.producer_id, request.producer_epoch) {
-        (-1, -1) => None,
-        (id @ 0.., epoch @ 0..) => Some((id, epoch)),
-        _ => return Err(ErrorCode::InvalidRequest),
-    };
-    match &request.transactional_id {
-        Some(id) if id.is_empty() => Err(ErrorCode::InvalidRequest),
-        Some(id) => begin(broker, context, id, request.transaction_timeout_ms, current).await,
-        None => Ok((new_id(broker).await?, 0)),
-    }
-}
-
-/// Initializes a transactional producer and returns its producer ID and epoch.
-async fn begin(
-    broker: &Arc<Broker>,
-    context: &Context,
-    id: &str,
-    timeout_ms: i32,
-    producer: Option<(i64, i16)>,
-) -> Result<(i64, i16), ErrorCode> {
-    broker.transactions.admit(broker, context, id).map_err(|error| error.code())?;
-    let new_id = new_id(broker).await?;
-    let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer, new_id };
-    let begun = match broker.transactions.ask(broker, id, begin).await {
-        Ok(Response::Begin(begun)) => begun,
-        Ok(other) => unreachable!("unexpected response to Begin: {other:?}"),
-        Err(error) => Err(error),
-    };
-    if begun == Err(TransactionError::Ending) {
-        broker.transactions.complete_pending(broker, id).await;
-    }
-    begun.map_err(|error| compatible_error_code(&error, context.version >= 4))
-}
-
-/// Allocates a new producer ID.
-///
-/// # Errors
-/// No producer ID can be allocated right now.
-pub(super) async fn new_id(broker: &Broker) -> Result<i64, ErrorCode> {
-    match broker.node.next_producer_id().await {
-        Ok(id) => Ok(id),
-        Err(error) => match error.code() {
-            // Kafka returns this code while it has no producer IDs, and clients simply retry. Other codes would trigger
-            // a coordinator lookup.
-            ErrorCode::NotLeaderOrFollower => Err(ErrorCode::CoordinatorLoadInProgress),
-            code => Err(code),
-        },
+/// Clients too old to know PRODUCER_FENCED get INVALID_PRODUCER_EPOCH instead.
+pub(super) fn compatible_error_code(code: ErrorCode, knows_fenced: bool) -> i16 {
+    match code {
+        ErrorCode::ProducerFenced if !knows_fenced => ErrorCode::InvalidProducerEpoch.number(),
+        code => code.number(),
     }
 }

@@ -4,14 +4,10 @@
 //! Version 2 adds a strict record limit (KIP-1206) and lock renewal (KIP-1222). ShareAcknowledge is handled as a
 //! ShareFetch that fetches nothing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::{
-    ErrorCode, Str,
+    Str,
     messages::{
         share_acknowledge,
         share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse},
@@ -23,40 +19,28 @@ use alluvium_protocol::{
     primitive::Records,
 };
 use alluvium_service::{
-    access::{
-        AccessCheck,
-        quotas::{TokenBucket, throttle_time_ms},
-    },
     broker::{Broker, Context},
     error::ServiceError,
-    features,
-    groups::settings::{GroupSettings, Reset},
-    queues::{
-        AckRanges, Consumer, Reader,
-        sessions::{CLOSES, OPENS},
+    operations::queues::{
+        self, AckRanges, FetchLimits, LeaderEndpoint, Reader, SessionRequest, SessionResponse,
     },
 };
-use consumer_groups::{
-    assigned::PartitionId,
-    share::queue::{Room, Sighting, Verdict},
-};
-use futures_util::future::join_all;
+use consumer_groups::share::queue::{Sighting, Verdict};
 use log_store::LogSlice;
-use replication::features::QUEUES;
-
-use super::{alter_configs::outcome, group_heartbeats::check_share_member_id};
-
-/// Cap on `max_wait_ms`, because a waiting request holds memory.
-const MAX_WAIT: Duration = Duration::from_secs(30);
-
-type Answers = BTreeMap<PartitionId, PartitionData>;
 
 pub(super) async fn fetch(
     broker: &Arc<Broker>,
     context: &Context,
     request: ShareFetchRequest,
 ) -> ShareFetchResponse {
-    serve(broker, context, request, true).await.unwrap_or_else(refusal)
+    let limits = FetchLimits {
+        max_records: request.max_records,
+        min_bytes: request.min_bytes,
+        max_bytes: request.max_bytes,
+        max_wait_ms: request.max_wait_ms,
+        whole_batches: request.share_acquire_mode == 0,
+    };
+    serve(broker, context, request, Some(limits)).await
 }
 
 pub(super) async fn acknowledge(
@@ -71,10 +55,9 @@ pub(super) async fn acknowledge(
         share_session_epoch,
         is_renew_ack,
         topics,
-        max_bytes: 0,
         ..Default::default()
     };
-    let answer = serve(broker, context, request, false).await.unwrap_or_else(refusal);
+    let response = serve(broker, context, request, None).await;
     let partition = |it: PartitionData| share_acknowledge::PartitionData {
         partition_index: it.partition_index,
         error_code: it.acknowledge_error_code,
@@ -87,103 +70,54 @@ pub(super) async fn acknowledge(
     };
     ShareAcknowledgeResponse {
         throttle_time_ms: 0,
-        error_code: answer.error_code,
-        error_message: answer.error_message,
-        acquisition_lock_timeout_ms: answer.acquisition_lock_timeout_ms,
-        responses: answer.responses.into_iter().map(topic).collect(),
-        node_endpoints: answer.node_endpoints,
+        error_code: response.error_code,
+        error_message: response.error_message,
+        acquisition_lock_timeout_ms: response.acquisition_lock_timeout_ms,
+        responses: response.responses.into_iter().map(topic).collect(),
+        node_endpoints: response.node_endpoints,
     }
-}
-
-fn refusal(refused: ServiceError) -> ShareFetchResponse {
-    let (error_code, error_message) = refused.fields();
-    ShareFetchResponse { error_code, error_message, ..Default::default() }
 }
 
 async fn serve(
     broker: &Arc<Broker>,
     context: &Context,
     request: ShareFetchRequest,
-    fetches: bool,
-) -> Result<ShareFetchResponse, ServiceError> {
-    let reader = check(&request, fetches)?;
-    features::raise(broker, (QUEUES, 1)).await?;
-    let mut named: BTreeMap<PartitionId, Vec<&AcknowledgementBatch>> = BTreeMap::new();
-    for topic in &request.topics {
-        topic.partitions.iter().for_each(|it| {
-            named.entry((topic.topic_id, it.partition_index)).or_default().extend(&it.acknowledgement_batches)
-        });
-    }
-    let mut answers: Answers = named.keys().map(|id| (*id, PartitionData::default())).collect();
-    let session =
-        broker.queues.sessions.advance(broker, context, &reader, request.share_session_epoch, |partitions| {
-            partitions.extend(named.keys().filter(|_| fetches));
-            for topic in &request.forgotten_topics_data {
-                topic.partitions.iter().for_each(|index| _ = partitions.remove(&(topic.topic_id, *index)));
-            }
-        });
-    if session == Err(ErrorCode::ShareSessionLimitReached) {
-        tokio::time::sleep(wait_of(&request)).await;
-    }
-    let partitions = session?;
-    named.retain(|_, batches| !batches.is_empty());
-    let access = AccessCheck::new(broker, context);
-    let mut stored = Vec::new();
-    for (id, batches) in &named {
-        let acknowledgements = access
-            .shares(id.0)
-            .map_err(ServiceError::from)
-            .and_then(|()| acknowledgements(batches, request.is_renew_ack));
-        let applied = acknowledgements
-            .and_then(|acknowledgements| broker.queues.acknowledge(broker, &reader, *id, &acknowledgements));
-        stored.push(async { applied?.await });
-    }
-    if request.share_session_epoch == CLOSES {
-        broker.queues.abandon(broker, &reader);
-    }
-    for (id, stored) in named.keys().zip(join_all(stored).await) {
-        let answer = answers.entry(*id).or_default();
-        (answer.acknowledge_error_code, answer.acknowledge_error_message) = outcome(stored);
-    }
-    let mut delay = Duration::ZERO;
-    if request.max_records > 0 && request.max_bytes > 0 && request.share_session_epoch != CLOSES {
-        delay = deliver(broker, context, &request, &reader, partitions, &mut answers).await?;
-    }
-    Ok(ShareFetchResponse {
-        throttle_time_ms: throttle_time_ms(delay),
-        ..response(broker, context, &reader, answers)
-    })
-}
-
-fn wait_of(request: &ShareFetchRequest) -> Duration {
-    Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(MAX_WAIT)
-}
-
-fn check(request: &ShareFetchRequest, fetches: bool) -> Result<Reader, ServiceError> {
-    let [group, member] = [&request.group_id, &request.member_id].map(|id| id.as_deref().unwrap_or_default());
-    check_share_member_id(member)?;
-    let mut partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
-    let wrong = match request.share_session_epoch {
-        _ if group.is_empty() || group.len() > i16::MAX as usize => {
-            "a group name must be 1 to 32767 bytes long"
+    fetch: Option<FetchLimits>,
+) -> ShareFetchResponse {
+    let mut batches: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for topic in request.topics {
+        for it in topic.partitions {
+            batches
+                .entry((topic.topic_id, it.partition_index))
+                .or_default()
+                .extend(it.acknowledgement_batches);
         }
-        OPENS if !fetches => return Err(ErrorCode::InvalidShareSessionEpoch.into()),
-        OPENS if partitions.any(|it| !it.acknowledgement_batches.is_empty()) => {
-            "the first request of a share session must not contain acknowledgements"
-        }
-        _ if request.is_renew_ack
-            && [request.max_bytes, request.min_bytes, request.max_records, request.max_wait_ms] != [0; 4] =>
-        {
-            "a request that renews locks must not fetch records"
-        }
-        _ => return Ok(Reader { group: group.into(), member: member.into() }),
+    }
+    let renews_locks = request.is_renew_ack;
+    let partitions = batches.into_iter().map(|(id, batches)| {
+        (id, (!batches.is_empty()).then_some(move || acknowledgements(&batches, renews_locks)))
+    });
+    let [group, member] = [request.group_id, request.member_id].map(|id| id.unwrap_or_default().to_string());
+    let session = SessionRequest {
+        member: Reader { group, member },
+        epoch: request.share_session_epoch,
+        partitions: partitions.collect(),
+        forgotten: request.forgotten_topics_data.into_iter().map(|it| (it.topic_id, it.partitions)).collect(),
+        renews_locks,
+        fetch,
     };
-    Err(ServiceError::invalid(wrong))
+    match queues::share_fetch(broker, context, session).await {
+        Ok(response) => encode(response, request.batch_size),
+        Err(error) => {
+            let (error_code, error_message) = error_fields(Some(error));
+            ShareFetchResponse { error_code, error_message, ..Default::default() }
+        }
+    }
 }
 
-fn acknowledgements(batches: &[&AcknowledgementBatch], may_renew: bool) -> Result<AckRanges, ServiceError> {
+fn acknowledgements(batches: &[AcknowledgementBatch], may_renew: bool) -> Result<AckRanges, ServiceError> {
     let (mut acknowledgements, mut before) = (AckRanges::new(), -1);
-    for &&AcknowledgementBatch { first_offset, last_offset, acknowledge_types: ref types } in batches {
+    for &AcknowledgementBatch { first_offset, last_offset, acknowledge_types: ref types } in batches {
         if first_offset <= std::mem::replace(&mut before, last_offset) || first_offset > last_offset {
             return Err(ServiceError::invalid("the acknowledged ranges are not in order"));
         }
@@ -217,67 +151,39 @@ fn acknowledgements(batches: &[&AcknowledgementBatch], may_renew: bool) -> Resul
     Ok(acknowledgements)
 }
 
-/// Waits for records, acquires them and adds them to the response. Returns the throttle time. A client that is over its
-/// quota acquires no records.
-async fn deliver(
-    broker: &Arc<Broker>,
-    context: &Context,
-    request: &ShareFetchRequest,
-    reader: &Reader,
-    mut partitions: Vec<PartitionId>,
-    answers: &mut Answers,
-) -> Result<Duration, ServiceError> {
-    let account = TokenBucket::of(broker, context, replication::access::Quota::Fetch);
-    if let Some(delay) = account.as_ref().map(|account| account.take(0.0)).filter(|delay| !delay.is_zero()) {
-        return Ok(delay);
+fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
+    let mut responses = Vec::<TopicResponse>::new();
+    for ((topic_id, partition_index), result) in response.partitions {
+        let mut data = PartitionData { partition_index, ..Default::default() };
+        (data.error_code, data.error_message) = error_fields(result.fetch_error);
+        (data.acknowledge_error_code, data.acknowledge_error_message) =
+            error_fields(result.acknowledge_error);
+        if let Some(acquired) = result.acquired {
+            data.acquired_records = ranges(&acquired.records, batch_size);
+            data.records = Records(vec![LogSlice::Bytes(acquired.batches.into())]);
+        }
+        if let Some((leader_id, leader_epoch)) = result.current_leader {
+            data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
+        }
+        match responses.last_mut() {
+            Some(topic) if topic.topic_id == topic_id => topic.partitions.push(data),
+            _ => responses.push(TopicResponse { topic_id, partitions: vec![data] }),
+        }
     }
-    let mut screen = |access: &AccessCheck<'_>, partitions: &mut Vec<PartitionId>| {
-        partitions.retain(|id| {
-            access
-                .shares(id.0)
-                .map_err(|code| answers.entry(*id).or_default().error_code = code.number())
-                .is_ok()
-        });
-    };
-    let access = AccessCheck::new(broker, context);
-    screen(&access, &mut partitions);
-    let (user, budget) = (&context.principal, broker.budget.of(context));
-    broker
-        .queues
-        .wait(
-            broker,
-            &reader.group,
-            &partitions,
-            Consumer { user, unset: Reset::Latest },
-            request.min_bytes.max(1) as usize,
-            wait_of(request),
-        )
-        .await;
-    if broker.queues.sessions.has_moved(context, reader) {
-        return Err(ErrorCode::ShareSessionNotFound.into());
+    let endpoint = |LeaderEndpoint { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
+    ShareFetchResponse {
+        throttle_time_ms: response.throttle_time_ms,
+        acquisition_lock_timeout_ms: response.lock_timeout_ms,
+        responses,
+        node_endpoints: response.leaders.into_iter().map(endpoint).collect(),
+        ..Default::default()
     }
-    if access.is_outdated() {
-        let access = AccessCheck::new(broker, context);
-        access.joins(&reader.group)?;
-        screen(&access, &mut partitions);
-    }
-    let whole_batches = request.share_acquire_mode == 0;
-    let room = Room {
-        records: request.max_records as usize,
-        bytes: request.max_bytes as usize,
-        whole_batches,
-        is_empty: true,
-    };
-    let mut bytes = 0;
-    for (id, taken) in broker.queues.take(broker, &budget, user, reader, partitions, room).await {
-        let answer = answers.entry(id).or_default();
-        (answer.error_code, answer.error_message) = outcome(taken.map(|taken| {
-            bytes += taken.batches.len();
-            answer.acquired_records = ranges(&taken.records, request.batch_size);
-            answer.records = Records(vec![LogSlice::Bytes(taken.batches.into())]);
-        }));
-    }
-    Ok(account.map_or(Duration::ZERO, |account| account.take(bytes as f64)))
+}
+
+/// An empty message is sent as null.
+fn error_fields(error: Option<ServiceError>) -> (i16, Option<Str>) {
+    let (code, message) = error.map(ServiceError::fields).unwrap_or_default();
+    (code, message.filter(|it| !it.is_empty()))
 }
 
 /// Groups consecutive offsets with the same delivery count into ranges. Once a range has `size` records, it ends at the
@@ -296,40 +202,4 @@ fn ranges(records: &[(Sighting, i16)], size: i32) -> Vec<AcquiredRecords> {
         }
     }
     ranges
-}
-
-/// Groups the partition results by topic, and adds the current leader to NOT_LEADER_OR_FOLLOWER errors.
-fn response(broker: &Broker, context: &Context, reader: &Reader, answers: Answers) -> ShareFetchResponse {
-    let image = broker.node.metadata();
-    let (mut responses, mut leaders) = (Vec::<TopicResponse>::new(), BTreeSet::new());
-    for ((topic_id, partition_index), mut answer) in answers {
-        answer.partition_index = partition_index;
-        if [answer.error_code, answer.acknowledge_error_code]
-            .contains(&ErrorCode::NotLeaderOrFollower.number())
-        {
-            let leader = broker
-                .partitions
-                .topic_by_id(topic_id)
-                .and_then(|topic| broker.partitions.leader(&topic, partition_index));
-            let (leader_id, leader_epoch) = leader.unwrap_or((-1, -1));
-            answer.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
-            leaders.insert(leader_id);
-        }
-        match responses.last_mut() {
-            Some(topic) if topic.topic_id == topic_id => topic.partitions.push(answer),
-            _ => responses.push(TopicResponse { topic_id, partitions: vec![answer] }),
-        }
-    }
-    let endpoints = leaders.into_iter().filter_map(|node_id| {
-        let info = image.brokers.get(&node_id)?;
-        let (host, port) = broker.reached(info, context.listener)?;
-        Some(NodeEndpoint { node_id, host, port, rack: info.rack.as_deref().map(Str::from) })
-    });
-    ShareFetchResponse {
-        acquisition_lock_timeout_ms: GroupSettings::of(&broker.config, &image, &reader.group)
-            .number("share.record.lock.duration.ms"),
-        responses,
-        node_endpoints: endpoints.collect(),
-        ..Default::default()
-    }
 }

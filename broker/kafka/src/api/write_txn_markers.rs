@@ -16,23 +16,28 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    transactions::markers::{End, Targets, write_here},
+    operations::transactions::{self, End, Targets},
 };
 use log_store::Marker;
 
+use super::permissions::Guarded;
+
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
-    let mut markers = Vec::with_capacity(request.markers.len());
-    for marker in request.markers {
-        markers.push(write(broker, marker).await);
+    match transactions::write_markers(broker, context, request.markers.iter().map(decode)).await {
+        Ok(results) => {
+            let markers =
+                request.markers.into_iter().zip(results).map(|(marker, written)| encode(marker, written));
+            WriteTxnMarkersResponse { markers: markers.collect() }
+        }
+        Err(code) => request.refusal(code.number()),
     }
-    WriteTxnMarkersResponse { markers }
 }
 
-async fn write(broker: &Arc<Broker>, marker: WritableTxnMarker) -> WritableTxnMarkerResult {
+fn decode(marker: &WritableTxnMarker) -> (End, Targets) {
     let end = End {
         producer: (marker.producer_id, marker.producer_epoch),
         marker: Marker { commits: marker.transaction_result, coordinator_epoch: marker.coordinator_epoch },
@@ -48,7 +53,10 @@ async fn write(broker: &Arc<Broker>, marker: WritableTxnMarker) -> WritableTxnMa
             .or_default()
             .extend(topic.partition_indexes.iter().copied().zip(epochs));
     }
-    let written = write_here(broker, end, partitions).await;
+    (end, partitions)
+}
+
+fn encode(marker: WritableTxnMarker, written: Vec<(Arc<str>, i32, ErrorCode)>) -> WritableTxnMarkerResult {
     let codes: BTreeMap<_, _> =
         written.into_iter().map(|(topic, index, code)| ((topic, index), code)).collect();
     let topics = marker.topics.into_iter().map(|topic| {

@@ -1,1 +1,17 @@
+//! Receives and acknowledges the records of share groups. Both require READ on the group and on the topic.
+//!
+//! A consumer either keeps a share session with each partition leader (`session`), or has no session and goes through
+//! any node (`receive`, `acknowledge`).
 
+mod acknowledge;
+mod receive;
+mod session;
+mod sessionless;
+
+pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub use receive::{Delivery, ReceiveOptions, Received, receive};
+pub use session::{
+    FetchLimits, LeaderEndpoint, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch,
+};
+
+pub use crate::queues::{AckRanges, CATCH_UP_TIMEOUT, Reader, Taken};

@@ -1,1 +1,20 @@
+//! Producer IDs and transactions.
 
+mod describe;
+mod lifecycle;
+mod offsets;
+mod partitions;
+
+use alluvium_protocol::{ErrorCode, Str};
+pub use describe::{ListFilter, Listing, describe, describe_producers, list};
+pub use lifecycle::{EndOptions, end, init_producer, write_markers};
+pub use offsets::{PartitionOffset, TransactionalCommit, add_offsets, commit_offsets};
+pub use partitions::{LeaderCheck, add_or_verify_partitions, add_partitions};
+
+pub use crate::transactions::{
+    Joins,
+    markers::{End, Targets},
+};
+
+/// Results by topic name and partition index.
+pub type TopicResults<T = ()> = Vec<(Str, Vec<(i32, Result<T, ErrorCode>)>)>;

@@ -1,4 +1,5 @@
-//! Inter-node RPCs for queues. They are only accepted on the peer port, and the sender checks permissions beforehand.
+//! Inter-node RPCs for queues. They are only accepted on the peer port, and are not authorized there:
+//! `operations` checks permissions on the sending node.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
 //! encoded with `postcard`. To support mixed-version clusters, only add variants at the end. A node sends an empty
@@ -78,22 +79,22 @@ impl Call {
     }
 
     /// Sends the call to `node`, which may be the local node.
-    pub async fn ask<T: DeserializeOwned>(self, broker: &Arc<Broker>, node: i32) -> Result<T, ServiceError> {
-        self.ask_for(broker, node, &Principal::anonymous()).await
+    pub async fn send<T: DeserializeOwned>(self, broker: &Arc<Broker>, node: i32) -> Result<T, ServiceError> {
+        self.send_as(broker, node, &Principal::anonymous()).await
     }
 
     /// Sends the call on behalf of `user`, whose per-user limits apply.
-    pub async fn ask_for<T: DeserializeOwned>(
+    pub async fn send_as<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
         node: i32,
         user: &Principal,
     ) -> Result<T, ServiceError> {
-        let answer = match node == broker.config.node_id {
+        let response = match node == broker.config.node_id {
             true => on_handler_runtime(broker, self.answer(Arc::clone(broker), user.clone())).await,
             false => {
                 Some(broker.node.ask_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?)
-                    .filter(|answer| !answer.is_empty())
+                    .filter(|response| !response.is_empty())
                     .ok_or_else(|| {
                         ServiceError::new(
                             ErrorCode::UnsupportedVersion,
@@ -102,32 +103,32 @@ impl Call {
                     })?
             }
         };
-        let answer: Result<T, (i16, String)> =
-            postcard::from_bytes(&answer).map_err(|_| ErrorCode::NetworkException)?;
-        answer.map_err(|(code, reason)| {
+        let response: Result<T, (i16, String)> =
+            postcard::from_bytes(&response).map_err(|_| ErrorCode::NetworkException)?;
+        response.map_err(|(code, reason)| {
             ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
         })
     }
 
-    pub async fn ask_at<T: DeserializeOwned>(
+    pub async fn send_to<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
-        site: RouteTarget<'_>,
+        target: RouteTarget<'_>,
     ) -> Result<T, ServiceError> {
-        self.ask(broker, site.node(broker).await?).await
+        self.send(broker, target.node(broker).await?).await
     }
 
     /// Sends the call, retrying after retriable errors.
     pub(super) async fn send_with_retries<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
-        site: RouteTarget<'_>,
+        target: RouteTarget<'_>,
     ) -> Result<T, ServiceError> {
-        let patience = RetryBackoff::new();
+        let retries = RetryBackoff::new();
         loop {
-            match self.clone().ask_at(broker, site).await {
-                Ok(answer) => return Ok(answer),
-                Err(refused) => patience.back_off(refused).await?,
+            match self.clone().send_to(broker, target).await {
+                Ok(response) => return Ok(response),
+                Err(error) => retries.back_off(error).await?,
             }
         }
     }
@@ -250,9 +251,9 @@ pub async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
         .brokers
         .keys()
         .filter(|node| image.features.levels.contains_key(QUEUES) && broker.node.is_alive(**node));
-    let told: Vec<_> =
-        nodes.map(|node| Call::Confirm { group: group.to_owned() }.ask::<()>(broker, *node)).collect();
-    join_all(told).await;
+    let calls: Vec<_> =
+        nodes.map(|node| Call::Confirm { group: group.to_owned() }.send::<()>(broker, *node)).collect();
+    join_all(calls).await;
 }
 
 fn done(value: impl Serialize) -> Bytes {

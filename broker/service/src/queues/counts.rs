@@ -31,12 +31,12 @@ pub async fn of(
     topic: &TopicInfo,
     indexes: Vec<i32>,
 ) -> BTreeMap<i32, Counted> {
-    let asked = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
+    let calls = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
         let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
         let count = Call::Count { group: group.to_owned(), partitions };
-        timeout(2 * LOAD_TIMEOUT, count.ask::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
+        timeout(2 * LOAD_TIMEOUT, count.send::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
     });
-    join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
+    join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
 }
 
 /// Counts the records of initialized queues in the partitions that this node leads.
@@ -84,12 +84,12 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
         scan.ok()??
     };
     next()?;
-    let turn = Arc::clone(&broker.queues.counting).lock_owned().await;
+    let guard = Arc::clone(&broker.queues.counting).lock_owned().await;
     let scan = next()?;
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
     // If the count times out, this task still holds the lock until it finishes, and its result is still applied.
     let scanned = tokio::task::spawn_blocking(move || {
-        let (_turn, before) = (turn, scan.settings.clone());
+        let (_guard, before) = (guard, scan.settings.clone());
         let (range, records) = scan.run(&hosted.partition).ok()?;
         hosted
             .change(&broker, |queue, settings, now_ms| {

@@ -84,7 +84,7 @@ pub(super) async fn write(
     for batch in records::pack(letters.iter(), max_bytes, None, broker.clock.now_ms()) {
         match Caller::of(broker).produce(&topic.info, index, &batch).await {
             Ok(_) => written += batch.record_count() as usize,
-            Err(refused) if written == 0 => return Err(refused),
+            Err(error) if written == 0 => return Err(error),
             Err(_) => break,
         }
     }

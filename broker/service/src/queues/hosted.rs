@@ -170,7 +170,7 @@ impl HostedQueue {
         broker.runtime.clone().spawn(async move {
             let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
                 .await
-                .unwrap_or_else(|_| Err(gone()));
+                .unwrap_or_else(|_| Err(stopped_error()));
             let was_loaded =
                 !matches!(std::mem::replace(&mut lock(&this.state).queue, Err(end.clone())), Ok(None));
             this.stored.send_modify(|stored| *stored = Err(end));
@@ -201,7 +201,7 @@ impl HostedQueue {
         state.used = Instant::now();
         match (supply.flatten(), &state.unreadable) {
             (Some(supply), _) => Ok(supply),
-            (None, Some(refused)) => Err(refused.clone()),
+            (None, Some(error)) => Err(error.clone()),
             (None, None) => {
                 self.feeding.wake.notify_one();
                 Ok(Supply::Unknown)
@@ -261,7 +261,7 @@ impl HostedQueue {
         // Return an error if loading is slow, so that the queue does not appear empty.
         if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP_TIMEOUT)
         {
-            return Err(gone());
+            return Err(stopped_error());
         }
         if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
             return Ok(None);
@@ -282,19 +282,20 @@ impl HostedQueue {
         );
         let read =
             reading::run_blocking(&self.partition, move |partition| reading::batches_of(partition, &wanted));
-        let (batches, gone) = match tokio::try_join!(read, self.confirm_leadership()) {
+        let (batches, missing) = match tokio::try_join!(read, self.confirm_leadership()) {
             Ok((read, ())) => read,
-            Err(refused) => {
+            Err(error) => {
                 self.change(broker, |queue, _, now_ms| {
                     queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
                 })?;
-                return Err(refused);
+                return Err(error);
             }
         };
-        if !gone.is_empty() {
-            let verdicts: Vec<_> = gone.iter().map(|offset| (*offset..=*offset, Verdict::Accept)).collect();
+        if !missing.is_empty() {
+            let verdicts: Vec<_> =
+                missing.iter().map(|offset| (*offset..=*offset, Verdict::Accept)).collect();
             self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &verdicts, now_ms))?;
-            records.retain(|(record, _)| gone.binary_search(&record.offset).is_err());
+            records.retain(|(record, _)| missing.binary_search(&record.offset).is_err());
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
         Ok(Some(Taken { records, batches }))
@@ -357,7 +358,9 @@ impl HostedQueue {
     }
 
     fn offsets(&self) -> Result<Offsets, ServiceError> {
-        Some(self.partition.offsets()?).filter(|offsets| offsets.epoch == self.epoch).ok_or_else(gone)
+        Some(self.partition.offsets()?)
+            .filter(|offsets| offsets.epoch == self.epoch)
+            .ok_or_else(stopped_error)
     }
 
     async fn run(
@@ -368,16 +371,17 @@ impl HostedQueue {
         self.offsets()?;
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
-        let for_readers = |refused: ServiceError| if refused.error.is_retriable() { gone() } else { refused };
+        let for_consumers =
+            |error: ServiceError| if error.error.is_retriable() { stopped_error() } else { error };
         let progress =
-            start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_readers)?;
+            start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_consumers)?;
         let policy = lock(&self.state).settings.policy;
         lock(&self.state).queue = Ok(Some(Queue::new(progress, policy)));
         let Err(end) = tokio::select! {
             end = self.feed(&broker) => end,
             end = self.store(&broker, lease) => end,
-            end = self.bury(&broker) => end,
-            () = broker.stopping.wait() => Err(gone()),
+            end = self.write_dead_letters(&broker) => end,
+            () = broker.stopping.wait() => Err(stopped_error()),
         };
         // Mark the queue as stopped before yielding, so that no consumer acquires locks that are about to be dropped.
         lock(&self.state).queue = Err(end.clone());
@@ -419,7 +423,7 @@ impl HostedQueue {
                 (used.elapsed() < IDLE_TIMEOUT || queue.is_busy() || queue.is_changed())
                     .then_some((scan, pause.min(due_in)))
             });
-            match next?.flatten().ok_or_else(gone)? {
+            match next?.flatten().ok_or_else(stopped_error)? {
                 (None, pause) => _ = timeout(pause, self.feeding.wake.notified()).await,
                 (Some(scan), _) => {
                     self.read(broker, scan).await?;
@@ -493,28 +497,28 @@ impl HostedQueue {
             self.storing.notified().await;
             lease.sequence += 1;
             lock(&self.state).taken = (lease.sequence, Instant::now());
-            let change = self.with(broker, |queue, _, _| queue.take_change())?.ok_or_else(gone)?;
+            let change = self.with(broker, |queue, _, _| queue.take_change())?.ok_or_else(stopped_error)?;
             let store = Call::Store {
                 group: self.group.clone(),
                 partition: self.id(),
                 lease,
                 change: change.clone(),
             };
-            match store.ask_at(broker, RouteTarget::Coordinator(&self.group)).await {
+            match store.send_to(broker, RouteTarget::Coordinator(&self.group)).await {
                 Ok(()) => self.stored.send_modify(|stored| *stored = Ok(lease.sequence)),
-                Err(refused) if refused.error.is_retriable() => {
+                Err(error) if error.error.is_retriable() => {
                     self.with(broker, |queue, _, _| queue.keep_change(&change))?;
                     sleep(STORE_DELAY / 20).await;
                     self.storing.notify_one();
                 }
-                Err(refused) => {
-                    return Err(ServiceError { error: ErrorCode::NotLeaderOrFollower, ..refused });
+                Err(error) => {
+                    return Err(ServiceError { error: ErrorCode::NotLeaderOrFollower, ..error });
                 }
             }
         }
     }
 
-    async fn bury(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
+    async fn write_dead_letters(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         let mut has_warned = false;
         loop {
             self.dead_lettering.notified().await;
@@ -556,6 +560,6 @@ impl HostedQueue {
 }
 
 /// The retriable error returned for a queue that has stopped.
-fn gone() -> ServiceError {
+fn stopped_error() -> ServiceError {
     ErrorCode::NotLeaderOrFollower.into()
 }

@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// The session epochs that open and close a session.
-pub const OPENS: i32 = 0;
-pub const CLOSES: i32 = -1;
+pub const INITIAL_EPOCH: i32 = 0;
+pub const FINAL_EPOCH: i32 = -1;
 /// Maximum number of partitions in a session.
-const MOST_PARTITIONS: usize = 20_000;
+const MAX_PARTITIONS: usize = 20_000;
 /// (per session, total): a session may grow beyond the first partition count only while all sessions together stay
 /// within the second.
 const LARGE_SESSIONS: (usize, usize) = (250, 500_000);
@@ -48,17 +48,17 @@ impl Sessions {
         change: impl FnOnce(&mut BTreeSet<PartitionId>),
     ) -> Result<Vec<PartitionId>, ErrorCode> {
         let (mut sessions, connection) = (lock(&self.0), (context.peer, context.listener));
-        if epoch == CLOSES {
+        if epoch == FINAL_EPOCH {
             return sessions.remove(reader).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
         }
-        if epoch == OPENS {
-            let most = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
+        if epoch == INITIAL_EPOCH {
+            let limit = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
                 .number("share.max.share.sessions");
             let user = context.principal.clone();
             let is_at_user_limit =
-                || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(most);
+                || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(limit);
             if !sessions.contains_key(reader)
-                && (sessions.len() >= most || !user.is_anonymous() && is_at_user_limit())
+                && (sessions.len() >= limit || !user.is_anonymous() && is_at_user_limit())
             {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
@@ -77,10 +77,10 @@ impl Sessions {
         let before = session.partitions.len();
         change(&mut session.partitions);
         let partitions: Vec<_> = session.partitions.iter().copied().collect();
-        let of_all = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
+        let total = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
         let error = match partitions.len() {
-            count if count > MOST_PARTITIONS => ErrorCode::InvalidRequest,
-            count if count > before.max(LARGE_SESSIONS.0) && of_all() > LARGE_SESSIONS.1 => {
+            count if count > MAX_PARTITIONS => ErrorCode::InvalidRequest,
+            count if count > before.max(LARGE_SESSIONS.0) && total() > LARGE_SESSIONS.1 => {
                 ErrorCode::ShareSessionLimitReached
             }
             _ => return Ok(partitions),

@@ -27,7 +27,7 @@ pub(super) async fn load(
     if replica.had_unclean_election() {
         match truncate(broker, group, replica).await {
             Ok(()) | Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {}
-            Err(refused) => return Err(refused),
+            Err(error) => return Err(error),
         }
     }
     loop {
@@ -37,7 +37,7 @@ pub(super) async fn load(
             Ok(Some(progress)) => return Ok(progress),
             Ok(None) => false,
             Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => true,
-            Err(refused) => return Err(refused),
+            Err(error) => return Err(error),
         };
         let unset = unset.ok_or(ErrorCode::NotLeaderOrFollower)?;
         let starts = starts(broker, group, replica, unset, is_older).await?;
@@ -79,7 +79,7 @@ async fn starts(
     unset: Reset,
     is_older: bool,
 ) -> Result<BTreeMap<i32, i64>, ServiceError> {
-    let patience = RetryBackoff::new();
+    let retries = RetryBackoff::new();
     let image = loop {
         if is_older {
             break broker.node.metadata();
@@ -87,7 +87,7 @@ async fn starts(
         // Use confirmed metadata: an acknowledged configuration change may not have reached this node yet.
         match broker.node.confirmed_metadata().await {
             Ok(image) => break image,
-            Err(_) => patience.back_off(ErrorCode::LeaderNotAvailable.into()).await?,
+            Err(_) => retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?,
         }
     };
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
@@ -115,6 +115,6 @@ async fn starts(
         if starts.len() == all.len() || reset == Reset::Earliest && !starts.is_empty() {
             return Ok(starts);
         }
-        patience.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
+        retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
     }
 }

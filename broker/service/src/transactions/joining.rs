@@ -17,7 +17,6 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
-use super::compatible_error_code;
 use crate::{broker::Broker, error::HasErrorCode, routing::ask_node, topics::TRANSACTION_STATE};
 
 /// How long a leader retries on CONCURRENT_TRANSACTIONS, while the producer's previous transaction completes.
@@ -25,7 +24,7 @@ const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The backoff between retries on CONCURRENT_TRANSACTIONS.
 const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 /// Timeout for a request to the coordinator.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether to verify partitions or add them to the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,9 +69,9 @@ async fn join_once(
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let leader = broker.node.leader(topic, partition_for(id, count)).ok_or(unknown)?;
     if leader.node == broker.config.node_id {
-        let lacks = join_here(broker, id, producer, partitions.clone(), joins).await;
-        let lacks = lacks.map_err(|error| error.code())?;
-        return if lacks.is_empty() { Ok(()) } else { Err(ErrorCode::TransactionAbortable) };
+        let missing = join_here(broker, id, producer, partitions.clone(), joins).await;
+        let missing = missing.map_err(|error| error.code())?;
+        return if missing.is_empty() { Ok(()) } else { Err(ErrorCode::TransactionAbortable) };
     }
     let topics = partitions.iter().map(|(name, indexes)| AddPartitionsToTxnTopic {
         name: Str::from(&**name),
@@ -86,31 +85,29 @@ async fn join_once(
         topics: topics.collect(),
     };
     let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-    let answer = ask_node(broker, leader.node, &request, 5, PATIENCE).await.map_err(|_| unknown)?;
-    let results = answer.results_by_transaction.iter().flat_map(|it| &it.topic_results);
+    let response = ask_node(broker, leader.node, &request, 5, REQUEST_TIMEOUT).await.map_err(|_| unknown)?;
+    let results = response.results_by_transaction.iter().flat_map(|it| &it.topic_results);
     let codes = results.flat_map(|topic| &topic.results_by_partition).map(|it| it.partition_error_code);
-    match codes.chain([answer.error_code]).find(|code| *code != 0) {
+    match codes.chain([response.error_code]).find(|code| *code != 0) {
         Some(code) => Err(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError)),
         None => Ok(()),
     }
 }
 
-/// Handles a producer's own AddPartitionsToTxn request at the local coordinator. `knows_fenced` says whether the client
-/// understands PRODUCER_FENCED.
+/// Handles a producer's own AddPartitionsToTxn request at the local coordinator.
 pub async fn add(
     broker: &Broker,
     id: &str,
     producer: Producer,
     partitions: Partitions,
-    knows_fenced: bool,
-) -> ErrorCode {
+) -> Result<(), ErrorCode> {
     let add = Request::Add { id: Arc::from(id), producer, partitions, bumps: false };
-    let added = match broker.transactions.ask(broker, id, add).await {
+    let added = match broker.transactions.submit(broker, id, add).await {
         Ok(Response::Add(added)) => added,
         Ok(other) => unreachable!("unexpected response to Add: {other:?}"),
         Err(error) => Err(error),
     };
-    added.err().map_or(ErrorCode::None, |error| compatible_error_code(&error, knows_fenced))
+    added.map_err(|error| error.code())
 }
 
 /// Like `join`, when this node is the coordinator. Returns the partitions that are not in the transaction.
@@ -126,9 +123,9 @@ pub async fn join_here(
         Joins::Added => Request::Find { id: owned, producer, partitions },
         Joins::Now => Request::Add { id: owned, producer, partitions, bumps: true },
     };
-    match broker.transactions.ask(broker, id, request).await? {
+    match broker.transactions.submit(broker, id, request).await? {
         Response::Add(added) => added.map(|()| BTreeMap::new()),
-        Response::Find(lacks) => lacks,
+        Response::Find(missing) => missing,
         other => unreachable!("unexpected response to Add or Find: {other:?}"),
     }
 }

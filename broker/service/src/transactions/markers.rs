@@ -19,7 +19,7 @@ use crate::{
 /// The initial and maximum backoff between attempts to write markers.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 /// Timeout for a WriteTxnMarkers request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `transaction_version` sent in WriteTxnMarkers when the marker has a bumped producer epoch.
 const EPOCH_BUMP_VERSION: i8 = 2;
 
@@ -64,9 +64,9 @@ pub async fn write_all(
     let mut wait = RETRY_BACKOFF.0;
     loop {
         let by_leader = leaders(broker, &left);
-        let asked = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
-        for (topic, index, code) in join_all(asked).await.into_iter().flatten() {
-            let is_over = match code {
+        let writes = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
+        for (topic, index, code) in join_all(writes).await.into_iter().flatten() {
+            let is_done = match code {
                 ErrorCode::None => true,
                 // An earlier request or another coordinator already ended the transaction, or a newer producer epoch
                 // has written to the partition.
@@ -76,7 +76,7 @@ pub async fn write_all(
                 }
                 _ => false,
             };
-            if is_over && let Some(indexes) = left.get_mut(&topic) {
+            if is_done && let Some(indexes) = left.get_mut(&topic) {
                 indexes.remove(&index);
             }
         }
@@ -157,8 +157,8 @@ async fn write_at(
         is_first_attempt: end.is_first_attempt,
     };
     let request = WriteTxnMarkersRequest { markers: vec![marker] };
-    let Ok(answer) = ask_node(broker, node, &request, 2, PATIENCE).await else { return Vec::new() };
-    let topics = answer.markers.into_iter().flat_map(|marker| marker.topics);
+    let Ok(response) = ask_node(broker, node, &request, 2, REQUEST_TIMEOUT).await else { return Vec::new() };
+    let topics = response.markers.into_iter().flat_map(|marker| marker.topics);
     let written = topics.flat_map(|topic| {
         let name: Arc<str> = Arc::from(&*topic.name);
         topic.partitions.into_iter().map(move |it| (Arc::clone(&name), it.partition_index, it.error_code))

@@ -1,0 +1,211 @@
+//! Acquires records from all leaders of a topic, without a share session.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_formats::records::{
+    bounded::{MAX_RECORD_BYTES, pick},
+    json::ConsumedRecord,
+};
+use alluvium_protocol::ErrorCode;
+use consumer_groups::share::queue::{Room, Verdict, receipts::Settlement};
+use futures_util::{FutureExt, future::select_all};
+use replication::access::Quota;
+use tokio::time::{Duration, Instant, sleep};
+use uuid::Uuid;
+
+use super::{
+    acknowledge::{Receipt, acknowledge_partition},
+    sessionless::{authorize, report_consumer},
+};
+use crate::{
+    access::{AccessCheck, quotas::TokenBucket},
+    budget::{Share, exhausted},
+    caller::{Caller, RetryBackoff, by_leader},
+    clock::entropy,
+    error::ServiceError,
+    partitions::Topic,
+    queues::{Reader, Taken, calls::Call, reading::damaged},
+};
+
+#[derive(Clone, Copy)]
+pub struct ReceiveOptions {
+    /// At least 1.
+    pub max_records: usize,
+    /// Limits the memory of the decompressed records. The last record may exceed it.
+    pub max_bytes: usize,
+    /// How long to wait for the first record.
+    pub max_wait: Duration,
+}
+
+pub struct Received {
+    pub records: Vec<Delivery>,
+    /// Charges the records to the memory budget until it is dropped.
+    pub memory: Vec<Share>,
+}
+
+pub struct Delivery {
+    pub record: ConsumedRecord,
+    /// Starts at 1.
+    pub delivery_count: i16,
+    pub receipt: Receipt,
+}
+
+/// Acquires records as a new member of the group. Permissions and `may_continue` are checked again after each wait.
+pub async fn receive(
+    caller: &Caller,
+    group: String,
+    topic: &str,
+    options: ReceiveOptions,
+    may_continue: impl Fn() -> bool,
+) -> Result<Received, ServiceError> {
+    let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
+    let (reader, mut retries) =
+        (Reader { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
+    let (mut records, mut bytes_left) = (Vec::new(), options.max_bytes);
+    let (budget, mut memory) = (caller.budget(), Vec::new());
+    let delay = charge_quota(caller, 0);
+    if !delay.is_zero() {
+        caller.broker.metrics.throttle("HTTP", delay);
+        sleep(delay).await;
+    }
+    while may_continue() {
+        let topic = find_topic(caller, topic)?;
+        authorize(caller, &reader.group, topic.info.id).await?;
+        let (mut waits, mut failed) = (Vec::new(), None);
+        let mut leaders = Vec::from_iter(
+            by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
+        );
+        // Start at a random leader, so that none is starved.
+        let first = entropy() as usize % leaders.len().max(1);
+        leaders.rotate_left(first);
+        for (node, indexes) in leaders {
+            // Send leaderless partitions to the local node, which returns the appropriate error.
+            let node = node.unwrap_or(caller.broker.config.node_id);
+            let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
+            // Reserve memory for the batches before acquiring any record locks.
+            let bytes = (options.max_bytes / 2)
+                .min(budget.for_records())
+                .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
+            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
+                Ok(reserved) => reserved,
+                Err(_) if !records.is_empty() => break,
+                Err(error) => return Err(error),
+            };
+            let room = Room {
+                records: limit - records.len(),
+                bytes,
+                whole_batches: false,
+                is_empty: records.is_empty(),
+            };
+            match (Call::Take { reader: reader.clone(), partitions: partitions.clone(), room })
+                .send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal)
+                .await
+            {
+                Ok(all) => {
+                    for (index, taken) in all {
+                        bytes_left = bytes_left.min(budget.for_records());
+                        records.extend(
+                            deliveries(
+                                caller,
+                                &reader,
+                                (&topic, index),
+                                taken,
+                                (&mut bytes_left, &mut memory),
+                            )
+                            .await?,
+                        );
+                    }
+                }
+                Err(error) => failed = Some(error.of(format_args!("queue '{:.200}'", reader.group))),
+            }
+            drop(reserved);
+            // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
+            // together with others.
+            if records.len() == limit
+                || bytes_left == 0
+                || records.iter().map(|it: &Delivery| it.delivery_count).min() > Some(1)
+            {
+                break;
+            }
+            waits.push(
+                Call::Wait { group: reader.group.clone(), partitions, wait: deadline - Instant::now() }
+                    .send_as::<()>(&caller.broker, node, &caller.context.principal)
+                    .boxed(),
+            );
+        }
+        report_consumer(caller, &reader.group).await;
+        match failed {
+            _ if !records.is_empty() => break,
+            _ if bytes_left == 0 => return Err(exhausted()),
+            Some(error) => retries.back_off(error).await?,
+            None if Instant::now() >= deadline => break,
+            None => tokio::select! {
+                _ = select_all(waits) => retries = RetryBackoff::new(),
+                () = caller.broker.stopping.wait() => break,
+            },
+        }
+    }
+    Ok(Received { records, memory })
+}
+
+/// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
+async fn deliveries(
+    caller: &Caller,
+    reader: &Reader,
+    (topic, index): (&Topic, i32),
+    taken: Taken,
+    (bytes_left, memory): (&mut usize, &mut Vec<Share>),
+) -> Result<Vec<Delivery>, ServiceError> {
+    // Charge the quota but throttle only the next request, because these records' locks are already counting down.
+    charge_quota(caller, taken.batches.len());
+    let mut counts: BTreeMap<_, _> =
+        taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
+    let picked = pick(taken.batches.into(), (&topic.info.name, index), bytes_left, |offset| {
+        counts.contains_key(&offset)
+    })
+    .map_err(damaged)?;
+    memory.push(caller.budget().charge(picked.memory));
+    let deliveries = picked.records.into_iter().map(|record| Delivery {
+        delivery_count: counts.remove(&record.offset).unwrap_or(1),
+        receipt: Receipt {
+            member: reader.member.clone(),
+            partition: (topic.info.id, index),
+            offset: record.offset,
+        },
+        record,
+    });
+    let deliveries = deliveries.collect();
+    picked.too_large.iter().for_each(|offset| _ = counts.remove(offset));
+    let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
+    let too_large =
+        format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
+    for (offsets, verdict, reason) in [
+        // Offsets still in `counts` were removed by compaction, so accept them.
+        (counts.into_keys().collect(), Some(Verdict::Accept), None),
+        (rest.into_keys().collect(), None, None),
+        (picked.too_large, Some(Verdict::Release), Some(too_large)),
+    ] {
+        if !offsets.is_empty() {
+            // If this fails, the records are redelivered when their locks expire.
+            let settlement = Settlement { verdict, delay_ms: None, reason };
+            let _ =
+                acknowledge_partition(caller, reader.clone(), (topic.info.id, index), offsets, &settlement)
+                    .await;
+        }
+    }
+    Ok(deliveries)
+}
+
+/// Requires DESCRIBE on the topic.
+fn find_topic(caller: &Caller, name: &str) -> Result<Arc<Topic>, ServiceError> {
+    let about = |error: ServiceError| error.of(format_args!("topic '{name:.250}'"));
+    AccessCheck::new(&caller.broker, &caller.context).describes(name).map_err(|code| about(code.into()))?;
+    let unknown = || about(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic"));
+    caller.broker.partitions.topic(name).ok_or_else(unknown)
+}
+
+/// Charges the fetch quota and returns the throttle time.
+fn charge_quota(caller: &Caller, bytes: usize) -> Duration {
+    TokenBucket::of(&caller.broker, &caller.context, Quota::Fetch)
+        .map_or(Duration::ZERO, |it| it.take(bytes as f64))
+}

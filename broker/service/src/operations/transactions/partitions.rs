@@ -1,0 +1,121 @@
+//! Adds partitions to transactions.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::transactions::{Partitions, Producer};
+use replication::access::acl::{
+    Operation::{ClusterAction, Write},
+    ResourceType::TransactionalId,
+};
+
+use super::TopicResults;
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::{Broker, Context},
+    coordinators::memory,
+    error::HasErrorCode,
+    partitions::Lookup,
+    producer_memory, topics,
+    transactions::{Joins, add, join_here},
+};
+
+/// Coordinator memory used per topic and per partition of an open transaction.
+const TOPIC_BYTES: usize = 128;
+const PARTITION_BYTES: usize = 12;
+
+/// Adds all of the partitions to a producer's transaction, or none. Requires WRITE on the transactional ID and on every
+/// topic.
+pub async fn add_partitions(
+    broker: &Broker,
+    context: &Context,
+    id: &str,
+    producer: Producer,
+    topics: &[(&Str, &[i32])],
+) -> Result<TopicResults, ErrorCode> {
+    AccessCheck::new(broker, context).needs(Write, (TransactionalId, id))?;
+    let access = AccessCheck::new(broker, context);
+    let denied: BTreeSet<&Str> =
+        topics.iter().map(|(name, _)| *name).filter(|name| access.writes(name).is_err()).collect();
+    let check = |name: &Str, index: i32| match broker.partitions.topic(name) {
+        _ if topics::is_internal(name) || denied.contains(name) => Err(ErrorCode::TopicAuthorizationFailed),
+        Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => Ok(()),
+        _ => Err(ErrorCode::UnknownTopicOrPartition),
+    };
+    if !topics.iter().all(|(name, indexes)| indexes.iter().all(|index| check(name, *index).is_ok())) {
+        return Ok(results(topics, |name, index| {
+            check(name, index).and(Err(ErrorCode::OperationNotAttempted))
+        }));
+    }
+    let added = match has_memory(broker, context, topics, producer.0) {
+        true => add(broker, id, producer, partitions(topics)).await,
+        false => Err(ErrorCode::CoordinatorNotAvailable),
+    };
+    Ok(results(topics, |_, _| added))
+}
+
+/// A partition leader's request to the coordinator, before it appends the first batch of a transaction (KIP-890).
+pub struct LeaderCheck<'a> {
+    pub transactional_id: &'a str,
+    pub producer: Producer,
+    pub topics: Vec<(&'a Str, &'a [i32])>,
+    pub joins: Joins,
+}
+
+/// Returns the results of each check. A partition that is not in its transaction fails with TRANSACTION_ABORTABLE.
+/// Requires CLUSTER_ACTION.
+pub async fn add_or_verify_partitions(
+    broker: &Broker,
+    context: &Context,
+    checks: Vec<LeaderCheck<'_>>,
+) -> Result<Vec<TopicResults>, ErrorCode> {
+    AccessCheck::new(broker, context).needs(ClusterAction, CLUSTER)?;
+    let mut all = Vec::with_capacity(checks.len());
+    for LeaderCheck { transactional_id, producer, topics, joins } in checks {
+        let joined = join_here(broker, transactional_id, producer, partitions(&topics), joins).await;
+        all.push(results(&topics, |name, index| match &joined {
+            Err(error) => Err(error.code()),
+            Ok(missing) if missing.get(name.as_str()).is_some_and(|it| it.contains(&index)) => {
+                Err(ErrorCode::TransactionAbortable)
+            }
+            Ok(_) => Ok(()),
+        }));
+    }
+    Ok(all)
+}
+
+/// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker, so
+/// it keeps producer state even if the producer never writes to it.
+fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], producer: i64) -> bool {
+    let bytes =
+        topics.iter().map(|(name, indexes)| TOPIC_BYTES + name.len() + PARTITION_BYTES * indexes.len());
+    memory::admit(broker, context, bytes.sum()).is_ok()
+        && topics.iter().all(|(name, indexes)| {
+            let topic = broker.partitions.topic(name);
+            indexes.iter().all(|index| {
+                match topic.as_ref().map(|it| broker.partitions.partition(it, *index)) {
+                    Some(Lookup::Here(partition)) => {
+                        producer_memory::admits(broker, context, &partition, producer)
+                    }
+                    _ => true,
+                }
+            })
+        })
+}
+
+fn partitions(topics: &[(&Str, &[i32])]) -> Partitions {
+    let mut partitions = Partitions::new();
+    for &(name, indexes) in topics {
+        partitions.entry(Arc::from(name.as_str())).or_default().extend(indexes);
+    }
+    partitions
+}
+
+fn results(topics: &[(&Str, &[i32])], result: impl Fn(&Str, i32) -> Result<(), ErrorCode>) -> TopicResults {
+    topics
+        .iter()
+        .map(|&(name, indexes)| {
+            (name.clone(), indexes.iter().map(|&index| (index, result(name, index))).collect())
+        })
+        .collect()
+}
