@@ -1,7 +1,7 @@
 //! Client requests for broker configs, partition reassignments, features and the metadata quorum.
 
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{
         alter_partition_reassignments::{
             AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
