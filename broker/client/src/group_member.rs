@@ -6,6 +6,7 @@
 //! subscription  version, [topic], user data (nullable)        assignment  version, [topic, [partition]], user data
 //! ```
 
+use consumer_groups::consumer_protocol::{self, encode_subscription};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -22,7 +23,7 @@ use alluvium_protocol::{
         sync_group::{SyncGroupRequest, SyncGroupRequestAssignment},
     },
 };
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use super::{
@@ -349,39 +350,9 @@ fn assign_ranges(
     owned
 }
 
-fn put_string(into: &mut BytesMut, text: &str) {
-    into.put_i16(i16::try_from(text.len()).unwrap_or(i16::MAX));
-    into.put_slice(text.as_bytes());
-}
-
-fn encode_subscription(topics: &[Arc<str>]) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_i16(0);
-    bytes.put_i32(i32::try_from(topics.len()).unwrap_or(0));
-    for topic in topics {
-        put_string(&mut bytes, topic);
-    }
-    bytes.put_i32(-1);
-    bytes.freeze()
-}
-
-fn take_string(bytes: &mut Bytes) -> Option<Arc<str>> {
-    let length = usize::try_from(bytes.try_get_i16().ok()?).ok()?;
-    if bytes.len() < length {
-        return None;
-    }
-    std::str::from_utf8(&bytes.split_to(length)).ok().map(Into::into)
-}
-
 /// Decodes a subscription's topics; empty if it is malformed.
 pub fn decode_subscription(bytes: &Bytes) -> Vec<Arc<str>> {
-    let read = || {
-        let mut bytes = bytes.clone();
-        bytes.try_get_i16().ok()?;
-        let count = bytes.try_get_i32().ok()?;
-        (0..count).map(|_| take_string(&mut bytes)).collect::<Option<Vec<_>>>()
-    };
-    read().unwrap_or_default()
+    consumer_protocol::subscribed_topics(bytes).unwrap_or_default()
 }
 
 pub fn encode_assignment(owned: &[TopicPartition]) -> Bytes {
@@ -389,34 +360,21 @@ pub fn encode_assignment(owned: &[TopicPartition]) -> Bytes {
     for partition in owned {
         topics.entry(&partition.topic).or_default().push(partition.partition);
     }
-    let mut bytes = BytesMut::new();
-    bytes.put_i16(0);
-    bytes.put_i32(i32::try_from(topics.len()).unwrap_or(0));
-    for (topic, partitions) in topics {
-        put_string(&mut bytes, topic);
-        bytes.put_i32(i32::try_from(partitions.len()).unwrap_or(0));
-        partitions.into_iter().for_each(|partition| bytes.put_i32(partition));
-    }
-    bytes.put_i32(-1);
-    bytes.freeze()
+    let topics = topics.into_iter().map(|(topic, partitions)| (Arc::clone(topic), partitions));
+    consumer_protocol::encode_assignment(&topics.collect(), None)
 }
 
 /// Decodes an assignment's partitions; empty if it is malformed.
 pub fn decode_assignment(bytes: &Bytes) -> Vec<TopicPartition> {
-    let read = || {
-        let mut bytes = bytes.clone();
-        let mut owned = Vec::new();
-        bytes.try_get_i16().ok()?;
-        for _ in 0..bytes.try_get_i32().ok()? {
-            let topic = take_string(&mut bytes)?;
-            for _ in 0..bytes.try_get_i32().ok()? {
-                let partition = bytes.try_get_i32().ok()?;
-                owned.push(TopicPartition { topic: Arc::clone(&topic), partition });
-            }
-        }
-        Some(owned)
-    };
-    read().unwrap_or_default()
+    let (topics, _) = consumer_protocol::decode_assignment(bytes).unwrap_or_default();
+    topics
+        .into_iter()
+        .flat_map(|(topic, partitions)| {
+            partitions
+                .into_iter()
+                .map(move |partition| TopicPartition { topic: Arc::clone(&topic), partition })
+        })
+        .collect()
 }
 
 #[cfg(test)]
