@@ -290,6 +290,9 @@ pub enum MetadataError {
     /// The requested feature level is invalid.
     #[error("{0}")]
     Feature(String),
+    /// A feature cannot be raised yet, because a node has not reported the levels that it supports.
+    #[error("{0}")]
+    FeatureUnconfirmed(String),
     /// The partition has no reassignment in progress.
     #[error("no replica of the partition is being moved")]
     NotReassigning,

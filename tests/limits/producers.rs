@@ -8,7 +8,7 @@ use log_store::batch::BatchBuilder;
 
 use super::{SMALL_BUDGET, run_ok};
 use crate::{
-    conformance::transactions::{Transactional, patiently},
+    conformance::transactions::{Transactional, retry_coordinator_errors},
     support::{
         broker::Broker,
         cluster::Cluster,
@@ -106,7 +106,7 @@ fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     let mut ended = 0;
     for id in (0..).map(|number| format!("id-{number}")) {
         let find = FindCoordinatorRequest { key: id.as_str().into(), key_type: 1, ..Default::default() };
-        let (_, coordinator) = patiently(|| {
+        let (_, coordinator) = retry_coordinator_errors(|| {
             let found = wire.call(&find, 3);
             (found.error_code, found.node_id)
         });

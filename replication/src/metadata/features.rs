@@ -29,7 +29,7 @@ pub const GROUPS: &str = "group.version";
 /// Enables share groups.
 pub const QUEUES: &str = "share.version";
 
-/// The suffix of the only retriable feature error message. Callers match on this text.
+/// Ends the message of `MetadataError::FeatureUnconfirmed`. An older controller reports that error by this text alone.
 pub const SILENT: &str = "which does not answer";
 
 /// All supported features.
@@ -94,30 +94,37 @@ impl FeatureLevels {
         &self,
         change: &FeatureChange,
         nodes: &BTreeMap<i32, Option<Levels>>,
-    ) -> Result<Levels, String> {
+    ) -> Result<Levels, MetadataError> {
         let FeatureChange { name, level, lowers } = change;
+        let message = |reason: String| format!("feature '{name}' cannot have level {level}: {reason}");
+        let invalid = |reason| MetadataError::Feature(message(reason));
         let now = self.levels.get(name).copied().unwrap_or(0);
         let feature = FEATURES.iter().find(|feature| feature.name == name);
-        let newest = feature.map(|feature| feature.newest).ok_or("there is no such feature")?;
+        let newest = feature
+            .map(|feature| feature.newest)
+            .ok_or_else(|| invalid("there is no such feature".to_owned()))?;
         if !(0..=newest).contains(level) {
-            return Err(format!("its levels are 0 to {newest}"));
+            return Err(invalid(format!("its levels are 0 to {newest}")));
         }
         if *level < now {
-            return Err(format!(
+            return Err(invalid(format!(
                 "it has level {now}, which the metadata depends on: it cannot be downgraded"
-            ));
+            )));
         }
         if *level > now && *lowers {
-            return Err(format!("it has level {now}, which is lower"));
+            return Err(invalid(format!("it has level {now}, which is lower")));
         }
         // Node support is checked only when the level increases.
         for (node, known) in nodes.iter().filter(|_| *level > now) {
             match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
                 None => {
-                    return Err(format!("cannot determine the levels supported by node {node}, {SILENT}"));
+                    let reason = format!("cannot determine the levels supported by node {node}, {SILENT}");
+                    return Err(MetadataError::FeatureUnconfirmed(message(reason)));
                 }
                 Some(newest) if newest < *level => {
-                    return Err(format!("node {node} supports levels up to {newest}: upgrade it first"));
+                    return Err(invalid(format!(
+                        "node {node} supports levels up to {newest}: upgrade it first"
+                    )));
                 }
                 Some(_) => {}
             }
@@ -171,10 +178,7 @@ impl Controller {
         let nodes = self.known_levels(image);
         let mut after = (*image.features).clone();
         for change in changes {
-            after.levels = after.changed(change, &nodes).map_err(|reason| {
-                let FeatureChange { name, level, .. } = change;
-                MetadataError::Feature(format!("feature '{name}' cannot have level {level}: {reason}"))
-            })?;
+            after.levels = after.changed(change, &nodes)?;
         }
         // The metadata offset serves as the epoch because it only increases.
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
@@ -206,8 +210,8 @@ mod tests {
         let nodes = |other| BTreeMap::from([(1, Some(known())), (2, other)]);
         let all = nodes(Some(known()));
         let one = Levels::from([(name.to_owned(), 1)]);
-        assert_eq!(none.changed(&change(1, false), &all), Ok(one.clone()));
-        assert_eq!(none.changed(&change(0, false), &all), Ok(Levels::new()));
+        assert_eq!(none.changed(&change(1, false), &all).ok(), Some(one.clone()));
+        assert_eq!(none.changed(&change(0, false), &all).ok(), Some(Levels::new()));
         for (wanted, nodes, reason) in [
             (change(2, false), &all, "levels are 0 to 1"),
             (change(-1, true), &all, "levels are 0 to 1"),
@@ -216,12 +220,18 @@ mod tests {
             (change(1, false), &nodes(Some(Levels::new())), "upgrade it first"),
             (change(1, false), &nodes(None), "does not answer"),
         ] {
-            let rejected = none.changed(&wanted, nodes).unwrap_err();
+            let rejected = none.changed(&wanted, nodes).unwrap_err().to_string();
             assert!(rejected.contains(reason), "{wanted:?}: {rejected}");
         }
         let raised = FeatureLevels { epoch: 5, levels: one.clone() };
-        assert_eq!(raised.changed(&change(1, false), &nodes(None)), Ok(one), "although a node is down");
-        assert!(raised.changed(&change(0, true), &all).unwrap_err().contains("cannot be downgraded"));
+        assert_eq!(
+            raised.changed(&change(1, false), &nodes(None)).ok(),
+            Some(one),
+            "although a node is down"
+        );
+        assert!(
+            raised.changed(&change(0, true), &all).unwrap_err().to_string().contains("cannot be downgraded")
+        );
         assert_eq!(raised.unknown_to(&known()), None);
         assert_eq!(raised.unknown_to(&Levels::new()), Some((name, 1)));
         assert_eq!(none.unknown_to(&Levels::new()), None);

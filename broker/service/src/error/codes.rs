@@ -118,7 +118,7 @@ impl HasErrorCode for MetadataError {
             Self::UnknownTopic => ErrorCode::UnknownTopicOrPartition,
             Self::ReplicationFactor { .. } => ErrorCode::InvalidReplicationFactor,
             Self::PartitionCount { .. } => ErrorCode::InvalidPartitions,
-            Self::Feature(_) => ErrorCode::InvalidUpdateVersion,
+            Self::Feature(_) | Self::FeatureUnconfirmed(_) => ErrorCode::InvalidUpdateVersion,
             Self::Limit(_) => ErrorCode::PolicyViolation,
             Self::Assignment(_) => ErrorCode::InvalidReplicaAssignment,
             Self::NothingMoves => ErrorCode::NoReassignmentInProgress,
