@@ -197,9 +197,9 @@ impl<M: StateMachine> Coordinators<M> {
     }
 
     /// Sums a value over all loaded coordinators.
-    pub fn sum(&self, figure: fn(&M) -> usize) -> usize {
+    pub fn sum(&self, value: fn(&M) -> usize) -> usize {
         let (hosts, mut sum) = (Vec::from_iter(lock(&self.hosts).values().cloned()), 0);
-        hosts.iter().for_each(|host| host.read(|machine| sum += figure(machine)));
+        hosts.iter().for_each(|host| host.read(|machine| sum += value(machine)));
         sum
     }
 
@@ -346,8 +346,8 @@ struct Active<M: StateMachine> {
 /// An uncommitted append and the responses that are waiting for it.
 struct Append<R> {
     token: u64,
-    begun: Instant,
-    answers: Vec<(oneshot::Sender<R>, R)>,
+    started: Instant,
+    responses: Vec<(oneshot::Sender<R>, R)>,
     /// Callers that already have their result and only need to be notified of the commit.
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -388,27 +388,27 @@ impl<M: StateMachine> Active<M> {
         now_ms
     }
 
-    fn append(&mut self, host: &Host<M>, records: &[Record], asked: Option<Question>) {
+    fn append(&mut self, host: &Host<M>, records: &[Record], verification: Option<Question>) {
         for batch in batches(records, host.clock.now_ms()) {
             let token = host.next_append.fetch_add(1, Ordering::Relaxed);
             self.appends.push_back(Append {
                 token,
-                begun: Instant::now(),
-                answers: Vec::new(),
+                started: Instant::now(),
+                responses: Vec::new(),
                 waiting: Vec::new(),
             });
             self.log_bytes += batch.size() as u64;
             let completion = Completion::Queue(Arc::clone(&host.completions), token);
-            host.partition.append_in_transaction(batch, Acks::All, completion, asked);
+            host.partition.append_in_transaction(batch, Acks::All, completion, verification);
         }
     }
 
-    fn take(&mut self, host: &Host<M>, outcome: Outcome<M::Response>, asked: Option<Question>) {
-        self.append(host, &outcome.records, asked);
+    fn take(&mut self, host: &Host<M>, outcome: Outcome<M::Response>, verification: Option<Question>) {
+        self.append(host, &outcome.records, verification);
         for (token, response) in outcome.replies {
             let Some(responder) = self.responders.remove(&token) else { continue };
             match self.appends.back_mut() {
-                Some(append) => append.answers.push((responder, response)),
+                Some(append) => append.responses.push((responder, response)),
                 // This fails if the client has closed its connection.
                 None => drop(responder.send(response)),
             }
@@ -419,11 +419,11 @@ impl<M: StateMachine> Active<M> {
     /// Returns the time until the next check.
     fn fail_overdue(&mut self, may_be_replaced: impl Fn() -> bool) -> Option<Duration> {
         for append in &mut self.appends {
-            let waited = append.begun.elapsed();
+            let waited = append.started.elapsed();
             if waited < COMMIT_TIMEOUT && (waited < REPLACEMENT_CHECK || !may_be_replaced()) {
                 return Some(REPLACEMENT_CHECK.min(COMMIT_TIMEOUT - waited));
             }
-            (append.answers, append.waiting) = Default::default();
+            (append.responses, append.waiting) = Default::default();
         }
         None
     }
@@ -467,14 +467,14 @@ fn rewrite_above(live_bytes: usize) -> u64 {
 impl<M: StateMachine> Host<M> {
     /// Waits for the partition to load, until the timeout has passed since loading began. Small partitions load in
     /// milliseconds, so waiting spares tools that do not retry a COORDINATOR_LOAD_IN_PROGRESS error.
-    pub async fn wait_until_loaded(&self, patience: Duration) {
+    pub async fn wait_until_loaded(&self, timeout: Duration) {
         loop {
             let loaded = self.loaded.notified();
             let since = match &*self.state() {
                 State::Loading { since } => *since,
                 State::Unreadable | State::Serving(_) => return,
             };
-            if tokio::time::timeout_at(since + patience, loaded).await.is_err() {
+            if tokio::time::timeout_at(since + timeout, loaded).await.is_err() {
                 return;
             }
         }
@@ -489,7 +489,7 @@ impl<M: StateMachine> Host<M> {
         self.ask_in_transaction(request, None)
     }
 
-    /// Like `Host::ask`, for a request that writes transactional records. Get `asked` from `Host::question` before
+    /// Like `Host::ask`, for a request that writes transactional records. Get `verification` from `Host::question` before
     /// verifying the transaction with its coordinator.
     ///
     /// # Errors
@@ -497,9 +497,9 @@ impl<M: StateMachine> Host<M> {
     pub fn ask_in_transaction(
         &self,
         request: M::Request,
-        asked: Option<Question>,
+        verification: Option<Question>,
     ) -> Result<oneshot::Receiver<M::Response>, Refusal> {
-        self.submit(request, asked).map(|(answer, _)| answer)
+        self.submit(request, verification).map(|(receiver, _)| receiver)
     }
 
     /// Like `Host::ask`, but guarantees that the response does not come from a deposed coordinator. Committing records
@@ -514,9 +514,9 @@ impl<M: StateMachine> Host<M> {
         is_retriable: fn(&M::Response) -> bool,
     ) -> Result<M::Response, Refusal> {
         let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
-        let (before, (answer, has_appended)) = (epoch(), self.submit(request, None)?);
+        let (before, (receiver, has_appended)) = (epoch(), self.submit(request, None)?);
         // The sender is dropped when the state is discarded.
-        let response = answer.await.map_err(|_| Refusal::Elsewhere)?;
+        let response = receiver.await.map_err(|_| Refusal::Elsewhere)?;
         if has_appended || is_retriable(&response) {
             return Ok(response);
         }
@@ -528,21 +528,21 @@ impl<M: StateMachine> Host<M> {
     fn submit(
         &self,
         request: M::Request,
-        asked: Option<Question>,
+        verification: Option<Question>,
     ) -> Result<(oneshot::Receiver<M::Response>, bool), Refusal> {
         let mut state = self.current_state();
         let active = self.serving(&mut state)?;
         let token = Token(active.next_token);
         active.next_token += 1;
-        let (responder, answer) = oneshot::channel();
+        let (responder, receiver) = oneshot::channel();
         active.responders.insert(token, responder);
         let now_ms = active.now_ms(&self.clock);
         let outcome = active.machine.handle(request, token, now_ms);
         let has_appended = !outcome.records.is_empty();
-        active.take(self, outcome, asked);
+        active.take(self, outcome, verification);
         drop(state);
         self.changed.notify_one();
-        Ok((answer, has_appended))
+        Ok((receiver, has_appended))
     }
 
     /// Calls `act` with the state and the current time. Returns the result once its records and all earlier ones are
@@ -612,8 +612,8 @@ impl<M: StateMachine> Host<M> {
         let completion = Completion::Queue(Arc::clone(&self.completions), token);
         self.partition.end_transaction(producer, marker, bumped, completion)?;
         let (sender, ended) = oneshot::channel();
-        let answers = Vec::new();
-        active.appends.push_back(Append { token, begun: Instant::now(), answers, waiting: vec![sender] });
+        let responses = Vec::new();
+        active.appends.push_back(Append { token, started: Instant::now(), responses, waiting: vec![sender] });
         let now_ms = active.now_ms(&self.clock);
         active.machine.end_transaction(producer.0, marker.commits, now_ms);
         drop(state);
@@ -680,11 +680,11 @@ impl<M: StateMachine> Host<M> {
     /// Loads the partition, then serves it until an append fails; repeats this until the topic is deleted.
     async fn run(self: Arc<Self>) {
         loop {
-            let (host, begun) = (Arc::clone(&self), Instant::now());
+            let (host, started) = (Arc::clone(&self), Instant::now());
             match tokio::task::spawn_blocking(move || host.load()).await {
                 Ok(Ok((machine, epoch, log_bytes))) => {
-                    if begun.elapsed() > SLOW_LOAD {
-                        let (partition, took) = (&self.partition, begun.elapsed());
+                    if started.elapsed() > SLOW_LOAD {
+                        let (partition, took) = (&self.partition, started.elapsed());
                         tracing::info!(?partition, log_bytes, "the coordinator took {took:.1?} to load");
                     }
                     self.begin(machine, epoch, log_bytes);
@@ -853,7 +853,7 @@ impl<M: StateMachine> Host<M> {
                     // The caller may have stopped waiting.
                     let _ = waiting.send(());
                 }
-                for (responder, response) in append.answers {
+                for (responder, response) in append.responses {
                     drop(responder.send(response));
                 }
                 match active.completes_rewrite(token, appended.base_offset) {

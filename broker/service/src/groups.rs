@@ -40,7 +40,7 @@ use crate::{
 
 /// How long requests wait for a coordinator to load, measured from the start of loading, before they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS. Shorter than any client's request timeout.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum overhead of a single-record batch, beyond the record's key and value.
 const RECORD_OVERHEAD: usize = 80;
 /// Maximum overhead of storing one batch in a write-ahead log file.
@@ -50,7 +50,7 @@ const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
 #[derive(Debug)]
 pub struct Groups {
     config: GroupConfig,
-    patience: Duration,
+    load_timeout: Duration,
     /// Whether the failure to create the offsets topic has already been logged.
     creation_failed: AtomicBool,
     coordinators: Coordinators<PartitionGroups>,
@@ -64,9 +64,9 @@ impl Groups {
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
         let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
         let config = group_config(config);
-        let (of_each, clock, node) = (config.clone(), clock.clone(), Arc::downgrade(node));
+        let (coordinator_config, clock, node) = (config.clone(), clock.clone(), Arc::downgrade(node));
         let empty = move || PartitionGroups {
-            coordinator: Coordinator::with_catalog(of_each.clone(), catalog.clone()),
+            coordinator: Coordinator::with_catalog(coordinator_config.clone(), catalog.clone()),
             clock: clock.clone(),
             node: Weak::clone(&node),
             node_id,
@@ -76,7 +76,7 @@ impl Groups {
         };
         Self {
             config,
-            patience: PATIENCE,
+            load_timeout: LOAD_TIMEOUT,
             creation_failed: AtomicBool::new(false),
             coordinators: Coordinators::new(CONSUMER_OFFSETS, empty),
             ends: EndOffsetHistory::default(),
@@ -87,29 +87,29 @@ impl Groups {
     ///
     /// # Errors
     /// This node does not coordinate the group, or is still loading it.
-    pub async fn ask(
+    pub async fn submit(
         &self,
         broker: &Broker,
         group_id: &str,
         request: Request,
     ) -> Result<Response, GroupError> {
-        if let Some(refusal) = request.refusal(&self.config) {
-            return Ok(refusal);
+        if let Some(rejection) = request.refusal(&self.config) {
+            return Ok(rejection);
         }
         let host = self.coordinators.of(broker, group_id)?;
-        host.wait_until_loaded(self.patience).await;
+        host.wait_until_loaded(self.load_timeout).await;
         if matches!(request, Request::OffsetFetch(_)) {
             // Confirm leadership first: a stale offset would make the consumer read records twice.
             host.confirm().await?;
         }
-        let answer = host.ask(request)?;
+        let response = host.ask(request)?;
         // The sender is dropped when the state is discarded.
-        answer.await.map_err(|_| GroupError::NotCoordinator)
+        response.await.map_err(|_| GroupError::NotCoordinator)
     }
 
-    /// Like `Groups::ask`, but first checks the coordinator memory limit. Use it for requests that may add members or
+    /// Like `Groups::submit`, but first checks the coordinator memory limit. Use it for requests that may add members or
     /// offsets.
-    pub async fn ask_for(
+    pub async fn admit_and_submit(
         &self,
         broker: &Broker,
         context: &Context,
@@ -117,7 +117,7 @@ impl Groups {
         request: Request,
     ) -> Result<Response, GroupError> {
         self.coordinators.admit(broker, context, group_id, |it| it.coordinator.growth(&request))?;
-        self.ask(broker, group_id, request).await
+        self.submit(broker, group_id, request).await
     }
 
     /// Checks the coordinator memory limit before a client sets a share group's start offsets in this many partitions.
@@ -148,7 +148,7 @@ impl Groups {
         act: impl FnOnce(&mut Coordinator, i64, &mut Outcome) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
         let host = self.coordinators.of(broker, group_id)?;
-        host.wait_until_loaded(self.patience).await;
+        host.wait_until_loaded(self.load_timeout).await;
         host.act(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
     }
 
@@ -168,20 +168,20 @@ impl Groups {
         let code = |error: GroupError| error.code();
         let group_id = Arc::clone(&commit.group_id);
         let request = Request::TransactionalCommit(commit, producer);
-        if let Some(Response::OffsetCommit(Err(refusal))) = request.refusal(&self.config) {
-            return Err(code(refusal));
+        if let Some(Response::OffsetCommit(Err(error))) = request.refusal(&self.config) {
+            return Err(code(error));
         }
-        let host = self.coordinators.of(broker, &group_id).map_err(|refusal| code(refusal.into()))?;
-        host.wait_until_loaded(self.patience).await;
+        let host = self.coordinators.of(broker, &group_id).map_err(|error| code(error.into()))?;
+        host.wait_until_loaded(self.load_timeout).await;
         let admitted =
             self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
-        admitted.map_err(|refusal| code(refusal.into()))?;
-        let asked = host.question(producer);
-        if asked.is_some() {
+        admitted.map_err(|error| code(error.into()))?;
+        let verification = host.question(producer);
+        if verification.is_some() {
             join(host.index()).await?;
         }
-        let answer = host.ask_in_transaction(request, asked).map_err(|refusal| code(refusal.into()))?;
-        match answer.await.map_err(|_| ErrorCode::NotCoordinator)? {
+        let response = host.ask_in_transaction(request, verification).map_err(|error| code(error.into()))?;
+        match response.await.map_err(|_| ErrorCode::NotCoordinator)? {
             Response::OffsetCommit(results) => results.map_err(code),
             other => unreachable!("unexpected response to TransactionalCommit: {other:?}"),
         }
@@ -200,7 +200,7 @@ impl Groups {
         check: impl FnOnce() -> Result<(), ErrorCode>,
     ) -> Result<(), ErrorCode> {
         let host = self.coordinators.at(broker, index).map_err(|_| ErrorCode::NotLeaderOrFollower)?;
-        host.wait_until_loaded(self.patience).await;
+        host.wait_until_loaded(self.load_timeout).await;
         check()?;
         let ended = host.end_transaction(end.producer, end.marker, end.bumped);
         ended.map_err(|error| error.code())?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
@@ -208,23 +208,27 @@ impl Groups {
 
     /// Submits a request to every coordinator on this node. Unreadable partitions are skipped; those still loading
     /// yield an error.
-    pub async fn ask_all(&self, broker: &Broker, request: Request) -> Vec<Result<Response, GroupError>> {
-        let mut asked = Vec::new();
+    pub async fn submit_to_all(
+        &self,
+        broker: &Broker,
+        request: Request,
+    ) -> Vec<Result<Response, GroupError>> {
+        let mut pending = Vec::new();
         for host in self.coordinators.all(broker) {
-            host.wait_until_loaded(self.patience).await;
-            let answer = host.ask(request.clone());
-            if !matches!(answer, Err(Refusal::Unavailable)) {
-                asked.push(answer);
+            host.wait_until_loaded(self.load_timeout).await;
+            let response = host.ask(request.clone());
+            if !matches!(response, Err(Refusal::Unavailable)) {
+                pending.push(response);
             }
         }
-        let mut answers = Vec::new();
-        for answer in asked {
-            answers.push(match answer {
-                Ok(answer) => answer.await.map_err(|_| GroupError::NotCoordinator),
-                Err(refusal) => Err(refusal.into()),
+        let mut responses = Vec::new();
+        for response in pending {
+            responses.push(match response {
+                Ok(response) => response.await.map_err(|_| GroupError::NotCoordinator),
+                Err(error) => Err(error.into()),
             });
         }
-        answers
+        responses
     }
 
     /// Logs that consumer groups are unavailable because the offsets topic cannot be created. Logs only once, because
@@ -284,8 +288,8 @@ impl Groups {
         let mut rebalances = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
-                let of_each = groups.coordinator.rebalances();
-                rebalances.extend(of_each.map(|(group, rebalance)| (Arc::clone(group), rebalance.clone())));
+                let by_group = groups.coordinator.rebalances();
+                rebalances.extend(by_group.map(|(group, rebalance)| (Arc::clone(group), rebalance.clone())));
             });
         }
         rebalances
@@ -296,17 +300,12 @@ impl Groups {
         let mut members = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
-                let of_each = groups.coordinator.members();
-                members.extend(of_each.map(|(group, count)| (Arc::clone(group), count)));
+                let by_group = groups.coordinator.members();
+                members.extend(by_group.map(|(group, count)| (Arc::clone(group), count)));
             });
         }
         members
     }
-}
-
-/// Truncates a client's rebalance reason for storage, to the same 255 characters as Kafka's clients (KIP-800).
-pub fn truncate_reason(reason: &str) -> Arc<str> {
-    format!("{reason:.255}").into()
 }
 
 /// How often to check for leadership changes and deleted topics.
@@ -342,17 +341,17 @@ pub async fn forget_deleted_topics(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let Some(broker) = broker.upgrade() else { return };
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for host in broker.groups.coordinators.all(&broker) {
             let mut unknown = BTreeSet::new();
             host.read(|groups| unknown.clone_from(&groups.unknown_topics));
-            asked.extend((!unknown.is_empty()).then_some((host, unknown)));
+            pending.extend((!unknown.is_empty()).then_some((host, unknown)));
         }
-        if asked.is_empty() {
+        if pending.is_empty() {
             continue;
         }
         let Ok(image) = broker.node.confirmed_metadata().await else { continue };
-        for (host, unknown) in asked {
+        for (host, unknown) in pending {
             host.change(|groups, _| {
                 groups.unknown_topics.retain(|id| !unknown.contains(id));
                 groups
@@ -379,8 +378,8 @@ fn group_config(config: &Config) -> GroupConfig {
 }
 
 impl From<Refusal> for GroupError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
+    fn from(error: Refusal) -> Self {
+        match error {
             Refusal::Elsewhere => Self::NotCoordinator,
             Refusal::Loading => Self::Loading,
             Refusal::Unavailable => Self::NotAvailable,
@@ -472,8 +471,8 @@ impl StateMachine for PartitionGroups {
     fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
         if self.commits_deleted_topic(&request) {
             // `Loading` makes the client retry, and the retry then reports the topic as unknown.
-            let refused = Response::OffsetCommit(Err(GroupError::Loading));
-            return Outcome { replies: vec![(token, refused)], ..Outcome::default() };
+            let rejection = Response::OffsetCommit(Err(GroupError::Loading));
+            return Outcome { replies: vec![(token, rejection)], ..Outcome::default() };
         }
         if matches!(request, Request::JoinGroup(_) | Request::SyncGroup(_)) {
             self.coordinator.limit_records(self.max_record_bytes());

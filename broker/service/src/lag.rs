@@ -39,25 +39,25 @@ const MAX_SAMPLES: usize = 64;
 
 /// Adds an end offset sample. If there are too many, drops the one whose neighbours are closest together relative to
 /// their age. The error of an age estimate is thus proportional to the age.
-fn add_sample(seen: &mut Samples, now_ms: i64, end: i64) {
-    if seen.last().is_none_or(|last| last.1 != end) {
-        seen.push((now_ms, end));
+fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
+    if samples.last().is_none_or(|last| last.1 != end) {
+        samples.push((now_ms, end));
     }
-    if seen.len() > MAX_SAMPLES {
+    if samples.len() > MAX_SAMPLES {
         let missed = |at: &usize| {
-            let (before, after) = (seen[at - 1].0, seen[at + 1].0);
+            let (before, after) = (samples[at - 1].0, samples[at + 1].0);
             (after - before).saturating_mul(1_000_000) / (now_ms - before).max(1)
         };
-        if let Some(least) = (1..seen.len() - 1).min_by_key(missed) {
-            seen.remove(least);
+        if let Some(least) = (1..samples.len() - 1).min_by_key(missed) {
+            samples.remove(least);
         }
     }
 }
 
 /// The time of the first sample in which `offset` had been written.
-fn since(seen: &[(i64, i64)], offset: i64) -> Option<i64> {
-    let behind = seen.partition_point(|(_, end)| *end <= offset);
-    seen.get(behind).map(|(time, _)| *time)
+fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
+    let behind = samples.partition_point(|(_, end)| *end <= offset);
+    samples.get(behind).map(|(time, _)| *time)
 }
 
 /// The lag of every group on every partition with a committed offset. Coordinators are locked only while their offsets
@@ -68,15 +68,15 @@ pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let ends =
         ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
     let now_ms = broker.clock.now_ms();
-    let mut seen = broker.groups.ends.0.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut before = std::mem::take(&mut *seen);
+    let mut history = broker.groups.ends.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut before = std::mem::take(&mut *history);
     lags.retain_mut(|lag| {
-        let place = (Arc::clone(&lag.topic), lag.partition);
-        let Some((offsets, replica)) = ends.get(&place) else { return false };
-        let seen = seen.entry(place).or_insert_with_key(|place| {
-            let mut seen = before.remove(place).unwrap_or_default();
-            add_sample(&mut seen, now_ms, offsets.end);
-            seen
+        let key = (Arc::clone(&lag.topic), lag.partition);
+        let Some((offsets, replica)) = ends.get(&key) else { return false };
+        let samples = history.entry(key).or_insert_with_key(|key| {
+            let mut samples = before.remove(key).unwrap_or_default();
+            add_sample(&mut samples, now_ms, offsets.end);
+            samples
         });
         // A client may commit any offset, but deleted records below the log start offset do not count as lag.
         let committed = lag.committed.max(offsets.start);
@@ -85,7 +85,7 @@ pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
             // The record is at least as old as the last append to its segment. That bound is weak for the active
             // segment, where the sampled end offsets give a better one.
             let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
-            let since = since(seen, committed).unwrap_or(now_ms).min(appended_ms);
+            let since = since(samples, committed).unwrap_or(now_ms).min(appended_ms);
             lag.behind_ms = (now_ms - since).max(0);
         }
         true
@@ -98,19 +98,19 @@ type End = (Range<i64>, Option<Arc<Partition>>);
 
 /// Fetches the partitions' offset ranges from their leaders. If a leader does not respond, falls back to the local
 /// replica, or omits the partition if there is none.
-async fn ends_of(broker: &Broker, places: BTreeSet<PartitionKey>) -> HashMap<PartitionKey, End> {
+async fn ends_of(broker: &Broker, keys: BTreeSet<PartitionKey>) -> HashMap<PartitionKey, End> {
     let known: Vec<_> =
-        places.into_iter().filter_map(|it| Some((broker.partitions.topic(&it.0)?, it))).collect();
-    let asked: Vec<_> = known.iter().map(|(topic, (_, index))| (&*topic.info, *index)).collect();
-    let answers = broker.node.offsets_at_leaders(&asked).await;
-    let ends = known.into_iter().zip(answers).filter_map(|((topic, place), answer)| {
-        let Lookup::Here(replica) = broker.partitions.partition(&topic, place.1) else {
-            return Some((place, (answer?, None)));
+        keys.into_iter().filter_map(|it| Some((broker.partitions.topic(&it.0)?, it))).collect();
+    let requested: Vec<_> = known.iter().map(|(topic, (_, index))| (&*topic.info, *index)).collect();
+    let responses = broker.node.offsets_at_leaders(&requested).await;
+    let ends = known.into_iter().zip(responses).filter_map(|((topic, key), response)| {
+        let Lookup::Here(replica) = broker.partitions.partition(&topic, key.1) else {
+            return Some((key, (response?, None)));
         };
         let here = replica.offsets().or_else(|_| replica.follower_offsets()).ok();
-        let offsets = answer.or(here.map(|it| it.log_start..it.high_watermark))?;
+        let offsets = response.or(here.map(|it| it.log_start..it.high_watermark))?;
         let is_whole = here.is_some_and(|it| it.log_start <= offsets.start);
-        Some((place, (offsets, is_whole.then_some(replica))))
+        Some((key, (offsets, is_whole.then_some(replica))))
     });
     ends.collect()
 }
@@ -121,18 +121,18 @@ mod tests {
 
     #[test]
     fn record_age_is_estimated_from_end_offset_samples() {
-        let mut seen = Vec::new();
+        let mut samples = Vec::new();
         for minute in 0..1000 {
-            add_sample(&mut seen, minute * 60_000, minute * 10);
+            add_sample(&mut samples, minute * 60_000, minute * 10);
         }
-        assert!(seen.len() <= MAX_SAMPLES);
-        assert_eq!(since(&seen, 9990), None, "there is no such message yet");
-        assert_eq!(since(&seen, 9985), Some(999 * 60_000));
+        assert!(samples.len() <= MAX_SAMPLES);
+        assert_eq!(since(&samples, 9990), None, "there is no such message yet");
+        assert_eq!(since(&samples, 9985), Some(999 * 60_000));
         for offset in 0..9900 {
-            let (age, truth) = (999 - since(&seen, offset).unwrap() / 60_000, 999 - (offset / 10 + 1));
+            let (age, truth) = (999 - since(&samples, offset).unwrap() / 60_000, 999 - (offset / 10 + 1));
             assert!((truth * 3 / 4..=truth).contains(&age), "{offset}: {age} minutes, in truth {truth}");
         }
-        add_sample(&mut seen, 60_000_000, 9990);
-        assert_eq!(since(&seen, 9989), Some(999 * 60_000), "a partition at rest keeps its times");
+        add_sample(&mut samples, 60_000_000, 9990);
+        assert_eq!(since(&samples, 9989), Some(999 * 60_000), "an idle partition keeps its times");
     }
 }

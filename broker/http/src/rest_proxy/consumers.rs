@@ -3,16 +3,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use alluvium_formats::{time, time::Rfc3339};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::{AccessCheck, connections::per_user_limit},
+    access::connections::per_user_limit,
     error::ServiceError,
-    queues::lock,
+    operations::groups::{
+        authorize_join, name_error,
+        routed::{Commits, committed},
+    },
 };
 use axum::{
     Json, Router,
@@ -37,11 +40,10 @@ use crate::{
     body::{BODY_BYTES, Sent, parse},
     cursor::locate,
     failure::HttpError,
-    groups::{Commits, commits_of},
     topics::{find, partition_of},
 };
 
-const MOST_INSTANCES: usize = 10_000;
+const MAX_INSTANCES: usize = 10_000;
 /// Approximate memory used by a consumer instance.
 const INSTANCE_BYTES: usize = 2 << 10;
 /// A consumer instance is deleted after this long without a request.
@@ -60,9 +62,15 @@ struct Instances {
     all: Mutex<HashMap<Key, Shared>>,
 }
 
+impl Instances {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Shared>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 pub(super) fn routes(scheme: &'static str) -> Router {
-    let of_one = Router::new()
-        .route("/", delete(end))
+    let instance_routes = Router::new()
+        .route("/", delete(close))
         .route("/subscription", get(subscription).post(subscribe).delete(unsubscribe))
         .route("/assignments", get(assignments).post(assign))
         .route("/offsets", get(offsets).post(commit))
@@ -72,7 +80,7 @@ pub(super) fn routes(scheme: &'static str) -> Router {
         .route("/records", get(records));
     let routes = Router::new()
         .route("/consumers/{group}", post(create))
-        .nest("/consumers/{group}/instances/{name}", of_one);
+        .nest("/consumers/{group}/instances/{name}", instance_routes);
     routes.with_state(Arc::new(Instances { scheme, all: Mutex::default() }))
 }
 
@@ -88,7 +96,7 @@ impl FromRequestParts<Arc<Instances>> for LockedInstance {
         let (user, Path((group, name))) =
             <(User, Path<_>)>::from_request_parts(parts, state).await.map_err(|_| unknown())?;
         let key = (user.context.principal.as_str().to_owned(), group, name);
-        let shared = lock(&state.all).get(&key).cloned().ok_or_else(unknown)?;
+        let shared = state.lock().get(&key).cloned().ok_or_else(unknown)?;
         let mut instance = shared.lock_owned().await;
         (instance.used, instance.caller) = (Instant::now(), user.caller);
         Ok(Self(instance, key))
@@ -115,9 +123,9 @@ async fn create(
     headers: HeaderMap,
     Sent(new): Sent<New>,
 ) -> Reply<Value> {
-    AccessCheck::new(&user.broker, &user.context).joins(&group)?;
+    authorize_join(&user, &group)?;
     let name = new.id.or(new.name).unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
-    if alluvium_service::topics::name_error(&name).is_some() {
+    if name_error(&name).is_some() {
         return Err(ServiceError::invalid(
             "an instance name must consist of 1 to 249 letters, digits, '.', '_' and '-'",
         )
@@ -151,7 +159,7 @@ async fn create(
         has_uncommitted: false,
         used: Instant::now(),
     };
-    let mut all = lock(&state.all);
+    let mut all = state.lock();
     if all.contains_key(&key) {
         return Err(ServiceError::new(
             ErrorCode::DuplicateResource,
@@ -159,13 +167,13 @@ async fn create(
         )
         .into());
     }
-    let max_per_user = per_user_limit(MOST_INSTANCES);
-    if all.len() >= MOST_INSTANCES
+    let max_per_user = per_user_limit(MAX_INSTANCES);
+    if all.len() >= MAX_INSTANCES
         || !is_anonymous
             && all.len() >= max_per_user
             && all.keys().filter(|it| it.0 == key.0).count() >= max_per_user
     {
-        let reason = format!("a node allows at most {MOST_INSTANCES} instances, and {max_per_user} per user");
+        let reason = format!("a node allows at most {MAX_INSTANCES} instances, and {max_per_user} per user");
         return Err(ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, reason).into());
     }
     let (instance, instances) =
@@ -177,7 +185,7 @@ async fn create(
             if instance.used.elapsed() > IDLE_TIMEOUT {
                 // Do not auto-commit: the client may have died before processing the last records.
                 instance.commits = false;
-                end(State(instances), LockedInstance(instance, key)).await;
+                close(State(instances), LockedInstance(instance, key)).await;
                 return;
             }
             // Ignore the error here; the client's next poll will report it.
@@ -189,9 +197,9 @@ async fn create(
     Ok(Json(json!({"instance_id": name, "base_uri": base_uri})))
 }
 
-async fn end(State(state): State<Arc<Instances>>, named: LockedInstance) -> StatusCode {
-    lock(&state.all).remove(&named.1);
-    unsubscribe(named).await
+async fn close(State(state): State<Arc<Instances>>, instance: LockedInstance) -> StatusCode {
+    state.lock().remove(&instance.1);
+    unsubscribe(instance).await
 }
 
 async fn unsubscribe(LockedInstance(mut instance, _): LockedInstance) -> StatusCode {
@@ -245,7 +253,7 @@ impl Place {
     }
 }
 
-async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(places): Sent<Places>) -> Done {
+async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): Sent<Places>) -> Done {
     if instance.subscription.is_some() {
         return Err(ServiceError::new(
             ErrorCode::NonEmptyGroup,
@@ -254,9 +262,9 @@ async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(places): S
         .into());
     }
     let mut wanted = BTreeSet::new();
-    for place in places.partitions.into_iter().flatten() {
-        let topic = find(&instance.caller, &place.topic, false).await?;
-        wanted.insert((topic.info.id, partition_of(&topic, place.partition.0)?));
+    for entry in entries.partitions.into_iter().flatten() {
+        let topic = find(&instance.caller, &entry.topic, false).await?;
+        wanted.insert((topic.info.id, partition_of(&topic, entry.partition.0)?));
     }
     instance.auto_commit().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
@@ -275,16 +283,16 @@ async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) ->
     if body.trim_ascii().is_empty() {
         return instance.commit_all().await.map(|()| Json(json!([]))).map_err(HttpError);
     }
-    let places = parse::<Places>(&body)?.partitions.ok_or_else(|| {
+    let entries = parse::<Places>(&body)?.partitions.ok_or_else(|| {
         ServiceError::invalid(
             "the body has no list 'offsets'; a request without a body commits all records that were fetched",
         )
     })?;
     let mut by_topic: BTreeMap<_, Commits> = BTreeMap::new();
-    for place in &places {
-        let topic = find(&instance.caller, &place.topic, false).await?;
-        let commit = (place.offset()? + 1, place.metadata.as_deref().unwrap_or_default().into());
-        by_topic.entry(&place.topic).or_default().insert(partition_of(&topic, place.partition.0)?, commit);
+    for entry in &entries {
+        let topic = find(&instance.caller, &entry.topic, false).await?;
+        let commit = (entry.offset()? + 1, entry.metadata.as_deref().unwrap_or_default().into());
+        by_topic.entry(&entry.topic).or_default().insert(partition_of(&topic, entry.partition.0)?, commit);
     }
     for (topic, commits) in by_topic {
         instance.commit(topic, commits).await?;
@@ -292,36 +300,41 @@ async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) ->
     Ok(Json(json!([])))
 }
 
-async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(places): Sent<Places>) -> Reply<Value> {
-    let stored = commits_of(&instance.caller, &instance.group).await?;
+async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(entries): Sent<Places>) -> Reply<Value> {
+    let stored = committed(&instance.caller, &instance.group).await?;
     // Deduplicate the partitions, because commit metadata can be far larger than a partition's entry in the request.
-    let asked = BTreeSet::from_iter(places.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
-    let offsets = asked.into_iter().filter_map(|(topic, partition)| {
+    let requested =
+        BTreeSet::from_iter(entries.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
+    let offsets = requested.into_iter().filter_map(|(topic, partition)| {
         let (offset, metadata) = stored.get(topic)?.get(&partition)?;
         Some(json!({"topic": topic, "partition": partition, "offset": offset, "metadata": &**metadata}))
     });
     Ok(Json(json!({"offsets": Value::from_iter(offsets)})))
 }
 
-async fn seek(LockedInstance(mut instance, _): LockedInstance, uri: Uri, Sent(places): Sent<Places>) -> Done {
+async fn seek(
+    LockedInstance(mut instance, _): LockedInstance,
+    uri: Uri,
+    Sent(entries): Sent<Places>,
+) -> Done {
     let mut cursors = instance.cursors.clone();
-    for place in places.partitions.into_iter().chain(places.timestamps).flatten() {
-        let Number(partition) = place.partition;
+    for entry in entries.partitions.into_iter().chain(entries.timestamps).flatten() {
+        let Number(partition) = entry.partition;
         let cursor = cursors
             .values_mut()
-            .find(|it| *it.topic.info.name == place.topic && it.positions.contains_key(&partition));
+            .find(|it| *it.topic.info.name == entry.topic && it.positions.contains_key(&partition));
         let cursor = cursor.ok_or_else(|| {
-            ServiceError::invalid(format!("the instance is not assigned {}-{}", place.topic, partition))
+            ServiceError::invalid(format!("the instance is not assigned {}-{}", entry.topic, partition))
         })?;
         let to = match uri.path().rsplit('/').next() {
             Some("beginning") => "start".to_owned(),
             Some("end") => "end".to_owned(),
-            _ => match place.timestamp.as_ref().map(|time| time.get().trim_matches('"')) {
+            _ => match entry.timestamp.as_ref().map(|time| time.get().trim_matches('"')) {
                 Some(time) => match time.parse() {
                     Ok(number) => format!("@{}", Rfc3339(time::Instant::from_number(number).ms)),
                     Err(_) => format!("@{time}"),
                 },
-                None => place.offset()?.to_string(),
+                None => entry.offset()?.to_string(),
             },
         };
         cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(partition), &to).await?);

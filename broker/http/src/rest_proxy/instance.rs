@@ -7,14 +7,15 @@ use std::{
 };
 
 use alluvium_formats::records::json::ConsumedRecord;
-use alluvium_protocol::{
-    ErrorCode, Str,
-    messages::consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions},
-};
+use alluvium_protocol::Str;
 use alluvium_service::{
     budget::Share,
-    caller::{Caller, RouteTarget},
+    caller::Caller,
     error::ServiceError,
+    operations::groups::{
+        MemberUpdate, assigned_topic,
+        routed::{Commits, commit, committed, consumer_heartbeat},
+    },
 };
 use consumer_groups::assigned::{LEAVES, PartitionId};
 use serde::Deserialize;
@@ -24,7 +25,7 @@ use uuid::Uuid;
 use super::Format;
 use crate::{
     cursor::{Cursor, Positions, locate, rotate_randomly},
-    groups::{Commits, commit, committed, without_metadata},
+    groups::without_metadata,
 };
 
 #[derive(Clone, Default, Deserialize)]
@@ -65,34 +66,26 @@ impl Instance {
     /// Sends a full (non-incremental) group heartbeat and applies the returned assignment.
     pub(super) async fn heartbeat(&mut self) -> Result<(), ServiceError> {
         let Some(Subscription { topics, topic_pattern }) = self.subscription.clone() else { return Ok(()) };
-        let owned = self.cursors.iter().map(|(id, it)| TopicPartitions {
-            topic_id: *id,
-            partitions: it.positions.keys().copied().collect(),
-        });
-        let request = ConsumerGroupHeartbeatRequest {
+        let owned = self.cursors.iter().map(|(id, it)| (*id, it.positions.keys().copied().collect()));
+        let update = MemberUpdate {
             group_id: self.group.as_str().into(),
             member_id: self.member.0.clone(),
-            member_epoch: self.member.1,
+            epoch: self.member.1,
             rebalance_timeout_ms: 60_000,
-            subscribed_topic_names: Some(topics.into_iter().flatten().map(Str::from).collect()),
-            subscribed_topic_regex: topic_pattern.filter(|_| self.member.1 == 0).map(Str::from),
-            topic_partitions: Some(owned.collect()),
+            topics: Some(topics.into_iter().flatten().map(Str::from).collect()),
+            pattern: topic_pattern.filter(|_| self.member.1 == 0).map(Str::from),
+            owned: Some(owned.collect()),
             ..Default::default()
         };
-        let answer =
-            self.caller.send_with_retries(RouteTarget::Coordinator(&self.group), &request, 1, |it| {
-                ServiceError::check(it.error_code, it.error_message.as_deref()).map(|()| it)
-            });
-        match answer.await {
-            Ok(answer) => {
-                self.member.1 = answer.member_epoch;
-                let Some(assignment) = answer.assignment else { return Ok(()) };
-                self.assign(assignment.topic_partitions.iter().flat_map(TopicPartitions::each).collect())
-                    .await
+        match consumer_heartbeat(&self.caller, &update).await {
+            Ok(response) => {
+                self.member.1 = response.epoch;
+                let Some(assignment) = response.assignment else { return Ok(()) };
+                self.assign(assignment).await
             }
-            Err(refused) => {
+            Err(error) => {
                 (self.member.1, self.cursors) = Default::default();
-                Err(refused)
+                Err(error)
             }
         }
     }
@@ -115,16 +108,17 @@ impl Instance {
         });
         let stored =
             if wanted.is_empty() { BTreeMap::new() } else { committed(&self.caller, &self.group).await? };
-        for TopicPartitions { topic_id, partitions } in TopicPartitions::group(wanted) {
-            let topic =
-                self.caller.broker.partitions.topic_by_id(topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+        let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+        wanted.into_iter().for_each(|(topic_id, index)| by_topic.entry(topic_id).or_default().push(index));
+        for (topic_id, partitions) in by_topic {
+            let topic = assigned_topic(&self.caller, topic_id)?;
             let mut positions = locate(&self.caller, &topic, None, self.reset).await?;
             positions.retain(|index, _| partitions.binary_search(index).is_ok());
             let stored = stored.get(&*topic.info.name);
             let mut first = Positions::new();
             for (index, position) in &mut positions {
                 match stored.and_then(|stored| stored.get(index)) {
-                    Some(stored) => *position = *stored,
+                    Some((offset, _)) => *position = *offset,
                     None => _ = first.insert(*index, *position),
                 }
             }

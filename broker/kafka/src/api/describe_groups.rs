@@ -4,7 +4,7 @@
 //! earlier versions report state Dead without an error. A group listed twice is described once, so that a small request
 //! cannot produce a huge response.
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -14,48 +14,29 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
+    operations::groups::{Described, describe_classic},
 };
-use consumer_groups::{GroupError, Request, Response, request::GroupDescription};
-
-/// Bit set of all group operations: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS.
-pub(super) const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
+use consumer_groups::request::GroupDescription;
 
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
-    let mut groups = Vec::with_capacity(request.groups.len());
-    let mut seen = HashSet::new();
-    for group_id in request.groups {
-        if !seen.insert(group_id.clone()) {
-            continue;
-        }
-        let asked = Request::DescribeGroup(Arc::from(&*group_id));
-        let mut group = match broker.groups.ask(broker, &group_id, asked).await {
-            Ok(Response::DescribeGroup(Some(description))) => described(description),
-            Ok(Response::DescribeGroup(None)) => unknown(context.version, &group_id),
-            Ok(other) => unreachable!("unexpected response to DescribeGroup: {other:?}"),
-            // No group can exist before the offsets topic has been created.
-            Err(GroupError::NotCoordinator)
-                if broker.partitions.topic(alluvium_service::topics::CONSUMER_OFFSETS).is_none() =>
-            {
-                unknown(context.version, &group_id)
+    let groups =
+        describe_classic(broker, context, request.groups, request.include_authorized_operations).await;
+    let groups = groups.into_iter().map(|Described { group_id, result, authorized_operations }| {
+        let group = match result {
+            Ok(Some(description)) => described(description),
+            Ok(None) => unknown(context.version, &group_id),
+            Err(error) => {
+                let (error_code, error_message) = error.fields();
+                DescribedGroup { error_code, error_message, ..DescribedGroup::default() }
             }
-            Err(error) => DescribedGroup {
-                error_code: error.code().number(),
-                error_message: Some(Str::from(error.to_string())),
-                ..DescribedGroup::default()
-            },
         };
-        group.group_id = group_id;
-        if request.include_authorized_operations {
-            group.authorized_operations = ALL_OPERATIONS;
-        }
-        groups.push(group);
-    }
-    DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
+        DescribedGroup { group_id, authorized_operations: authorized_operations.unwrap_or(i32::MIN), ..group }
+    });
+    DescribeGroupsResponse { groups: groups.collect(), ..DescribeGroupsResponse::default() }
 }
 
 fn unknown(version: i16, group_id: &str) -> DescribedGroup {

@@ -4,7 +4,7 @@
 //! A group of a different type gets GROUP_ID_NOT_FOUND, which makes tools fall back to DescribeGroups. A group listed
 //! twice is described once.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use alluvium_protocol::{
     Str,
@@ -19,26 +19,25 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::ServiceError,
+    operations::groups::{AssignedGroup, Described, describe_assigned},
 };
 use consumer_groups::assigned::{self, Kind, PartitionId};
-use replication::metadata::MetadataImage;
-
-use super::describe_groups::ALL_OPERATIONS;
+use uuid::Uuid;
 
 pub(super) async fn consumer(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
     let groups =
-        describe(broker, Kind::Consumer, request.group_ids, request.include_authorized_operations).await;
+        describe(broker, context, Kind::Consumer, request.group_ids, request.include_authorized_operations)
+            .await;
     ConsumerGroupDescribeResponse { groups, throttle_time_ms: 0 }
 }
 
 pub(super) async fn share(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: ShareGroupDescribeRequest,
 ) -> ShareGroupDescribeResponse {
     let member = |it: Member| share_group_describe::Member {
@@ -51,7 +50,8 @@ pub(super) async fn share(
         assignment: it.assignment,
     };
     let groups =
-        describe(broker, Kind::Share, request.group_ids, request.include_authorized_operations).await;
+        describe(broker, context, Kind::Share, request.group_ids, request.include_authorized_operations)
+            .await;
     let groups = groups.into_iter().map(|it| share_group_describe::DescribedGroup {
         error_code: it.error_code,
         error_message: it.error_message,
@@ -68,42 +68,33 @@ pub(super) async fn share(
 
 async fn describe(
     broker: &Broker,
+    context: &Context,
     kind: Kind,
-    mut ids: Vec<Str>,
+    ids: Vec<Str>,
     with_operations: bool,
 ) -> Vec<DescribedGroup> {
-    let (mut groups, mut seen, image) = (Vec::new(), HashSet::new(), broker.node.metadata());
-    ids.retain(|id| seen.insert(id.clone()));
-    for group_id in ids {
-        let described = broker
-            .groups
-            .act(broker, &group_id, |groups, now_ms, _| {
-                groups.expire_consumers(now_ms);
-                groups.describe(&group_id, kind)
-            })
-            .await;
-        groups.push(match described {
-            Ok(group) => DescribedGroup {
+    let groups = describe_assigned(broker, context, kind, ids, with_operations).await;
+    let groups =
+        groups.into_iter().map(|Described { group_id, result, authorized_operations }| match result {
+            Ok(AssignedGroup { description: group, topic_names }) => DescribedGroup {
                 group_id,
                 group_state: group.state.name().into(),
                 group_epoch: group.epoch,
                 assignment_epoch: group.target_epoch,
                 assignor_name: group.assignor.name().into(),
-                members: group.members.into_iter().map(|(id, it)| member(&image, &id, it)).collect(),
-                authorized_operations: if with_operations { ALL_OPERATIONS } else { i32::MIN },
+                members: group.members.into_iter().map(|(id, it)| member(&topic_names, &id, it)).collect(),
+                authorized_operations: authorized_operations.unwrap_or(i32::MIN),
                 ..Default::default()
             },
             Err(error) => {
-                let (error_code, error_message) =
-                    ServiceError::from(error).of(format_args!("group '{group_id:.200}'")).fields();
+                let (error_code, error_message) = error.fields();
                 DescribedGroup { group_id, error_code, error_message, ..Default::default() }
             }
         });
-    }
-    groups
+    groups.collect()
 }
 
-fn member(image: &MetadataImage, id: &str, member: assigned::Member) -> Member {
+fn member(names: &HashMap<Uuid, Str>, id: &str, member: assigned::Member) -> Member {
     Member {
         member_id: id.into(),
         member_type: i8::from(!member.is_classic()),
@@ -114,14 +105,14 @@ fn member(image: &MetadataImage, id: &str, member: assigned::Member) -> Member {
         client_host: member.client_host.into(),
         subscribed_topic_names: member.subscription.names.into_iter().map(Str::from).collect(),
         subscribed_topic_regex: Some(member.subscription.pattern.unwrap_or_default().into()),
-        assignment: assignment(image, member.assigned.into_keys()),
-        target_assignment: assignment(image, member.target),
+        assignment: assignment(names, member.assigned.into_keys()),
+        target_assignment: assignment(names, member.target),
     }
 }
 
-fn assignment(image: &MetadataImage, partitions: impl IntoIterator<Item = PartitionId>) -> Assignment {
+fn assignment(names: &HashMap<Uuid, Str>, partitions: impl IntoIterator<Item = PartitionId>) -> Assignment {
     let topics = consumer_group_heartbeat::TopicPartitions::group(partitions).into_iter().filter_map(|it| {
-        let topic_name = Str::from(&*image.topics_by_id.get(&it.topic_id)?.name);
+        let topic_name = names.get(&it.topic_id)?.clone();
         Some(TopicPartitions { topic_id: it.topic_id, topic_name, partitions: it.partitions })
     });
     Assignment { topic_partitions: topics.collect() }

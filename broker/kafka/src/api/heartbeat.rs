@@ -6,30 +6,18 @@ use std::sync::Arc;
 use alluvium_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
+    operations::groups,
 };
-use consumer_groups::{GroupError, Request, Response, request::Heartbeat};
+use consumer_groups::request::Heartbeat;
 
-pub async fn handle(broker: &Arc<Broker>, _: &Context, request: HeartbeatRequest) -> HeartbeatResponse {
-    let error_code = match beat(broker, &request).await {
-        Ok(()) => 0,
-        Err(error) => error.code().number(),
-    };
-    HeartbeatResponse { error_code, ..HeartbeatResponse::default() }
-}
-
-async fn beat(broker: &Broker, request: &HeartbeatRequest) -> Result<(), GroupError> {
+pub async fn handle(broker: &Arc<Broker>, context: &Context, request: HeartbeatRequest) -> HeartbeatResponse {
     let heartbeat = Heartbeat {
         group_id: Arc::from(&*request.group_id),
         member_id: Arc::from(&*request.member_id),
         instance_id: request.group_instance_id.as_deref().map(Arc::from),
         generation: request.generation_id,
     };
-    match broker.groups.ask(broker, &request.group_id, Request::Heartbeat(heartbeat)).await {
-        Ok(Response::Heartbeat(result)) => result,
-        Ok(other) => unreachable!("unexpected response to Heartbeat: {other:?}"),
-        // As in Kafka, heartbeats succeed while the group is being loaded.
-        Err(GroupError::Loading) => Ok(()),
-        Err(error) => Err(error),
-    }
+    let error_code =
+        groups::heartbeat(broker, context, heartbeat).await.err().map_or(0, |code| code.number());
+    HeartbeatResponse { error_code, ..HeartbeatResponse::default() }
 }

@@ -19,9 +19,10 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, Context},
     error::HasErrorCode,
+    operations::groups::{self, OperationError},
 };
 use consumer_groups::{
-    GroupError, Request, Response,
+    GroupError,
     request::{JoinGroup, JoinedGroup},
 };
 
@@ -29,9 +30,12 @@ use consumer_groups::{
 pub async fn handle(broker: &Arc<Broker>, context: &Context, request: JoinGroupRequest) -> JoinGroupResponse {
     // Copy the member ID, because a slice would keep the whole request buffer alive during the rebalance.
     let member_id = Str::from(&*request.member_id);
-    match join(broker, context, request).await {
-        Ok(joined) => answer(joined),
-        Err(error) => JoinGroupResponse {
+    match groups::join(broker, context, decode(context, request)).await {
+        Ok(joined) => encode(joined),
+        Err(OperationError::Denied(code)) => {
+            JoinGroupResponse { error_code: code.number(), ..Default::default() }
+        }
+        Err(OperationError::Failed(error)) => JoinGroupResponse {
             error_code: error.code().number(),
             generation_id: -1,
             protocol_name: (context.version < 7).then(Str::default),
@@ -44,17 +48,14 @@ pub async fn handle(broker: &Arc<Broker>, context: &Context, request: JoinGroupR
     }
 }
 
-async fn join(
-    broker: &Broker,
-    context: &Context,
-    request: JoinGroupRequest,
-) -> Result<JoinedGroup, GroupError> {
-    let join = JoinGroup {
+/// Copies and drops the request, so that its buffer is released before the handler waits.
+fn decode(context: &Context, request: JoinGroupRequest) -> JoinGroup {
+    JoinGroup {
         group_id: Arc::from(&*request.group_id),
         member_id: Arc::from(&*request.member_id),
         instance_id: request.group_instance_id.as_deref().map(Arc::from),
-        client_id: Arc::from(&*context.client_id),
-        client_host: Arc::from(format!("/{}", context.peer.ip())),
+        client_id: Arc::default(),
+        client_host: Arc::default(),
         session_timeout_ms: request.session_timeout_ms,
         rebalance_timeout_ms: match context.version {
             0 => request.session_timeout_ms,
@@ -68,17 +69,11 @@ async fn join(
             .collect(),
         requires_known_member_id: context.version >= 4,
         supports_skip_assignment: context.version >= 9,
-        reason: request.reason.as_deref().map(alluvium_service::groups::truncate_reason),
-    };
-    drop(request);
-    let group_id = Arc::clone(&join.group_id);
-    match broker.groups.ask_for(broker, context, &group_id, Request::JoinGroup(join)).await? {
-        Response::JoinGroup(result) => result,
-        other => unreachable!("unexpected response to JoinGroup: {other:?}"),
+        reason: request.reason.as_deref().map(Arc::from),
     }
 }
 
-fn answer(joined: JoinedGroup) -> JoinGroupResponse {
+fn encode(joined: JoinedGroup) -> JoinGroupResponse {
     JoinGroupResponse {
         generation_id: joined.generation,
         protocol_type: joined.protocol_type.as_deref().map(Str::from),

@@ -11,12 +11,9 @@ use alluvium_protocol::messages::leave_group::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
+    operations::groups,
 };
-use consumer_groups::{
-    GroupError, Request, Response,
-    request::{LeaveGroup, LeavingMember},
-};
+use consumer_groups::request::{LeaveGroup, LeavingMember};
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -27,48 +24,30 @@ pub async fn handle(
         ..=2 => vec![MemberIdentity { member_id: request.member_id.clone(), ..MemberIdentity::default() }],
         _ => request.members,
     };
-    let results = match leave(broker, &request.group_id, &members).await {
+    let leaving = members.iter().map(|member| LeavingMember {
+        member_id: Arc::from(&*member.member_id),
+        instance_id: member.group_instance_id.as_deref().map(Arc::from),
+        reason: member.reason.as_deref().map(Arc::from),
+    });
+    let leave = LeaveGroup { group_id: Arc::from(&*request.group_id), members: leaving.collect() };
+    let results = match groups::leave(broker, context, leave).await {
         Ok(results) => results,
         Err(error) => {
-            return LeaveGroupResponse { error_code: error.code().number(), ..LeaveGroupResponse::default() };
+            return LeaveGroupResponse { error_code: error.number(), ..LeaveGroupResponse::default() };
         }
     };
-    let code =
-        |result: &Result<(), GroupError>| result.as_ref().err().map_or(0, |error| error.code().number());
     if context.version <= 2 {
-        let error_code = results.first().map_or(0, code);
+        let error_code = results.first().map_or(0, |code| code.number());
         return LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() };
     }
     let members = members
         .into_iter()
         .zip(&results)
-        .map(|(member, result)| MemberResponse {
+        .map(|(member, code)| MemberResponse {
             member_id: member.member_id,
             group_instance_id: member.group_instance_id,
-            error_code: code(result),
+            error_code: code.number(),
         })
         .collect();
     LeaveGroupResponse { members, ..LeaveGroupResponse::default() }
-}
-
-async fn leave(
-    broker: &Broker,
-    group_id: &str,
-    members: &[MemberIdentity],
-) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-    let leave = LeaveGroup {
-        group_id: Arc::from(group_id),
-        members: members
-            .iter()
-            .map(|member| LeavingMember {
-                member_id: Arc::from(&*member.member_id),
-                instance_id: member.group_instance_id.as_deref().map(Arc::from),
-                reason: member.reason.as_deref().map(alluvium_service::groups::truncate_reason),
-            })
-            .collect(),
-    };
-    match broker.groups.ask(broker, group_id, Request::LeaveGroup(leave)).await? {
-        Response::LeaveGroup(result) => result,
-        other => unreachable!("unexpected response to LeaveGroup: {other:?}"),
-    }
 }

@@ -9,29 +9,25 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
+    operations::groups,
 };
-use consumer_groups::{Request, Response, request};
+use consumer_groups::request;
 
-pub async fn handle(broker: &Arc<Broker>, _: &Context, request: ListGroupsRequest) -> ListGroupsResponse {
+pub async fn handle(
+    broker: &Arc<Broker>,
+    context: &Context,
+    request: ListGroupsRequest,
+) -> ListGroupsResponse {
     let filter = request::ListGroups {
         states: request.states_filter.iter().map(|state| Arc::from(&**state)).collect(),
         types: request.types_filter.iter().map(|kind| Arc::from(&**kind)).collect(),
     };
-    let mut response = ListGroupsResponse::default();
-    for answer in broker.groups.ask_all(broker, Request::ListGroups(filter)).await {
-        match answer {
-            Ok(Response::ListGroups(groups)) => {
-                response.groups.extend(groups.into_iter().map(|group| ListedGroup {
-                    group_id: Str::from(&*group.group_id),
-                    protocol_type: Str::from(&*group.protocol_type),
-                    group_state: Str::from_static(group.state.name()),
-                    group_type: Str::from_static(group.kind),
-                }))
-            }
-            Ok(other) => unreachable!("unexpected response to ListGroups: {other:?}"),
-            Err(error) => response.error_code = error.code().number(),
-        }
-    }
-    response
+    let (groups, code) = groups::list(broker, context, filter).await;
+    let groups = groups.into_iter().map(|group| ListedGroup {
+        group_id: Str::from(&*group.group_id),
+        protocol_type: Str::from(&*group.protocol_type),
+        group_state: Str::from_static(group.state.name()),
+        group_type: Str::from_static(group.kind),
+    });
+    ListGroupsResponse { groups: groups.collect(), error_code: code.number(), ..Default::default() }
 }

@@ -6,70 +6,39 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode,
-    messages::offset_delete::{
-        OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
-    },
+use alluvium_protocol::messages::offset_delete::{
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
 use alluvium_service::{
     broker::{Broker, Context},
     error::HasErrorCode,
-    partitions::Lookup,
-    topics::CONSUMER_OFFSETS,
+    operations::groups::{self, OperationError},
 };
-use consumer_groups::{GroupError, Request, Response, request::OffsetDelete};
 
-pub async fn handle(broker: &Arc<Broker>, _: &Context, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
-    let mut topics = Vec::with_capacity(request.topics.len());
-    let mut positions = Vec::new();
-    let mut offsets = Vec::new();
-    for topic in request.topics {
-        let known = broker.partitions.topic(&topic.name);
-        let name: Arc<str> = Arc::from(&*topic.name);
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for partition in topic.partitions {
-            let partition_index = partition.partition_index;
-            let exists = known.as_ref().is_some_and(|known| {
-                !matches!(broker.partitions.partition(known, partition_index), Lookup::Unknown)
-            });
-            if exists {
-                positions.push((topics.len(), partitions.len()));
-                offsets.push((Arc::clone(&name), partition_index));
-            }
-            let error_code = if exists { 0 } else { ErrorCode::UnknownTopicOrPartition.number() };
-            partitions.push(OffsetDeleteResponsePartition { partition_index, error_code });
-        }
-        topics.push(OffsetDeleteResponseTopic { name: topic.name, partitions });
-    }
-    match delete(broker, &request.group_id, offsets).await {
-        Ok(results) => {
-            for ((topic, partition), result) in positions.into_iter().zip(results) {
-                if let Err(error) = result {
-                    topics[topic].partitions[partition].error_code = error.code().number();
-                }
-            }
-            OffsetDeleteResponse { topics, ..OffsetDeleteResponse::default() }
-        }
-        Err(error) => {
-            OffsetDeleteResponse { error_code: error.code().number(), ..OffsetDeleteResponse::default() }
-        }
-    }
-}
+use super::permissions::Guarded;
 
-async fn delete(
-    broker: &Broker,
-    group_id: &str,
-    offsets: Vec<(Arc<str>, i32)>,
-) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-    let delete = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
-    match broker.groups.ask(broker, group_id, delete).await {
-        Ok(Response::OffsetDelete(results)) => results,
-        Ok(other) => unreachable!("unexpected response to OffsetDelete: {other:?}"),
-        // No group can exist before the offsets topic has been created.
-        Err(GroupError::NotCoordinator) if broker.partitions.topic(CONSUMER_OFFSETS).is_none() => {
-            Err(GroupError::GroupNotFound)
+pub async fn handle(
+    broker: &Arc<Broker>,
+    context: &Context,
+    request: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
+    let topics = request
+        .topics
+        .iter()
+        .map(|topic| (topic.name.clone(), topic.partitions.iter().map(|it| it.partition_index).collect()))
+        .collect();
+    let results = match groups::delete_offsets(broker, context, &request.group_id, topics).await {
+        Ok(results) => results,
+        Err(OperationError::Denied(code)) => return request.refusal(code.number()),
+        Err(OperationError::Failed(error)) => {
+            return OffsetDeleteResponse { error_code: error.code().number(), ..Default::default() };
         }
-        Err(error) => Err(error),
-    }
+    };
+    let topics = results.into_iter().map(|(name, partitions)| {
+        let partitions = partitions.into_iter().map(|(partition_index, code)| {
+            OffsetDeleteResponsePartition { partition_index, error_code: code.number() }
+        });
+        OffsetDeleteResponseTopic { name, partitions: partitions.collect() }
+    });
+    OffsetDeleteResponse { topics: topics.collect(), ..Default::default() }
 }

@@ -4,13 +4,10 @@
 //! An Alluvium-specific tagged field requests record counts by state. Altering or deleting offsets requires an empty
 //! group.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use alluvium_protocol::{
-    ErrorCode,
+    Str,
     messages::{
         alter_share_group_offsets as alter,
         alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse},
@@ -18,37 +15,35 @@ use alluvium_protocol::{
         delete_share_group_offsets::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse},
         describe_share_group_offsets::{
             DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, RequestGroup, ResponseGroup,
+            ResponsePartition, ResponseTopic,
         },
     },
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::ServiceError,
-    features,
-    queues::{calls, offsets::standings},
+    operations::groups::{self, OperationError, ShareTopic},
 };
-use consumer_groups::assigned::Kind;
-use replication::features::QUEUES;
 
-use super::alter_configs::outcome;
+use super::permissions::Guarded;
 
 pub(super) async fn describe(
     broker: &Arc<Broker>,
-    _: &Context,
-    mut request: DescribeShareGroupOffsetsRequest,
+    context: &Context,
+    request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
-    let (mut groups, mut seen) = (Vec::new(), HashSet::new());
-    request.groups.retain(|group| seen.insert(group.group_id.clone()));
-    for RequestGroup { group_id, topics } in request.groups {
-        let mut group = ResponseGroup { group_id, ..Default::default() };
-        (group.error_code, group.error_message) = outcome(
-            standings(broker, &group.group_id, topics, request.with_counts)
-                .await
-                .map(|topics| group.topics = topics),
-        );
-        groups.push(group);
-    }
-    DescribeShareGroupOffsetsResponse { groups, throttle_time_ms: 0 }
+    let groups = request.groups.into_iter().map(|RequestGroup { group_id, topics }| {
+        (group_id, topics.map(|topics| topics.into_iter().map(|it| (it.topic_name, it.partitions)).collect()))
+    });
+    let results =
+        groups::describe_share_offsets(broker, context, groups.collect(), request.with_counts).await;
+    let groups = results.into_iter().map(|(group_id, result)| {
+        let (topics, (error_code, error_message)) = match result {
+            Ok(topics) => (topics.into_iter().map(described).collect(), (0, None)),
+            Err(error) => (Vec::new(), error.fields()),
+        };
+        ResponseGroup { group_id, topics, error_code, error_message }
+    });
+    DescribeShareGroupOffsetsResponse { groups: groups.collect(), throttle_time_ms: 0 }
 }
 
 pub(super) async fn alter(
@@ -56,75 +51,66 @@ pub(super) async fn alter(
     context: &Context,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
-    let (group, image) = (Arc::from(&*request.group_id), broker.node.metadata());
-    let (mut responses, mut starts) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
-    for alter::RequestTopic { topic_name, partitions } in request.topics {
-        let (topic_id, count) =
-            image.topics.get(&*topic_name).map(|it| (it.id, it.partitions.len() as i32)).unwrap_or_default();
-        let partitions =
-            partitions.into_iter().map(|alter::RequestPartition { partition_index, start_offset }| {
-                let (error_code, error_message) = if !(0..count).contains(&partition_index) {
-                    ServiceError::from(ErrorCode::UnknownTopicOrPartition).fields()
-                } else if start_offset < 0 {
-                    ServiceError::invalid("the offset is negative").fields()
-                } else {
-                    starts.entry((topic_id, count)).or_default().insert(partition_index, start_offset);
-                    (0, None)
-                };
-                alter::ResponsePartition { partition_index, error_code, error_message }
-            });
-        responses.push(alter::ResponseTopic { topic_name, topic_id, partitions: partitions.collect() });
-    }
-    let moved = async {
-        features::raise(broker, (QUEUES, 1)).await?;
-        broker.groups.admit_queue(broker, context, &group, starts.values().map(BTreeMap::len).sum())?;
-        let moved = broker.groups.act(broker, &group, |groups, now_ms, outcome| {
-            groups.make(&group, Kind::Share, now_ms, outcome)?;
-            let ledger = groups.ledger_for(&group, true)?;
-            for ((topic, count), starts) in starts {
-                starts.iter().for_each(|(index, start)| {
-                    ledger.reset(&group, (topic, *index), *start, &mut outcome.records)
-                });
-                if starts.len() == count as usize {
-                    ledger.begin(&group, topic, &starts, &mut outcome.records);
-                }
-            }
-            Ok(())
-        });
-        moved.await?;
-        calls::notify_leaders(broker, &group).await;
-        Ok(())
+    let topics = Vec::from_iter(request.topics.iter().map(|topic| {
+        let offsets = topic.partitions.iter().map(|it| (it.partition_index, it.start_offset));
+        (topic.topic_name.clone(), offsets.collect())
+    }));
+    let changes = match groups::alter_share_offsets(broker, context, &request.group_id, topics).await {
+        Ok(changes) => changes,
+        Err(code) => return request.refusal(code.number()),
     };
-    let (error_code, error_message) = outcome(moved.await);
-    responses.retain(|_| error_code == 0);
+    let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, partitions)| {
+        let partitions = partitions.into_iter().map(|(partition_index, result)| {
+            let (error_code, error_message) = error_fields(result);
+            alter::ResponsePartition { partition_index, error_code, error_message }
+        });
+        alter::ResponseTopic { topic_name, topic_id, partitions: partitions.collect() }
+    }));
+    let (error_code, error_message) = error_fields(changes.result.map_err(OperationError::Failed));
     AlterShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }
 
 pub(super) async fn delete(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
-    let (group, image) = (&*request.group_id, broker.node.metadata());
-    let mut responses = Vec::new();
-    let deleted = broker.groups.act(broker, group, |groups, _, written| {
-        let ledger = groups.ledger_for(group, true)?;
-        for delete::RequestTopic { topic_name } in request.topics {
-            let topic_id = image.topics.get(&*topic_name).map(|topic| topic.id).unwrap_or_default();
-            let (error_code, error_message) =
-                match ledger.forget(group, |id| id == topic_id, &mut written.records) {
-                    true => (0, None),
-                    false => ServiceError::new(
-                        ErrorCode::UnknownTopicOrPartition,
-                        "the group has not read this topic",
-                    )
-                    .fields(),
-                };
-            responses.push(delete::ResponseTopic { topic_name, topic_id, error_code, error_message });
-        }
-        Ok(())
-    });
-    let (error_code, error_message) = outcome(deleted.await.map_err(ServiceError::from));
-    calls::notify_leaders(broker, group).await;
+    let topics = request.topics.iter().map(|it| it.topic_name.clone()).collect();
+    let changes = match groups::delete_share_offsets(broker, context, &request.group_id, topics).await {
+        Ok(changes) => changes,
+        Err(code) => return request.refusal(code.number()),
+    };
+    let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, result)| {
+        let (error_code, error_message) = error_fields(result);
+        delete::ResponseTopic { topic_name, topic_id, error_code, error_message }
+    }));
+    let (error_code, error_message) = error_fields(changes.result.map_err(OperationError::Failed));
     DeleteShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
+}
+
+fn described(topic: ShareTopic) -> ResponseTopic {
+    let partitions = topic.partitions.into_iter().map(|it| {
+        let [ready, in_flight, delayed, dead_lettered] = it.counted.map_or([-1; 4], |counted| {
+            let counts = counted.counts;
+            [counts.ready, counts.in_flight, counts.delayed, counts.dead_lettered].map(u64::cast_signed)
+        });
+        ResponsePartition {
+            partition_index: it.partition,
+            start_offset: it.start_offset,
+            leader_epoch: it.leader_epoch,
+            lag: it.lag.unwrap_or(-1),
+            error_code: topic.error.number(),
+            error_message: None,
+            ready,
+            in_flight,
+            delayed,
+            dead_lettered,
+            oldest_age_ms: it.counted.and_then(|counted| counted.oldest_age_ms).unwrap_or(-1),
+        }
+    });
+    ResponseTopic { topic_name: topic.name, topic_id: topic.topic_id, partitions: partitions.collect() }
+}
+
+fn error_fields(result: Result<(), OperationError>) -> (i16, Option<Str>) {
+    result.err().map_or((0, None), OperationError::fields)
 }

@@ -11,33 +11,27 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
+    operations::groups,
 };
 use bytes::Bytes;
-use consumer_groups::{
-    GroupError, Request, Response,
-    request::{SyncGroup, SyncedGroup},
-};
+use consumer_groups::request::SyncGroup;
 
 /// Responds once the group leader has submitted the assignment.
 pub async fn handle(broker: &Arc<Broker>, context: &Context, request: SyncGroupRequest) -> SyncGroupResponse {
-    match sync(broker, context, request).await {
+    match groups::sync(broker, context, decode(request)).await {
         Ok(synced) => SyncGroupResponse {
             protocol_type: synced.protocol_type.as_deref().map(Str::from),
             protocol_name: synced.protocol.as_deref().map(Str::from),
             assignment: synced.assignment,
             ..SyncGroupResponse::default()
         },
-        Err(error) => SyncGroupResponse { error_code: error.code().number(), ..SyncGroupResponse::default() },
+        Err(error) => SyncGroupResponse { error_code: error.number(), ..SyncGroupResponse::default() },
     }
 }
 
-async fn sync(
-    broker: &Broker,
-    context: &Context,
-    request: SyncGroupRequest,
-) -> Result<SyncedGroup, GroupError> {
-    let sync = SyncGroup {
+/// Copies and drops the request, so that its buffer is released before the handler waits.
+fn decode(request: SyncGroupRequest) -> SyncGroup {
+    SyncGroup {
         group_id: Arc::from(&*request.group_id),
         member_id: Arc::from(&*request.member_id),
         instance_id: request.group_instance_id.as_deref().map(Arc::from),
@@ -49,12 +43,5 @@ async fn sync(
             .iter()
             .map(|given| (Arc::from(&*given.member_id), Bytes::copy_from_slice(&given.assignment)))
             .collect(),
-    };
-    // Release the request buffer before waiting for the group leader.
-    drop(request);
-    let group_id = Arc::clone(&sync.group_id);
-    match broker.groups.ask_for(broker, context, &group_id, Request::SyncGroup(sync)).await? {
-        Response::SyncGroup(result) => result,
-        other => unreachable!("unexpected response to SyncGroup: {other:?}"),
     }
 }

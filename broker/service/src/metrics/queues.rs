@@ -2,27 +2,28 @@
 
 use std::{sync::Arc, time::Duration};
 
-use alluvium_protocol::messages::describe_share_group_offsets::ResponsePartition;
+use consumer_groups::share::queue::Counts;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::Families;
-use crate::{broker::Broker, queues::offsets::standings};
+use crate::{broker::Broker, queues::offsets};
 
 /// A queue is omitted from the scrape if its partition leaders do not respond within this time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
     let groups = broker.groups.with_queues(broker);
-    let asked: Vec<_> =
-        groups.iter().map(|group| timeout(TIMEOUT, standings(broker, group, None, true))).collect();
-    for (group, topics) in groups.iter().zip(join_all(asked).await) {
-        // Skip topics with missing partition counts, because a partial sum would be misleading.
-        for topic in
-            topics.into_iter().flatten().flatten().filter(|it| it.partitions.iter().all(|it| it.ready >= 0))
-        {
-            let sum = |of: fn(&ResponsePartition) -> i64| topic.partitions.iter().map(of).sum::<i64>();
-            let labels = [("group", &**group), ("topic", &*topic.topic_name)];
+    let requests: Vec<_> =
+        groups.iter().map(|group| timeout(TIMEOUT, offsets::describe(broker, group, None, true))).collect();
+    for (group, topics) in groups.iter().zip(join_all(requests).await) {
+        for topic in topics.into_iter().flatten().flatten() {
+            // Skip topics with missing partition counts, because a partial sum would be misleading.
+            let counted: Option<Vec<_>> = topic.partitions.iter().map(|it| it.counted).collect();
+            let Some(counted) = counted else { continue };
+            let sum =
+                |of: fn(&Counts) -> u64| counted.iter().map(|it| of(&it.counts).cast_signed()).sum::<i64>();
+            let labels = [("group", &**group), ("topic", &*topic.name)];
             for (state, count) in [
                 ("ready", sum(|it| it.ready)),
                 ("in_flight", sum(|it| it.in_flight)),
@@ -45,7 +46,7 @@ pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
                 &labels,
                 sum(|it| it.dead_lettered),
             );
-            let oldest_ms = topic.partitions.iter().map(|it| it.oldest_age_ms).fold(0, i64::max);
+            let oldest_ms = counted.iter().filter_map(|it| it.oldest_age_ms).fold(0, i64::max);
             let help = "Age of the oldest record in a queue's backlog";
             families.add("alluvium_queue_oldest_age_seconds", "gauge", help, &labels, oldest_ms as f64 / 1e3);
         }

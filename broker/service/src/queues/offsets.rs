@@ -5,12 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use alluvium_protocol::messages::{
-    consumer_group_heartbeat::TopicPartitions,
-    describe_share_group_offsets::{RequestTopic, ResponsePartition, ResponseTopic},
-};
+use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::share::ledger::Standing;
 use futures_util::{StreamExt, stream};
+use uuid::Uuid;
 
 use crate::{
     broker::Broker,
@@ -19,51 +17,76 @@ use crate::{
     queues::counts,
 };
 
+pub struct ShareTopic {
+    pub name: Str,
+    /// Nil if the topic is unknown or the client may not describe it.
+    pub topic_id: Uuid,
+    pub error: ErrorCode,
+    pub partitions: Vec<SharePartition>,
+}
+
+pub struct SharePartition {
+    pub partition: i32,
+    /// -1 if the group has no state for the partition.
+    pub start_offset: i64,
+    pub leader_epoch: i32,
+    /// The number of unfinished records. `None` if the partition leader does not respond.
+    pub lag: Option<i64>,
+    /// `None` unless counts were requested and the partition leader responds.
+    pub counted: Option<counts::Counted>,
+}
+
+impl SharePartition {
+    pub(crate) fn unknown(partition: i32) -> Self {
+        Self { partition, start_offset: -1, leader_epoch: 0, lag: None, counted: None }
+    }
+}
+
 /// Returns the start offset and lag of each share partition of a group that this broker coordinates.
-pub async fn standings(
+pub(crate) async fn describe(
     broker: &Arc<Broker>,
     group: &str,
-    asked: Option<Vec<RequestTopic>>,
+    requested: Option<Vec<(Str, Vec<i32>)>>,
     with_counts: bool,
-) -> Result<Vec<ResponseTopic>, ServiceError> {
+) -> Result<Vec<ShareTopic>, ServiceError> {
     let stored = broker.groups.act(broker, group, |groups, _, _| {
-        let (ledger, standings) = (groups.ledger(), groups.ledger().standings(group));
-        let topics = BTreeSet::from_iter(standings.keys().map(|(topic, _)| *topic));
-        Ok((standings, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))
+        let (ledger, states) = (groups.ledger(), groups.ledger().standings(group));
+        let topics = BTreeSet::from_iter(states.keys().map(|(topic, _)| *topic));
+        Ok((states, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))
     });
-    let ((mut standings, begun), image, caller) = (stored.await?, broker.node.metadata(), Caller::of(broker));
-    for topic in begun.iter().filter_map(|id| image.topics_by_id.get(id)) {
-        let added = (0..topic.partitions.len() as i32).filter(|it| !standings.contains_key(&(topic.id, *it)));
+    let ((mut states, initialized), image, caller) =
+        (stored.await?, broker.node.metadata(), Caller::of(broker));
+    for topic in initialized.iter().filter_map(|id| image.topics_by_id.get(id)) {
+        let added = (0..topic.partitions.len() as i32).filter(|it| !states.contains_key(&(topic.id, *it)));
         for (index, start) in caller.offsets(topic, added.collect(), START, false).await {
-            standings.insert(
+            states.insert(
                 (topic.id, index),
                 Standing { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
             );
         }
     }
-    let named = |it: TopicPartitions| {
-        Some(RequestTopic {
-            topic_name: (*image.topics_by_id.get(&it.topic_id)?.name).into(),
-            partitions: it.partitions,
-        })
-    };
-    let asked = asked.unwrap_or_else(|| {
-        TopicPartitions::group(standings.keys().copied()).into_iter().filter_map(named).collect()
+    let requested = requested.unwrap_or_else(|| {
+        let partitions = Vec::from_iter(states.keys().copied());
+        let topics = partitions.chunk_by(|one, next| one.0 == next.0).filter_map(|chunk| {
+            let name = Str::from(&*image.topics_by_id.get(&chunk[0].0)?.name);
+            Some((name, chunk.iter().map(|(_, index)| *index).collect()))
+        });
+        topics.collect()
     });
-    let (image, caller, begun, standings) = (&image, &caller, &begun, &standings);
-    let topics = stream::iter(asked).map(|RequestTopic { topic_name, partitions }| async move {
+    let (image, caller, initialized, states) = (&image, &caller, &initialized, &states);
+    let topics = stream::iter(requested).map(|(name, partitions)| async move {
         let (mut topic_id, mut ends, mut counted) = Default::default();
-        if let Some(topic) = image.topics.get(&*topic_name) {
+        if let Some(topic) = image.topics.get(&*name) {
             (topic_id, ends) = (topic.id, caller.offsets(topic, partitions.clone(), END, false).await);
-            if with_counts && begun.contains(&topic.id) {
+            if with_counts && initialized.contains(&topic.id) {
                 counted = counts::of(broker, group, topic, partitions.clone()).await;
             }
         }
-        let partitions = partitions.into_iter().map(|index| match standings.get(&(topic_id, index)) {
-            Some(standing) => described(index, standing, &ends, &counted),
-            None => ResponsePartition { partition_index: index, start_offset: -1, ..Default::default() },
+        let partitions = partitions.into_iter().map(|index| match states.get(&(topic_id, index)) {
+            Some(state) => described(index, state, &ends, &counted),
+            None => SharePartition::unknown(index),
         });
-        ResponseTopic { topic_name, topic_id, partitions: partitions.collect() }
+        ShareTopic { name, topic_id, error: ErrorCode::None, partitions: partitions.collect() }
     });
     Ok(topics.buffered(CONCURRENT_TOPICS).collect().await)
 }
@@ -72,29 +95,16 @@ pub async fn standings(
 const CONCURRENT_TOPICS: usize = 32;
 
 fn described(
-    partition_index: i32,
-    standing: &Standing,
+    partition: i32,
+    state: &Standing,
     ends: &BTreeMap<i32, i64>,
     counted: &BTreeMap<i32, counts::Counted>,
-) -> ResponsePartition {
-    let stored = ResponsePartition {
-        partition_index,
-        start_offset: standing.start,
-        leader_epoch: standing.leader_epoch,
-        lag: ends.get(&partition_index).map_or(-1, |end| (end - standing.start - standing.finished).max(0)),
-        ..Default::default()
-    };
-    let Some(counts::Counted { counts, oldest_age_ms }) = counted.get(&partition_index) else {
-        return stored;
-    };
-    let [ready, in_flight, delayed, dead_lettered] =
-        [counts.ready, counts.in_flight, counts.delayed, counts.dead_lettered].map(u64::cast_signed);
-    ResponsePartition {
-        ready,
-        in_flight,
-        delayed,
-        dead_lettered,
-        oldest_age_ms: oldest_age_ms.unwrap_or(-1),
-        ..stored
+) -> SharePartition {
+    SharePartition {
+        partition,
+        start_offset: state.start,
+        leader_epoch: state.leader_epoch,
+        lag: ends.get(&partition).map(|end| (end - state.start - state.finished).max(0)),
+        counted: counted.get(&partition).copied(),
     }
 }

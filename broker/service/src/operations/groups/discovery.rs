@@ -1,0 +1,85 @@
+//! Locates coordinators. A key's coordinator is the leader of its partition in an internal topic.
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::partition_for;
+use replication::{
+    access::acl::{
+        Operation::Describe,
+        ResourceType::{Group, TransactionalId},
+    },
+    metadata::MetadataImage,
+};
+
+use super::{
+    OperationError::{self, Denied, Failed},
+    authorize_each,
+};
+use crate::{
+    access::AccessCheck,
+    broker::{Broker, Context},
+    error::ServiceError,
+    groups::make_topic,
+    topics::{CONSUMER_OFFSETS, TRANSACTION_STATE},
+};
+
+#[derive(Clone, Copy)]
+pub enum CoordinatorType {
+    Group,
+    Transaction,
+}
+
+/// A coordinator's advertised address on the client's listener.
+pub struct CoordinatorAddress {
+    pub node_id: i32,
+    pub host: Str,
+    pub port: i32,
+}
+
+/// Requires DESCRIBE on each group or transactional ID. Creates the internal topic if any key is allowed.
+pub async fn find_coordinators(
+    broker: &Broker,
+    context: &Context,
+    kind: CoordinatorType,
+    keys: Vec<Str>,
+) -> Vec<(Str, Result<CoordinatorAddress, OperationError>)> {
+    let resource_type = match kind {
+        CoordinatorType::Group => Group,
+        CoordinatorType::Transaction => TransactionalId,
+    };
+    let access = AccessCheck::new(broker, context);
+    let (keys, denied) = authorize_each(keys, |key| access.needs(Describe, (resource_type, key)));
+    let mut results = Vec::new();
+    if !keys.is_empty() {
+        let (topic, created) = match kind {
+            CoordinatorType::Group => (CONSUMER_OFFSETS, make_topic(broker).await),
+            CoordinatorType::Transaction => (TRANSACTION_STATE, broker.transactions.begin(broker).await),
+        };
+        let created = created.map_err(|(code, message)| ServiceError::new(code, message));
+        let image = broker.node.metadata();
+        for key in keys {
+            let address = created.clone().and_then(|()| leader_of(broker, &image, context, topic, &key));
+            results.push((key, address.map_err(Failed)));
+        }
+    }
+    results.extend(denied.into_iter().map(|(key, code)| (key, Err(Denied(code)))));
+    results
+}
+
+fn leader_of(
+    broker: &Broker,
+    image: &MetadataImage,
+    context: &Context,
+    topic: &str,
+    id: &str,
+) -> Result<CoordinatorAddress, ServiceError> {
+    let unknown = || {
+        ServiceError::new(ErrorCode::CoordinatorNotAvailable, "the coordinator's partition has no leader yet")
+    };
+    let topic = image.topics.get(topic).ok_or_else(unknown)?;
+    let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+    let leader = broker.node.leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
+    // A dead broker stays listed as leader until a new one is elected. Do not return it, or clients would wait on it.
+    let info = image.brokers.get(&leader.node).filter(|info| broker.node.is_alive(info.id));
+    let (host, port) = info.and_then(|info| broker.reached(info, context.listener)).ok_or_else(unknown)?;
+    Ok(CoordinatorAddress { node_id: leader.node, host, port })
+}

@@ -1,0 +1,197 @@
+//! Sends group operations to another node as Kafka requests.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{
+        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+        consumer_group_describe::ConsumerGroupDescribeRequest,
+        consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions},
+        delete_groups::DeleteGroupsRequest,
+        describe_groups::DescribeGroupsRequest,
+        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
+        list_groups::ListGroupsRequest,
+        offset_commit::{OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+        share_group_describe::ShareGroupDescribeRequest,
+    },
+};
+use consumer_groups::{
+    assigned::{Beat, Kind},
+    share::queue::Counts,
+};
+
+use super::{
+    Commit, Counted, MemberUpdate, SharePartition, ShareTopic,
+    routed::{Commits, GroupListing, GroupSummary, MemberSummary},
+};
+use crate::{
+    caller::{Caller, only},
+    error::ServiceError,
+};
+
+pub(super) async fn list(caller: &Caller, node: i32) -> Result<Vec<(String, GroupListing)>, ServiceError> {
+    let response = caller.send(node, &ListGroupsRequest::default(), 5).await?;
+    ServiceError::check(response.error_code, None)?;
+    let groups = response.groups.into_iter().map(|it| {
+        let listing = GroupListing { kind: it.group_type.to_string(), state: it.group_state.to_string() };
+        (it.group_id.to_string(), listing)
+    });
+    Ok(groups.collect())
+}
+
+pub(super) async fn describe(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+    kind: Option<Kind>,
+) -> Result<GroupSummary, ServiceError> {
+    macro_rules! send {
+        ($request:ident.$ids:ident, $version:literal) => {{
+            let request = $request { $ids: vec![group.into()], include_authorized_operations: false };
+            let group = only(caller.send(node, &request, $version).await?.groups)?;
+            ServiceError::check(group.error_code, None)?;
+            let members = group
+                .members
+                .iter()
+                .map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host));
+            Ok(GroupSummary { kind, state: group.group_state.to_string(), members: members.collect() })
+        }};
+    }
+    match kind {
+        None => send!(DescribeGroupsRequest.groups, 6),
+        Some(Kind::Consumer) => send!(ConsumerGroupDescribeRequest.group_ids, 1),
+        Some(Kind::Share) => send!(ShareGroupDescribeRequest.group_ids, 1),
+    }
+}
+
+pub(super) async fn delete(caller: &Caller, node: i32, group: &str) -> Result<(), ServiceError> {
+    let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
+    ServiceError::check(only(caller.send(node, &request, 2).await?.results)?.error_code, None)
+}
+
+pub(super) async fn consumer_heartbeat(
+    caller: &Caller,
+    node: i32,
+    update: &MemberUpdate,
+) -> Result<Beat, ServiceError> {
+    let update = update.clone();
+    let topic = |(topic_id, partitions)| TopicPartitions { topic_id, partitions };
+    let request = ConsumerGroupHeartbeatRequest {
+        group_id: update.group_id,
+        member_id: update.member_id,
+        member_epoch: update.epoch,
+        instance_id: update.instance_id,
+        rack_id: update.rack,
+        rebalance_timeout_ms: update.rebalance_timeout_ms,
+        subscribed_topic_names: update.topics,
+        subscribed_topic_regex: update.pattern,
+        server_assignor: update.assignor,
+        topic_partitions: update.owned.map(|owned| owned.into_iter().map(topic).collect()),
+    };
+    let response = caller.send(node, &request, 1).await?;
+    ServiceError::check(response.error_code, response.error_message.as_deref())?;
+    let assignment =
+        response.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+    Ok(Beat { epoch: response.member_epoch, interval_ms: response.heartbeat_interval_ms, assignment })
+}
+
+pub(super) async fn committed(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+) -> Result<BTreeMap<String, Commits>, ServiceError> {
+    let request = OffsetFetchRequest {
+        groups: vec![OffsetFetchRequestGroup { group_id: group.into(), ..Default::default() }],
+        ..Default::default()
+    };
+    let group = only(caller.send(node, &request, 9).await?.groups)?;
+    ServiceError::check(group.error_code, None)?;
+    let topics = group.topics.into_iter().map(|topic| {
+        let commits = topic
+            .partitions
+            .into_iter()
+            .map(|it| (it.partition_index, (it.committed_offset, it.metadata.unwrap_or_default())));
+        (topic.name.to_string(), commits.collect())
+    });
+    Ok(topics.collect())
+}
+
+pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Result<(), ServiceError> {
+    let commit = commit.clone();
+    let topics = commit.topics.into_iter().map(|(name, partitions)| {
+        let partitions = partitions.into_iter().map(|it| OffsetCommitRequestPartition {
+            partition_index: it.partition,
+            committed_offset: it.offset,
+            committed_leader_epoch: it.leader_epoch,
+            committed_metadata: Some(it.metadata),
+        });
+        OffsetCommitRequestTopic { name, partitions: partitions.collect() }
+    });
+    let request = OffsetCommitRequest {
+        group_id: commit.group_id,
+        member_id: commit.member_id,
+        group_instance_id: commit.instance_id,
+        generation_id_or_member_epoch: commit.generation,
+        topics: topics.collect(),
+        ..Default::default()
+    };
+    let topic = only(caller.send(node, &request, 9).await?.topics)?;
+    topic.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
+}
+
+pub(super) async fn share_offsets(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+) -> Result<Vec<ShareTopic>, ServiceError> {
+    let request = DescribeShareGroupOffsetsRequest {
+        groups: vec![RequestGroup { group_id: group.into(), topics: None }],
+        with_counts: true,
+    };
+    let group = only(caller.send(node, &request, 1).await?.groups)?;
+    ServiceError::check(group.error_code, group.error_message.as_deref())?;
+    let topics = group.topics.into_iter().map(|topic| ShareTopic {
+        name: topic.topic_name,
+        topic_id: topic.topic_id,
+        error: ErrorCode::None,
+        partitions: topic.partitions.iter().map(share_partition).collect(),
+    });
+    Ok(topics.collect())
+}
+
+fn share_partition(it: &ResponsePartition) -> SharePartition {
+    let [ready, in_flight, delayed, dead_lettered] =
+        [it.ready, it.in_flight, it.delayed, it.dead_lettered].map(i64::cast_unsigned);
+    SharePartition {
+        partition: it.partition_index,
+        start_offset: it.start_offset,
+        leader_epoch: it.leader_epoch,
+        lag: (it.lag >= 0).then_some(it.lag),
+        counted: (it.ready >= 0).then_some(Counted {
+            counts: Counts { ready, in_flight, delayed, dead_lettered },
+            oldest_age_ms: (it.oldest_age_ms >= 0).then_some(it.oldest_age_ms),
+        }),
+    }
+}
+
+pub(super) async fn alter_share_offsets(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+    topic: &str,
+    offsets: &BTreeMap<i32, i64>,
+) -> Result<(), ServiceError> {
+    let partitions = offsets
+        .iter()
+        .map(|(&partition_index, &start_offset)| RequestPartition { partition_index, start_offset })
+        .collect();
+    let request = AlterShareGroupOffsetsRequest {
+        group_id: group.into(),
+        topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
+    };
+    let response = caller.send(node, &request, 0).await?;
+    ServiceError::check(response.error_code, response.error_message.as_deref())?;
+    only(response.responses)?.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
+}

@@ -1,0 +1,279 @@
+//! Group operations that find the coordinator themselves, and retry during a failover.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::{
+    assigned::{Beat, Kind},
+    request::ListGroups,
+};
+
+use super::{Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, ShareTopic, remote};
+use crate::{
+    caller::{Caller, END, RetryBackoff, RouteTarget, only},
+    error::ServiceError,
+};
+
+/// Offsets with their metadata, by partition.
+pub type Commits = BTreeMap<i32, (i64, Str)>;
+
+pub struct GroupListing {
+    /// `classic`, `consumer` or `share`.
+    pub kind: String,
+    pub state: String,
+}
+
+pub struct GroupSummary {
+    /// `None` for a classic group.
+    pub kind: Option<Kind>,
+    pub state: String,
+    pub members: Vec<MemberSummary>,
+}
+
+pub struct MemberSummary {
+    pub id: String,
+    pub client_id: String,
+    pub host: String,
+}
+
+impl MemberSummary {
+    pub(super) fn new(id: &str, client_id: &str, client_host: &str) -> Self {
+        Self { id: id.into(), client_id: client_id.into(), host: client_host.trim_start_matches('/').into() }
+    }
+}
+
+pub struct PartitionLag {
+    pub topic: String,
+    pub partition: i32,
+    pub committed: i64,
+    /// `None` if the partition leader does not respond.
+    pub lag: Option<i64>,
+}
+
+/// Lists the groups of all live nodes, by group ID.
+pub async fn list(caller: &Caller) -> Result<BTreeMap<String, GroupListing>, ServiceError> {
+    let local = |Caller { broker, context }| async move {
+        let (groups, code) = super::list(&broker, &context, ListGroups::default()).await;
+        check(code)?;
+        let groups = groups.into_iter().map(|it| {
+            (it.group_id.to_string(), GroupListing { kind: it.kind.into(), state: it.state.name().into() })
+        });
+        Ok(groups.collect())
+    };
+    let (mut groups, retries) = (BTreeMap::new(), RetryBackoff::new());
+    for &node in caller.broker.node.metadata().brokers.keys() {
+        while caller.broker.node.is_alive(node) {
+            match on_node(caller, node, "ListGroups", local, remote::list(caller, node)).await {
+                Ok(listed) => {
+                    groups.extend(listed);
+                    break;
+                }
+                Err(error) => retries.back_off(error).await?,
+            }
+        }
+    }
+    Ok(groups)
+}
+
+/// Describes a group of any type. Each type has its own describe API, so this tries them in turn.
+pub async fn describe(caller: &Caller, group: &str) -> Result<GroupSummary, ServiceError> {
+    for (kind, api) in [
+        (None, "DescribeGroups"),
+        (Some(Kind::Consumer), "ConsumerGroupDescribe"),
+        (Some(Kind::Share), "ShareGroupDescribe"),
+    ] {
+        let group_id = truncate(group);
+        let local = move |caller| summarize(caller, group_id, kind);
+        let remote = |node| remote::describe(caller, node, group, kind);
+        match on_coordinator(caller, group, api, local, remote).await {
+            Err(ServiceError { error: ErrorCode::GroupIdNotFound, .. }) => {}
+            result => return result,
+        }
+    }
+    Err(ServiceError::new(ErrorCode::GroupIdNotFound, format!("there is no group '{group:.200}'")))
+}
+
+async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<GroupSummary, ServiceError> {
+    let Caller { broker, context } = &caller;
+    let (state, members) = if let Some(kind) = kind {
+        let described = only(super::describe_assigned(broker, context, kind, vec![group_id], false).await)?;
+        let group = described.result.map_err(|error| error.code())?.description;
+        let members = group.members.iter();
+        (
+            group.state,
+            members.map(|(id, it)| MemberSummary::new(id, &it.client_id, &it.client_host)).collect(),
+        )
+    } else {
+        let described = only(super::describe_classic(broker, context, vec![group_id], false).await)?;
+        let group = described.result.map_err(|error| error.code())?.ok_or(ErrorCode::GroupIdNotFound)?;
+        let members =
+            group.members.iter().map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host));
+        (group.state, members.collect())
+    };
+    Ok(GroupSummary { kind, state: state.name().into(), members })
+}
+
+pub async fn delete(caller: &Caller, group: &str) -> Result<(), ServiceError> {
+    let group_id = truncate(group);
+    let local = move |Caller { broker, context }| async move {
+        check(only(super::delete(&broker, &context, vec![group_id]).await)?.1)
+    };
+    on_coordinator(caller, group, "DeleteGroups", local, |node| remote::delete(caller, node, group)).await
+}
+
+/// Sends the heartbeat of a member of a KIP-848 consumer group.
+pub async fn consumer_heartbeat(caller: &Caller, update: &MemberUpdate) -> Result<Beat, ServiceError> {
+    let mut copy = update.clone();
+    let optional = [&mut copy.instance_id, &mut copy.rack, &mut copy.pattern].into_iter().flatten();
+    let required = [&mut copy.group_id, &mut copy.member_id];
+    for text in copy.topics.iter_mut().flatten().chain(required).chain(optional) {
+        if text.len() > MAX_STRING_BYTES {
+            *text = truncate(text);
+        }
+    }
+    let local = move |Caller { broker, context }| async move {
+        Ok(super::member_heartbeat(&broker, &context, Kind::Consumer, copy).await?)
+    };
+    let remote = |node| remote::consumer_heartbeat(caller, node, update);
+    on_coordinator(caller, &update.group_id, "ConsumerGroupHeartbeat", local, remote).await
+}
+
+/// Returns a group's committed offsets in the topics that the caller may describe.
+pub async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, Commits>, ServiceError> {
+    let group_id = truncate(group);
+    let local = move |Caller { broker, context }| async move {
+        let queries = vec![OffsetQuery { group_id, member: None, topics: None }];
+        let group = only(super::fetch_offsets(&broker, &context, queries, FetchOptions::default()).await)?;
+        check(group.error)?;
+        let topics = group.topics.into_iter().map(|(name, partitions)| {
+            let commits = partitions.into_iter().map(|(it, _)| (it.partition, (it.offset, it.metadata)));
+            (name.to_string(), commits.collect())
+        });
+        Ok(topics.collect())
+    };
+    let remote = |node| remote::committed(caller, node, group);
+    let mut topics = on_coordinator(caller, group, "OffsetFetch", local, remote).await?;
+    topics.values_mut().for_each(|commits| commits.retain(|_, (offset, _)| *offset >= 0));
+    Ok(topics)
+}
+
+/// Returns a consumer group's lag on each partition with a committed offset.
+pub async fn lag(caller: &Caller, group: &str) -> Result<Vec<PartitionLag>, ServiceError> {
+    let mut partitions = Vec::new();
+    for (topic, commits) in committed(caller, group).await? {
+        let Some(known) = caller.broker.partitions.topic(&topic) else { continue };
+        let ends = caller.offsets(&known.info, commits.keys().copied().collect(), END, false).await;
+        for (partition, (committed, _)) in commits {
+            let lag = ends.get(&partition).map(|end| (end - committed).max(0));
+            partitions.push(PartitionLag { topic: topic.clone(), partition, committed, lag });
+        }
+    }
+    Ok(partitions)
+}
+
+/// `member` is the member ID and epoch, or `None` to commit for an empty group.
+pub async fn commit(
+    caller: &Caller,
+    group: &str,
+    member: Option<(Str, i32)>,
+    topic: &str,
+    commits: Commits,
+) -> Result<(), ServiceError> {
+    let partitions = commits.into_iter().map(|(partition, (offset, metadata))| PartitionOffset {
+        partition,
+        offset,
+        leader_epoch: -1,
+        metadata: truncate(&metadata),
+    });
+    let (member_id, generation) = member.unwrap_or((Str::default(), -1));
+    let commit = Commit {
+        group_id: truncate(group),
+        member_id,
+        instance_id: None,
+        generation,
+        knows_group_not_found: true,
+        retention_ms: None,
+        topics: vec![(topic.into(), partitions.collect())],
+    };
+    let copy = commit.clone();
+    let local = move |Caller { broker, context }| async move {
+        let (_, partitions) = only(super::commit_offsets(&broker, &context, copy).await)?;
+        partitions.into_iter().try_for_each(|(_, code)| check(code))
+    };
+    on_coordinator(caller, group, "OffsetCommit", local, |node| remote::commit(caller, node, &commit)).await
+}
+
+/// Returns the start offsets, lag and record counts of a share group, in the topics that the caller may describe.
+pub async fn share_offsets(caller: &Caller, group: &str) -> Result<Vec<ShareTopic>, ServiceError> {
+    let groups = vec![(truncate(group), None)];
+    let local = move |Caller { broker, context }| async move {
+        Ok(only(super::describe_share_offsets(&broker, &context, groups, true).await)?.1?)
+    };
+    let remote = |node| remote::share_offsets(caller, node, group);
+    on_coordinator(caller, group, "DescribeShareGroupOffsets", local, remote).await
+}
+
+/// Sets the start offsets of an empty share group, by partition.
+pub async fn alter_share_offsets(
+    caller: &Caller,
+    group: &str,
+    topic: &str,
+    offsets: &BTreeMap<i32, i64>,
+) -> Result<(), ServiceError> {
+    let (group_id, topics) = (truncate(group), vec![(topic.into(), Vec::from_iter(offsets.clone()))]);
+    let local = move |Caller { broker, context }| async move {
+        let changes = super::alter_share_offsets(&broker, &context, &group_id, topics).await?;
+        changes.result?;
+        let (_, _, partitions) = only(changes.topics)?;
+        partitions.into_iter().try_for_each(|(_, result)| result.map_err(|error| error.code().into()))
+    };
+    let remote = |node| remote::alter_share_offsets(caller, node, group, topic, offsets);
+    on_coordinator(caller, group, "AlterShareGroupOffsets", local, remote).await
+}
+
+async fn on_coordinator<T, L, R>(
+    caller: &Caller,
+    group: &str,
+    api: &'static str,
+    local: impl FnOnce(Caller) -> L + Clone,
+    remote: impl Fn(i32) -> R,
+) -> Result<T, ServiceError>
+where
+    T: Send + 'static,
+    L: Future<Output = Result<T, ServiceError>> + Send + 'static,
+    R: Future<Output = Result<T, ServiceError>>,
+{
+    let attempt = |node| on_node(caller, node, api, local.clone(), remote(node));
+    caller.route(RouteTarget::Coordinator(group), attempt).await
+}
+
+/// Runs `local` if `node` is this node, or else `remote`. `api` names the operation in the audit log.
+async fn on_node<T, L>(
+    caller: &Caller,
+    node: i32,
+    api: &'static str,
+    local: impl FnOnce(Caller) -> L,
+    remote: impl Future<Output = Result<T, ServiceError>>,
+) -> Result<T, ServiceError>
+where
+    T: Send + 'static,
+    L: Future<Output = Result<T, ServiceError>> + Send + 'static,
+{
+    if !caller.is_local(node) {
+        return remote.await;
+    }
+    let mut caller = caller.forwarded();
+    caller.context.api = api;
+    caller.run(local).await
+}
+
+fn check(code: ErrorCode) -> Result<(), ServiceError> {
+    if code == ErrorCode::None { Ok(()) } else { Err(code.into()) }
+}
+
+const MAX_STRING_BYTES: usize = i16::MAX as usize;
+
+/// Truncates a string as the Kafka encoder does, so that a local coordinator gets the same input as a remote one.
+fn truncate(text: &str) -> Str {
+    text[..text.floor_char_boundary(MAX_STRING_BYTES)].into()
+}
