@@ -23,7 +23,7 @@ use std::{
 };
 
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::{broker::Broker, clock::Clock, health, health::Check, metrics, topics};
+use alluvium_service::{broker::Broker, clock::Clock, metrics, operations::cluster::status};
 use axum::{
     Router,
     extract::{RawQuery, State},
@@ -31,11 +31,7 @@ use axum::{
     response::IntoResponse,
     routing::get,
 };
-use log_store::{
-    disk::RealDisk,
-    recovery::{self, UNCLAIMED},
-};
-use replication::{Assessment, Progress, metadata::TopicInfo};
+use replication::Progress;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -145,7 +141,7 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
 }
 
 async fn live(State(admin): State<Admin>) -> impl IntoResponse {
-    let stall = admin.broker.get().and_then(|broker| broker.node.disk_stall());
+    let stall = admin.broker.get().and_then(|broker| status::disk_stall(broker));
     match admin.is_responsive() {
         true if stall.is_some_and(|stall| stall >= DISK_STUCK) => {
             (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
@@ -163,19 +159,11 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     let has_param =
         |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.broker.get() {
-        Some(broker) if has_param("strict=1") => {
-            not_in_sync(broker, |topic, index, in_sync| match broker.node.metadata().moves_are_paused() {
-                true => in_sync.len() + topic.moving(index).0.len() >= topics::replicas(topic, index),
-                false => in_sync.len() >= topics::replicas(topic, index) && !topic.is_moving(index),
-            })
-        }
+        Some(broker) if has_param("strict=1") => status::out_of_sync_partitions(broker),
         // Latch after the first success. Otherwise one broker's failure could fail this probe on all the others and
         // take them out of service.
         Some(broker) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
-            let own = broker.config.node_id;
-            let behind = not_in_sync(broker, |topic, index, in_sync| {
-                in_sync.contains(&own) || topic.moving(index).0.contains(&own)
-            });
+            let behind = status::lagging_replicas(broker);
             admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);
             behind
         }
@@ -184,22 +172,10 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     match behind {
         0 => (StatusCode::OK, format!("{state}\n")),
         behind => {
-            let words = format!("{behind} partitions of this broker have replicas that are not in sync\n");
-            (StatusCode::SERVICE_UNAVAILABLE, words)
+            let message = format!("{behind} partitions of this broker have replicas that are not in sync\n");
+            (StatusCode::SERVICE_UNAVAILABLE, message)
         }
     }
-}
-
-/// Counts this broker's partitions whose ISR fails `is_enough`. While there are any, it is unsafe to stop another
-/// broker. Single-replica partitions are ignored, because waiting would not help them.
-fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
-    let partitions = broker.node.partitions();
-    let behind = partitions.iter().filter(|(topic, index, _)| {
-        let in_sync = broker.node.leader(topic, *index).map(|leader| leader.in_sync).unwrap_or_default();
-        (topics::replicas(topic, *index) > 1 || topic.is_moving(*index))
-            && !is_enough(topic, *index, &in_sync)
-    });
-    behind.count()
 }
 
 async fn health(State(admin): State<Admin>) -> impl IntoResponse {
@@ -210,32 +186,7 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
         check("runtime", is_responsive, if is_responsive { "it turns" } else { "it is stuck" }),
     ];
     if let Some(broker) = admin.broker.get() {
-        let assessment = health::assess(broker).await;
-        checks.push(partitions(broker, &assessment));
-        checks.extend(unclaimed(broker));
-        let mut failed: Vec<_> =
-            health::checks(&assessment, |_| true).iter().filter_map(Check::failure).collect();
-        if broker.node.is_out_of_touch() {
-            failed.push("this broker is cut off from the others, and its metadata may be stale".to_owned());
-        }
-        checks.extend((!failed.is_empty()).then(|| check("cluster", false, &failed.join("; "))));
-        checks
-            .extend(broker.node.metadata_failure().map(|error| check("metadata", false, &error.to_string())));
-        // Check for a stall first, because querying a stalled disk for free space could block forever.
-        checks.push(match broker.node.disk_stall().map_or_else(|| Ok(broker.node.disk_space()), Err) {
-            Err(stall) => {
-                check("disk", false, &format!("it is stalled: no write has completed for {stall:?}"))
-            }
-            Ok(Ok(space)) => {
-                let refused = if space.full { "; produce requests are rejected" } else { "" };
-                let reason = format!(
-                    "{} bytes are free, {} of them reserved{refused}",
-                    space.free_bytes, space.reserve_bytes
-                );
-                check("disk", !space.full, &reason)
-            }
-            Ok(Err(error)) => check("disk", false, &format!("failed to read the free space: {error}")),
-        });
+        checks.extend(status::health_checks(broker).await.iter().map(|it| check(it.name, it.ok, &it.reason)));
     } else {
         checks.push(check("recovery", false, &admin.recovery()));
     }
@@ -249,12 +200,12 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
 async fn events(State(admin): State<Admin>) -> impl IntoResponse {
     let mut rows = Vec::new();
     if let Some(broker) = admin.broker.get() {
-        let moves = broker.node.events().into_iter().map(|event| {
+        let moves = status::events(broker).into_iter().map(|event| {
             let row = json!({ "event": event.what, "count": event.count, "partitions": event.partitions });
             (event.at_ms, row)
         });
         rows.extend(moves);
-        let rebalances = broker.groups.rebalances(broker).into_iter().map(|(group, rebalance)| {
+        let rebalances = status::rebalances(broker).into_iter().map(|(group, rebalance)| {
             let event = format!("a group rebalances: {}", rebalance.cause);
             (
                 rebalance.started_ms,
@@ -272,55 +223,6 @@ async fn events(State(admin): State<Admin>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/x-ndjson")], out)
 }
 
-/// The health check that lists offline partitions and those in which a read found corruption.
-fn partitions(broker: &Broker, assessment: &Assessment) -> Value {
-    let offline: Vec<String> = broker
-        .node
-        .partitions()
-        .iter()
-        .filter_map(|(topic, index, partition)| {
-            let reason = match partition.offsets() {
-                Err(_) if partition.is_led_elsewhere() => match broker.node.leader(topic, *index) {
-                    Some(_) => partition.damage()?,
-                    None => "no replica leads".to_owned(),
-                },
-                Err(error) => error.to_string(),
-                Ok(_) => partition.damage()?,
-            };
-            Some(format!("{}-{index}: {reason}", topic.name))
-        })
-        .collect();
-    if offline.is_empty() {
-        return match assessment.offline.len() {
-            0 => check("partitions", true, "all partitions are served"),
-            count => check("partitions", false, &format!("{count} partitions of the cluster are offline")),
-        };
-    }
-    let (named, rest) = offline.split_at(offline.len().min(100));
-    let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
-    let remedy = match broker.node.metadata().brokers.len() {
-        0 | 1 => recovery::doctor(&broker.config.data_dir),
-        _ => "The cluster replaces a corrupt replica automatically if a majority of the others is in sync; `alluvium \
-         doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
-    };
-    check("partitions", false, &format!("{}{more}. {remedy}", named.join("; ")))
-}
-
-/// The health check that lists files that recovery set aside because their partition is not in the metadata.
-fn unclaimed(broker: &Broker) -> Option<Value> {
-    let names = recovery::unclaimed(&RealDisk, &broker.config.data_dir);
-    (!names.is_empty()).then(|| {
-        let dir = broker.config.data_dir.join(UNCLAIMED);
-        let reason = format!(
-            "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data \
-             directory, or restore the metadata that referred to them",
-            dir.display(),
-            names.join(", ")
-        );
-        check("unclaimed", false, &reason)
-    })
-}
-
 fn check(name: &str, ok: bool, reason: &str) -> Value {
     json!({ "check": name, "ok": ok, "reason": reason })
 }
@@ -333,12 +235,12 @@ mod tests {
     #[tokio::test]
     async fn startup_progress_is_reported() {
         let admin = Admin::new(Clock::starting_at(0));
-        let status_and_body = async |answer: axum::response::Response| {
-            let code = answer.status().as_u16();
-            let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let status_and_body = async |response: axum::response::Response| {
+            let code = response.status().as_u16();
+            let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
             (code, String::from_utf8(body.to_vec()).unwrap())
         };
-        for (progress, words) in [
+        for (progress, message) in [
             (None, "not begun"),
             (Some(Progress::Reading(7)), "read 7 bytes of the write-ahead log"),
             (Some(Progress::Comparing(7, 9)), "compared 7 of 9 bytes with segments"),
@@ -354,7 +256,7 @@ mod tests {
             let checks = [
                 check("broker", false, "starting"),
                 check("runtime", true, "it turns"),
-                check("recovery", false, words),
+                check("recovery", false, message),
             ];
             assert_eq!((code, body), (503, json!({ "healthy": false, "checks": checks })));
         }

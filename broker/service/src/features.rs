@@ -10,8 +10,7 @@ use replication::features::FeatureChange;
 
 use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
-/// Timeout for the request to the controller.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ensures that a cluster feature is at least at `level`. Fails with UNSUPPORTED_VERSION if a node must be upgraded
 /// first, and otherwise with the retriable COORDINATOR_NOT_AVAILABLE.
@@ -20,7 +19,7 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
     if image.features.levels.get(name).is_some_and(|known| *known >= level) {
         return Ok(());
     }
-    Box::pin(ask_for(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
+    Box::pin(request_level(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
         let is_final =
             error == ErrorCode::InvalidUpdateVersion && !reason.ends_with(replication::features::SILENT);
         ServiceError::new(
@@ -30,7 +29,7 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
     })
 }
 
-async fn ask_for(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
+async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
     if broker.node.decides() {
         let change = FeatureChange { name: name.to_owned(), level, lowers: false };
         return Ok(broker.node.change_features(vec![change], false).await?);
@@ -41,6 +40,6 @@ async fn ask_for(broker: &Broker, name: &'static str, level: i16) -> Result<(), 
         ..FeatureUpdate::default()
     };
     let request = UpdateFeaturesRequest { feature_updates: vec![update], ..UpdateFeaturesRequest::default() };
-    let answer = send_to_controller(broker, &request, 2, PATIENCE).await?;
-    ServiceError::check(answer.error_code, answer.error_message.as_deref())
+    let response = send_to_controller(broker, &request, 2, CONTROLLER_TIMEOUT).await?;
+    ServiceError::check(response.error_code, response.error_message.as_deref())
 }

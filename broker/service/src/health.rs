@@ -44,7 +44,7 @@ pub async fn assess(broker: &Broker) -> Assessment {
 pub const CONTROLLER_CHECK: &str = "active controller";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
-pub fn checks(found: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
+pub fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
     let partitions = |lists: &[&Vec<PartitionName>]| {
         let all = || lists.iter().copied().flatten();
         let shown = all().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
@@ -58,37 +58,37 @@ pub fn checks(found: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] 
             "brokers that answer",
             "brokers_down",
             "brokers down",
-            all(found.down_nodes.iter().map(i32::to_string).collect()),
+            all(assessment.down_nodes.iter().map(i32::to_string).collect()),
         ),
         (
             "partitions with a leader",
             "offline_partitions",
             "offline partitions",
-            partitions(&[&found.offline]),
+            partitions(&[&assessment.offline]),
         ),
         (
             "partitions with all replicas in sync",
             "under_replicated_partitions",
             "under-replicated partitions",
-            partitions(&[&found.offline, &found.under_replicated]),
+            partitions(&[&assessment.offline, &assessment.under_replicated]),
         ),
         (
             CONTROLLER_CHECK,
             "no_controller",
             "no active controller",
-            (found.controller.is_none().into(), Vec::new()),
+            (assessment.controller.is_none().into(), Vec::new()),
         ),
         (
             "metadata voters that are up",
             "voters_down",
             "metadata voters down",
-            all(found.down_voters.iter().map(voter).collect()),
+            all(assessment.down_voters.iter().map(voter).collect()),
         ),
         (
             "brokers without faults",
             "broker_faults",
             "faults",
-            all(found.faults.iter().map(|(node, fault)| format!("{node} ({fault})")).collect()),
+            all(assessment.faults.iter().map(|(node, fault)| format!("{node} ({fault})")).collect()),
         ),
     ]
     .map(|(name, label, problem, (failures, first))| Check { name, label, problem, failures, first })

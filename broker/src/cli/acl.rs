@@ -8,20 +8,20 @@ use alluvium_client::{
     connection::succeeded,
     failure::{Exit, Failure},
 };
-use alluvium_kafka::api::acls::{ANY, from_wire, to_wire};
 use alluvium_protocol::messages::{
     create_acls::{AclCreation, CreateAclsRequest},
     delete_acls::DeleteAclsRequest,
     describe_acls::DescribeAclsRequest,
 };
 use alluvium_security::authorizer::{Authorizer, CLUSTER, Who};
+use alluvium_service::operations::security::{AclBinding, AclFilter};
 use clap::{Args, Subcommand};
 use replication::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
 use serde_json::{Value, json};
 
 use super::{
     Context,
-    ask::Consent,
+    confirmation::Consent,
     output::{Column, Report},
 };
 use crate::cli::error::CommandError;
@@ -182,10 +182,8 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
         }
         AclCommand::Create(rules) => {
             let acls = rules.acls();
-            let results = client
-                .request_admin(&CreateAclsRequest { creations: acls.iter().map(to_wire).collect() })
-                .await?
-                .results;
+            let creations = acls.iter().map(|acl| AclCreation::from(&AclBinding::from(acl))).collect();
+            let results = client.request_admin(&CreateAclsRequest { creations }).await?.results;
             (acls, results.into_iter().map(|it| (it.error_code, it.error_message)).collect(), "created")
         }
         AclCommand::Delete { rules, consent } => {
@@ -202,7 +200,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
                 report.fail(failure.hint("alluvium acl list"));
             }
             let mut errors = vec![(0, None); acls.len()];
-            if consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
+            if consent.deletes(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
                 let results = client
                     .request_admin(&DeleteAclsRequest { filters: acls.iter().map(exact_filter).collect() })
                     .await?
@@ -225,11 +223,11 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
 
 /// Builds a filter that matches only this ACL.
 fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
-    let acl = to_wire(acl);
+    let acl = AclBinding::from(acl);
     DescribeAclsRequest {
         resource_type_filter: acl.resource_type,
         resource_name_filter: Some(acl.resource_name),
-        pattern_type_filter: acl.resource_pattern_type,
+        pattern_type_filter: acl.pattern_type,
         principal_filter: Some(acl.principal),
         host_filter: Some(acl.host),
         operation: acl.operation,
@@ -239,26 +237,26 @@ fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
 
 async fn all(client: &Client) -> Result<Acls, Failure> {
     let filter = DescribeAclsRequest {
-        resource_type_filter: ANY,
-        pattern_type_filter: ANY,
-        operation: ANY,
-        permission_type: ANY,
+        resource_type_filter: AclFilter::ANY,
+        pattern_type_filter: AclFilter::ANY,
+        operation: AclFilter::ANY,
+        permission_type: AclFilter::ANY,
         ..Default::default()
     };
-    let answer = client.request(&filter).await?;
-    succeeded(answer.error_code, "ACLs", answer.error_message.as_deref())?;
+    let response = client.request(&filter).await?;
+    succeeded(response.error_code, "ACLs", response.error_message.as_deref())?;
     let mut acls = Acls::default();
-    for resource in answer.resources {
-        let named = resource.acls.into_iter().map(|acl| AclCreation {
+    for resource in response.resources {
+        let named = resource.acls.into_iter().map(|acl| AclBinding {
             resource_type: resource.resource_type,
             resource_name: resource.resource_name.clone(),
-            resource_pattern_type: resource.pattern_type,
+            pattern_type: resource.pattern_type,
             principal: acl.principal,
             host: acl.host,
             operation: acl.operation,
             permission_type: acl.permission_type,
         });
-        named.flat_map(|acl| from_wire(&acl)).for_each(|acl| acls.add(acl));
+        named.flat_map(|acl| acl.parse()).for_each(|acl| acls.add(acl));
     }
     Ok(acls)
 }

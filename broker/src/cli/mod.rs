@@ -48,7 +48,6 @@ use alluvium_service::{
 };
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use self::confirmation as ask;
 use self::{
     output::{OutputMode, Terminal, process_env},
     settings::{GlobalArgs, Settings},

@@ -5,14 +5,14 @@ use std::{
     io::{self, IoSlice},
     pin::{Pin, pin},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use alluvium_service::{budget::Share, queues::lock};
+use alluvium_service::budget::Share;
 use axum::response::Response;
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -44,19 +44,23 @@ impl Buffered {
 
     /// Resets the buffered byte count after request headers, a body chunk or a WebSocket message have been consumed.
     pub fn consumed(&self) {
-        lock(&self.0).0 = 0;
+        self.lock().0 = 0;
     }
 
     /// Subtracts only a consumed WebSocket control frame, since fragments of an incomplete message may still be
     /// buffered.
     pub fn consumed_control_frame(&self, payload: usize) {
         const HEADER_AND_MASK: usize = 6;
-        let buffered = &mut lock(&self.0).0;
+        let buffered = &mut self.lock().0;
         *buffered = buffered.saturating_sub(HEADER_AND_MASK + payload);
     }
 
+    fn lock(&self) -> MutexGuard<'_, (usize, Share)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn add(&self, bytes: usize) -> io::Result<()> {
-        let (buffered, share) = &mut *lock(&self.0);
+        let (buffered, share) = &mut *self.lock();
         *buffered += bytes;
         let more = buffered.saturating_sub(FREE_BYTES + share.bytes());
         if more == 0 || share.try_grow(more) { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }

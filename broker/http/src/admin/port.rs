@@ -25,13 +25,13 @@ pub async fn serve(
     mut listener: TcpListener,
     router: Router,
     tls: Option<Arc<Tls>>,
-    pages: OriginPolicy,
+    origins: OriginPolicy,
     max_connections: usize,
 ) {
-    let (pages, is_open) = (Arc::new(pages), tls.is_none());
+    let (origins, is_plaintext) = (Arc::new(origins), tls.is_none());
     let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let checked = if is_open && is_browser_request(request.headers()) {
-            pages.check_host(request.headers())
+        let checked = if is_plaintext && is_browser_request(request.headers()) {
+            origins.check_host(request.headers())
         } else {
             Ok(())
         };

@@ -9,74 +9,44 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode, Str,
-    messages::alter_partition_reassignments::{
-        AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, KEEP_PINNING, RELEASE,
-        ReassignablePartitionResponse, ReassignableTopicResponse,
-    },
+use alluvium_protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, KEEP_PINNING, RELEASE,
+    ReassignablePartitionResponse, ReassignableTopicResponse,
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
-    topics,
+    operations::cluster::{self, Reassignment},
 };
-use replication::{
-    metadata::MetadataError,
-    placement::{Move, Pinning},
-};
+use replication::placement::Pinning;
 
-/// A partition index and its validation error, if any.
-type Planned = (i32, Option<MetadataError>);
+use super::{alter_configs::outcome, permissions::Guarded};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
-    request: AlterPartitionReassignmentsRequest,
+    context: &Context,
+    mut request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
-    let image = broker.node.metadata();
     let pinning = match request.pinning {
         KEEP_PINNING => Pinning::Keep,
         RELEASE => Pinning::Release,
         _ => Pinning::Pin,
     };
-    let mut moves = Vec::new();
-    let mut planned: Vec<(Str, Vec<Planned>)> = Vec::new();
-    for topic in request.topics {
-        let known = image.topics.get(topic.name.as_str());
-        let partitions = topic.partitions.into_iter().map(|partition| {
-            let Some(known) = known else {
-                return (partition.partition_index, Some(MetadataError::UnknownTopic));
-            };
-            let count = topics::replicas(known, partition.partition_index);
-            let changes = partition.replicas.as_ref().is_some_and(|wanted| wanted.len() != count);
-            if changes && !request.allow_replication_factor_change {
-                let factor = partition.replicas.map_or(0, |wanted| wanted.len());
-                return (
-                    partition.partition_index,
-                    Some(MetadataError::ReplicationFactor { factor, brokers: count }),
-                );
-            }
-            moves.push(Move {
-                topic: known.id,
-                partition: partition.partition_index,
-                to: partition.replicas,
-                pinning,
-            });
-            (partition.partition_index, None)
-        });
-        let partitions = partitions.collect();
-        planned.push((topic.name, partitions));
-    }
-    let mut moved = broker.node.reassign(moves).await.into_iter();
-    let responses = planned.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().map(|(partition_index, refused)| {
-            let refused = refused.or_else(|| moved.next().and_then(Result::err));
-            ReassignablePartitionResponse {
-                partition_index,
-                error_code: refused.as_ref().map_or(ErrorCode::None, HasErrorCode::code).number(),
-                error_message: refused.map(|refused| Str::from(refused.to_string())),
-            }
+    let topics = request.topics.drain(..).map(|topic| {
+        let partitions = topic
+            .partitions
+            .into_iter()
+            .map(|it| Reassignment { partition: it.partition_index, replicas: it.replicas });
+        (topic.name, partitions.collect())
+    });
+    let (topics, allow_change) = (topics.collect(), request.allow_replication_factor_change);
+    let results = match cluster::alter_reassignments(broker, context, &topics, pinning, allow_change).await {
+        Ok(results) => results,
+        Err(code) => return request.refusal(code.number()),
+    };
+    let responses = results.into_iter().map(|(name, partitions)| {
+        let partitions = partitions.into_iter().map(|(partition_index, result)| {
+            let (error_code, error_message) = outcome(result);
+            ReassignablePartitionResponse { partition_index, error_code, error_message }
         });
         ReassignableTopicResponse { name, partitions: partitions.collect() }
     });

@@ -19,7 +19,10 @@ use alluvium_protocol::{
         ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeature, SupportedFeature,
     },
 };
-use alluvium_service::broker::{Broker, Context};
+use alluvium_service::{
+    broker::{Broker, Context},
+    operations::cluster::status,
+};
 use replication::features::{FEATURES, FeatureLevels};
 
 pub async fn handle(
@@ -34,7 +37,7 @@ pub async fn handle(
             ..ApiVersionsResponse::default()
         };
     }
-    let FeatureLevels { epoch, levels } = &*broker.node.metadata().features;
+    let FeatureLevels { epoch, levels } = &*status::feature_levels(broker);
     let supported = FEATURES.iter().map(|feature| SupportedFeature {
         name: Str::from_static(feature.name),
         min_version: 0,

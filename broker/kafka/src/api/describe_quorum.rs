@@ -4,50 +4,39 @@
 use std::sync::Arc;
 
 use alluvium_protocol::{
-    ErrorCode, Str,
+    ErrorCode,
     messages::describe_quorum::{
         DescribeQuorumRequest, DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition,
         QuorumTopic, ReplicaState,
     },
 };
-use alluvium_service::broker::{Broker, Context};
+use alluvium_service::{
+    broker::{Broker, Context},
+    operations::cluster::{self, QuorumMember},
+};
 use replication::metadata::METADATA_TOPIC;
+
+use super::permissions::Guarded;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: DescribeQuorumRequest,
 ) -> DescribeQuorumResponse {
-    let Some(quorum) = broker.node.quorum() else {
-        let error_code = ErrorCode::NotLeaderOrFollower.number();
-        return DescribeQuorumResponse { error_code, ..DescribeQuorumResponse::default() };
-    };
-    let now = broker.clock.now_ms();
-    let state = |voter: bool| {
-        let replicas = quorum.replicas.iter().filter(move |replica| replica.votes == voter);
-        let states = replicas.map(|replica| {
-            let leads = replica.node == broker.config.node_id;
-            let at = |holds: bool| if holds { now } else { -1 };
-            ReplicaState {
-                replica_id: replica.node,
-                replica_directory_id: replica.directory,
-                log_end_offset: replica.log_end,
-                last_fetch_timestamp: at(!leads && broker.node.is_alive(replica.node)),
-                last_caught_up_timestamp: at(replica.log_end >= quorum.high_watermark),
-            }
-        });
-        states.collect::<Vec<_>>()
+    let quorum = match cluster::describe_quorum(broker, context).await {
+        Ok(quorum) => quorum,
+        Err(code) => return request.refusal(code.number()),
     };
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             let known = topic.topic_name.as_str() == METADATA_TOPIC && partition.partition_index == 0;
             match known {
                 true => QuorumPartition {
-                    leader_id: broker.config.node_id,
-                    leader_epoch: quorum.epoch,
+                    leader_id: quorum.leader,
+                    leader_epoch: quorum.leader_epoch,
                     high_watermark: quorum.high_watermark,
-                    current_voters: state(true),
-                    observers: state(false),
+                    current_voters: quorum.voters.iter().map(replica_state).collect(),
+                    observers: quorum.observers.iter().map(replica_state).collect(),
                     ..QuorumPartition::default()
                 },
                 false => QuorumPartition {
@@ -59,22 +48,27 @@ pub(crate) async fn handle(
         });
         QuorumTopic { partitions: partitions.collect(), topic_name: topic.topic_name }
     });
-    let image = broker.node.metadata();
-    let nodes = image.brokers.values().map(|node| QuorumNode {
-        node_id: node.id,
-        listeners: node
-            .endpoints
-            .iter()
-            .map(|(name, host, port)| QuorumListener {
-                name: Str::from(name.as_str()),
-                host: Str::from(host.as_str()),
-                port: *port,
-            })
-            .collect(),
+    let nodes = quorum.endpoints.into_iter().map(|(node_id, endpoints)| {
+        let listeners = endpoints.into_iter().map(|it| QuorumListener {
+            name: it.listener.into(),
+            host: it.host.into(),
+            port: it.port,
+        });
+        QuorumNode { node_id, listeners: listeners.collect() }
     });
     DescribeQuorumResponse {
         topics: topics.collect(),
         nodes: nodes.collect(),
         ..DescribeQuorumResponse::default()
+    }
+}
+
+fn replica_state(member: &QuorumMember) -> ReplicaState {
+    ReplicaState {
+        replica_id: member.node,
+        replica_directory_id: member.directory,
+        log_end_offset: member.log_end_offset,
+        last_fetch_timestamp: member.last_fetch_ms,
+        last_caught_up_timestamp: member.last_caught_up_ms,
     }
 }

@@ -19,113 +19,48 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
-    routing::send_to_controller,
+    operations::cluster::{self, ElectionResult, ElectionType},
 };
-use futures_util::{StreamExt, stream};
-use replication::{Loss, NotElected, NotMoved, UncleanElection, metadata::TopicInfo};
 
-/// Maximum number of concurrent preferred leader elections.
-const MAX_CONCURRENT: usize = 32;
-/// The API version used to forward a request to the controller. It must support tagged fields.
-const FORWARDED_VERSION: i16 = 2;
+use super::{alter_configs::outcome, permissions::Guarded};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
-    let kind = request.election_type;
-    if ![PREFERRED, UNCLEAN, UNCLEAN_PREVIEW].contains(&kind) {
-        let error_code = ErrorCode::InvalidRequest.number();
-        return ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() };
-    }
+    let election_type = match request.election_type {
+        PREFERRED => Some(ElectionType::Preferred),
+        UNCLEAN => Some(ElectionType::Unclean),
+        UNCLEAN_PREVIEW => Some(ElectionType::UncleanPreview),
+        _ => None,
+    };
+    let topics = request
+        .topic_partitions
+        .as_ref()
+        .map(|topics| topics.iter().map(|it| (it.topic.clone(), it.partitions.clone())).collect());
     let timeout = Duration::from_millis(request.timeout_ms.max(1000).unsigned_abs().into());
-    if kind != PREFERRED
-        && !context.is_forwarded
-        && broker.node.deciding().await.is_none()
-        && let Ok(response) = send_to_controller(broker, &request, FORWARDED_VERSION, timeout).await
-    {
-        return response;
-    }
-    let image = broker.node.metadata();
-    let all = request.topic_partitions.is_none();
-    let asked: Vec<(Str, Vec<i32>)> = match request.topic_partitions {
-        Some(topics) => topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect(),
-        None => image
-            .topics
-            .values()
-            .map(|it| (Str::from(&*it.name), (0..it.partitions.len() as i32).collect()))
-            .collect(),
+    let results = match cluster::elect_leaders(broker, context, election_type, topics, timeout).await {
+        Ok(results) => results,
+        Err(code @ ErrorCode::InvalidRequest) => {
+            return ElectLeadersResponse { error_code: code.number(), ..Default::default() };
+        }
+        Err(code) => return request.refusal(code.number()),
     };
-    let partitions = asked.iter().flat_map(|(name, indexes)| {
-        let topic = image.topics.get(name.as_str());
-        indexes.iter().map(move |index| (topic.cloned(), *index))
-    });
-    let partitions: Vec<_> = partitions.collect();
-    let results: Vec<_> = if kind == PREFERRED {
-        stream::iter(partitions)
-            .map(|(topic, index)| elect_preferred(broker, topic, index))
-            .buffered(MAX_CONCURRENT)
-            .collect()
-            .await
-    } else {
-        let ids =
-            partitions.into_iter().map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
-        let elections = broker.node.elect_unclean(ids.collect(), kind == UNCLEAN_PREVIEW).await;
-        elections.into_iter().map(unclean_result).collect()
-    };
-    let mut results = results.into_iter();
-    let topics = asked.into_iter().filter_map(|(topic, indexes)| {
-        let of_topic = indexes.into_iter().zip(results.by_ref());
-        let of_topic = of_topic.map(|(partition_id, result)| PartitionResult { partition_id, ..result });
-        let partition_result: Vec<_> =
-            of_topic.filter(|it| !all || it.error_code != ErrorCode::ElectionNotNeeded.number()).collect();
-        (!all || !partition_result.is_empty()).then_some(ReplicaElectionResult { topic, partition_result })
+    let topics = results.into_iter().map(|(topic, partitions)| ReplicaElectionResult {
+        topic,
+        partition_result: partitions.into_iter().map(partition_result).collect(),
     });
     ElectLeadersResponse { replica_election_results: topics.collect(), ..ElectLeadersResponse::default() }
 }
 
-async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partition: i32) -> PartitionResult {
-    let preferred =
-        topic.as_ref().and_then(|it| it.partitions.get(usize::try_from(partition).ok()?)?.first());
-    let Some((topic, preferred)) = topic.as_ref().zip(preferred) else {
-        return failed(ErrorCode::UnknownTopicOrPartition, "there is no such partition");
-    };
-    match broker.node.move_leader(topic, partition, *preferred).await {
-        Ok(()) => PartitionResult { error_message: None, ..PartitionResult::default() },
-        Err(NotMoved::LeadsAlready) => {
-            failed(ErrorCode::ElectionNotNeeded, "the preferred replica is already the leader")
-        }
-        Err(NotMoved::CannotLead) => {
-            failed(ErrorCode::PreferredLeaderNotAvailable, "the preferred replica is down or not in sync")
-        }
+fn partition_result((partition_id, result): (i32, ElectionResult)) -> PartitionResult {
+    let mut partition = PartitionResult { partition_id, ..PartitionResult::default() };
+    if let Ok(Some(election)) = &result {
+        partition.new_leader = election.node;
+        partition.end_offset = election.end_offset;
+        partition.loss = Str::from_static(cluster::loss_name(election.loss));
     }
-}
-
-fn unclean_result(election: Result<UncleanElection, NotElected>) -> PartitionResult {
-    match election {
-        Ok(UncleanElection { node, end_offset, loss }) => PartitionResult {
-            error_message: None,
-            new_leader: node,
-            end_offset,
-            loss: Str::from_static(match loss {
-                Loss::None => "none",
-                Loss::Possible => "possible",
-                Loss::All => "all",
-            }),
-            ..PartitionResult::default()
-        },
-        Err(error @ NotElected::NotNeeded) => failed(ErrorCode::ElectionNotNeeded, &error.to_string()),
-        Err(NotElected::Unavailable(reason)) => failed(ErrorCode::EligibleLeadersNotAvailable, &reason),
-        Err(NotElected::Metadata(error)) => failed(error.code(), &error.to_string()),
-    }
-}
-
-fn failed(code: ErrorCode, message: &str) -> PartitionResult {
-    PartitionResult {
-        error_code: code.number(),
-        error_message: Some(Str::from(message)),
-        ..PartitionResult::default()
-    }
+    (partition.error_code, partition.error_message) = outcome(result.map(drop));
+    partition
 }

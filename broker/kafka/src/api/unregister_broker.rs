@@ -5,30 +5,23 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode,
-    messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse},
-};
+use alluvium_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 use alluvium_service::{
     broker::{Broker, Context},
-    error::ServiceError,
+    operations::cluster,
 };
 
-use super::alter_configs::{outcome, set_state};
+use super::{alter_configs::outcome, permissions::Guarded};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: UnregisterBrokerRequest,
 ) -> UnregisterBrokerResponse {
-    let known = broker.node.metadata().brokers.contains_key(&request.broker_id);
-    let left = match known {
-        true => set_state(broker, request.broker_id, "leaves").await,
-        false => {
-            let reason = format!("there is no broker {}", request.broker_id);
-            Err(ServiceError::new(ErrorCode::BrokerIdNotRegistered, reason))
-        }
+    let result = match cluster::unregister_broker(broker, context, request.broker_id).await {
+        Ok(result) => result,
+        Err(code) => return request.refusal(code.number()),
     };
-    let (error_code, error_message) = outcome(left);
+    let (error_code, error_message) = outcome(result);
     UnregisterBrokerResponse { error_code, error_message, ..UnregisterBrokerResponse::default() }
 }

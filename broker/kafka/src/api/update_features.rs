@@ -4,58 +4,40 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode,
-    messages::update_features::{
-        FeatureUpdate, UpdateFeaturesRequest, UpdateFeaturesResponse, UpdatedFeature,
-    },
+use alluvium_protocol::messages::update_features::{
+    UpdateFeaturesRequest, UpdateFeaturesResponse, UpdatedFeature,
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::ServiceError,
+    operations::cluster::{self, FeatureUpdate},
 };
-use replication::features::FeatureChange;
 
-use super::alter_configs::outcome;
-
-/// Values of the `upgrade_type` field.
-const UPGRADE: i8 = 1;
-const SAFE_DOWNGRADE: i8 = 2;
-const UNSAFE_DOWNGRADE: i8 = 3;
+use super::{alter_configs::outcome, permissions::Guarded};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: UpdateFeaturesRequest,
 ) -> UpdateFeaturesResponse {
-    let changes = request.feature_updates.iter().map(|update| change(update, context.version));
-    let changed = match changes.collect::<Result<Vec<_>, _>>() {
-        Ok(changes) if changes.is_empty() => {
-            Err(ServiceError::new(ErrorCode::InvalidRequest, "the request contains no feature updates"))
-        }
-        Ok(changes) => {
-            broker.node.change_features(changes, request.validate_only).await.map_err(ServiceError::from)
-        }
-        Err(refused) => Err(refused),
+    let updates = request.feature_updates.iter().map(|update| FeatureUpdate {
+        name: update.feature.clone(),
+        level: update.max_version_level,
+        upgrade_type: match context.version {
+            0 if update.allow_downgrade => FeatureUpdate::SAFE_DOWNGRADE,
+            0 => FeatureUpdate::UPGRADE,
+            _ => update.upgrade_type,
+        },
+    });
+    let updates: Vec<_> = updates.collect();
+    let result = match cluster::update_features(broker, context, &updates, request.validate_only).await {
+        Ok(result) => result,
+        Err(code) => return request.refusal(code.number()),
     };
-    let (error_code, error_message) = outcome(changed);
-    let results = request.feature_updates.into_iter().map(|FeatureUpdate { feature, .. }| UpdatedFeature {
-        feature,
+    let (error_code, error_message) = outcome(result);
+    let results = updates.into_iter().map(|update| UpdatedFeature {
+        feature: update.name,
         error_code,
         error_message: error_message.clone(),
     });
     UpdateFeaturesResponse { error_code, results: results.collect(), error_message, ..Default::default() }
-}
-
-fn change(update: &FeatureUpdate, version: i16) -> Result<FeatureChange, ServiceError> {
-    let lowers = match (version, update.upgrade_type) {
-        (0, _) => update.allow_downgrade,
-        (_, UPGRADE) => false,
-        (_, SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) => true,
-        (_, other) => {
-            let reason = format!("feature '{}': unknown upgrade type {other}", update.feature);
-            return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
-        }
-    };
-    Ok(FeatureChange { name: update.feature.to_string(), level: update.max_version_level, lowers })
 }
