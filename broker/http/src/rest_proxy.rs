@@ -8,7 +8,10 @@ use alluvium_formats::records::{
     json_text::canonical_with_numbers,
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_service::error::ServiceError;
+use alluvium_service::{
+    error::ServiceError,
+    operations::{configs, topics},
+};
 use axum::{
     Extension, Json, Router,
     extract::Path,
@@ -30,7 +33,7 @@ use super::{
     failure::Detail,
     producing::{append, producer_id},
     settings,
-    topics::{Partition, find, metadata, partition_of, partitions_of},
+    topics::{Partition, find, partition_of, partitions_of},
 };
 use crate::{admin::pages::text, failure::HttpError};
 
@@ -85,8 +88,8 @@ impl<'a, T: std::str::FromStr> Deserialize<'a> for Number<T> {
 struct Rejection(ServiceError, Detail);
 
 impl<T: Into<ServiceError>> From<T> for Rejection {
-    fn from(refused: T) -> Self {
-        Self(refused.into(), Detail(1))
+    fn from(error: T) -> Self {
+        Self(error.into(), Detail(1))
     }
 }
 
@@ -96,8 +99,8 @@ impl IntoResponse for Rejection {
     }
 }
 
-fn no_partition(refused: ServiceError) -> Rejection {
-    Rejection(refused, Detail(2))
+fn no_partition(error: ServiceError) -> Rejection {
+    Rejection(error, Detail(2))
 }
 
 /// The embedded format: how keys and values are encoded in JSON.
@@ -181,13 +184,13 @@ fn partition_json(partition: Partition) -> Value {
 
 async fn brokers(user: User) -> Reply<Value> {
     Ok(Json(
-        json!({"brokers": Value::from_iter(metadata(&user, None, false).await?.brokers.iter().map(|it| it.node_id))}),
+        json!({"brokers": Value::from_iter(topics::list(&user).await?.brokers.iter().map(|it| it.node_id))}),
     ))
 }
 
 async fn topics(user: User) -> Reply<Value> {
     Ok(Json(
-        metadata(&user, None, false)
+        topics::list(&user)
             .await?
             .topics
             .iter()
@@ -198,7 +201,7 @@ async fn topics(user: User) -> Reply<Value> {
 }
 
 async fn topic(user: User, Path(name): Path<String>) -> Reply<Value> {
-    let Json(all) = settings::show(&user, settings::TOPIC, &name).await?;
+    let Json(all) = settings::show(&user, configs::TOPIC, &name).await?;
     let configs: Map<_, _> = all.settings.into_iter().map(|it| (it.name, it.value.into())).collect();
     Ok(Json(json!({"name": name, "configs": configs, "partitions": *partitions(user, Path(name)).await?})))
 }
@@ -240,11 +243,11 @@ async fn produce(
     let Some(format) =
         formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
     else {
-        let refused = ServiceError::invalid(format!(
+        let error = ServiceError::invalid(format!(
             "Content-Type must be {}",
             formats.map(Format::content_type).join(" or ")
         ));
-        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, HttpError(refused)).into_response());
+        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, HttpError(error)).into_response());
     };
     let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
         |(at, NewRecord { key, value, partition })| {

@@ -2,14 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_protocol::{
-    Str,
-    messages::{
-        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
-        incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
-    },
+use alluvium_service::{
+    error::ServiceError,
+    operations::configs::{self, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
 };
-use alluvium_service::{caller::only, error::ServiceError};
 use axum::{Json, extract::Path};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -17,11 +13,6 @@ use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
-
-/// Kafka's config resource type IDs, and the `ConfigSource` IDs of topic and group overrides.
-pub(super) const TOPIC: i8 = 2;
-const GROUP: i8 = 32;
-const OVERRIDE_SOURCES: [i8; 2] = [1, 8];
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
@@ -52,7 +43,7 @@ struct Changes(Values);
 /// their size in memory.
 pub(super) type Values = BTreeMap<String, Box<RawValue>>;
 
-pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, ServiceError> {
+pub(super) fn values_of(values: Values) -> Result<ConfigValues, ServiceError> {
     let pair = |(name, json): (String, Box<RawValue>)| {
         let value = match json.get() {
             "null" => None,
@@ -68,39 +59,19 @@ pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, Servi
     values.into_iter().map(pair).collect()
 }
 
-pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Settings> {
-    let resources =
-        vec![DescribeConfigsResource { resource_type, resource_name: name.into(), configuration_keys: None }];
-    let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
-    let described = only(user.ask(None, &request, 4).await?.results)?;
-    ServiceError::check(described.error_code, described.error_message.as_deref())?;
-    let settings = described.configs.into_iter().map(|it| Setting {
+pub(super) async fn show(user: &User, kind: ResourceKind, name: &str) -> Reply<Settings> {
+    let settings = configs::describe(user, kind, name).await?.into_iter().map(|it| Setting {
         name: it.name.to_string(),
         value: it.value.unwrap_or_default().to_string(),
-        set: OVERRIDE_SOURCES.contains(&it.config_source),
+        set: matches!(it.source, Source::Topic | Source::Group),
         meaning: it.documentation.unwrap_or_default().to_string(),
     });
     Ok(Json(Settings { settings: settings.collect() }))
 }
 
-async fn change(user: &User, resource_type: i8, name: &str, Changes(changes): Changes) -> Reply<Settings> {
-    let change = |(name, value): (Str, Option<Str>)| AlterableConfig {
-        name,
-        config_operation: value.is_none().into(),
-        value,
-    };
-    let resources = vec![AlterConfigsResource {
-        resource_type,
-        resource_name: name.into(),
-        configs: values_of(changes)?.into_iter().map(change).collect(),
-    }];
-    let altered = only(
-        user.ask(None, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1)
-            .await?
-            .responses,
-    )?;
-    ServiceError::check(altered.error_code, altered.error_message.as_deref())?;
-    show(user, resource_type, name).await
+async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): Changes) -> Reply<Settings> {
+    configs::alter(user, kind, name, values_of(changes)?).await?;
+    show(user, kind, name).await
 }
 
 /// Show a topic's settings

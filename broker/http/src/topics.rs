@@ -1,22 +1,11 @@
 //! Endpoints for topics and cluster health.
 
-use std::{collections::HashSet, sync::Arc};
-
-use alluvium_protocol::{
-    ErrorCode,
-    messages::{
-        create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest},
-        delete_topics::DeleteTopicsRequest,
-        metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse},
-    },
-};
+use alluvium_protocol::ErrorCode;
+pub(super) use alluvium_service::operations::topics::find;
 use alluvium_service::{
-    access::AccessCheck,
-    caller::{Caller, END, START, only},
+    caller::{Caller, END, START},
     error::ServiceError,
-    health,
-    health::Check,
-    partitions,
+    operations::topics::{self, Check, TopicSpec},
 };
 use axum::{Json, extract::Path, http::StatusCode};
 use replication::PartitionName;
@@ -38,28 +27,8 @@ pub(super) fn routes() -> OpenApiRouter {
         .routes(routes!(describe_cluster))
 }
 
-/// Looks up a topic, requiring DESCRIBE on it. With `creates`, a missing topic is auto-created as it would be for a
-/// Kafka producer.
-pub(super) async fn find(
-    caller: &Caller,
-    name: &str,
-    creates: bool,
-) -> Result<Arc<partitions::Topic>, ServiceError> {
-    let about = |refused: ServiceError| refused.of(format_args!("topic '{name:.250}'"));
-    AccessCheck::new(&caller.broker, &caller.context).describes(name).map_err(|code| about(code.into()))?;
-    if creates && caller.broker.partitions.topic(name).is_none() {
-        ServiceError::check(only(metadata(caller, Some(name), true).await?.topics)?.error_code, None)
-            .map_err(about)?;
-    }
-    caller
-        .broker
-        .partitions
-        .topic(name)
-        .ok_or_else(|| about(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic")))
-}
-
 /// Returns `index` if the topic has that partition.
-pub(super) fn partition_of(topic: &partitions::Topic, index: i32) -> Result<i32, ServiceError> {
+pub(super) fn partition_of(topic: &topics::Topic, index: i32) -> Result<i32, ServiceError> {
     match topic.info.partitions.len() as i32 {
         count if (0..count).contains(&index) => Ok(index),
         count => Err(ServiceError::new(
@@ -67,16 +36,6 @@ pub(super) fn partition_of(topic: &partitions::Topic, index: i32) -> Result<i32,
             format!("topic '{}' has partitions 0 to {}, not {index}", topic.info.name, count - 1),
         )),
     }
-}
-
-pub(super) async fn metadata(
-    caller: &Caller,
-    topic: Option<&str>,
-    allow_auto_topic_creation: bool,
-) -> Result<MetadataResponse, ServiceError> {
-    let topics =
-        topic.map(|name| vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
-    caller.ask(None, &MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() }, 12).await
 }
 
 #[derive(Serialize, ToSchema)]
@@ -97,10 +56,10 @@ struct ListedTopic {
 #[utoipa::path(get, path = "/v1/topics",
     responses((status = 200, body = Topics), (status = "default", body = Failure)))]
 async fn list_topics(user: User) -> Reply<Topics> {
-    let topics = metadata(&user, None, false).await?.topics.into_iter().map(|topic| ListedTopic {
+    let topics = topics::list(&user).await?.topics.into_iter().map(|topic| ListedTopic {
         name: topic.name.unwrap_or_default().to_string(),
         partitions: topic.partitions.len(),
-        replicas: topic.partitions.first().map_or(0, |first| first.replica_nodes.len()),
+        replicas: topic.partitions.first().map_or(0, |first| first.replicas.len()),
         internal: topic.is_internal,
     });
     Ok(Json(Topics { topics: topics.collect() }))
@@ -122,18 +81,14 @@ struct NewTopic {
 #[utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
     responses((status = 201, body = Topic), (status = "default", body = Failure)))]
 async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCode, Json<Topic>), HttpError> {
-    let setting = |(name, value)| CreatableTopicConfig { name, value };
-    let topic = CreatableTopic {
+    let topic = TopicSpec {
         name: new.name.as_str().into(),
         num_partitions: new.partitions.unwrap_or(-1),
         replication_factor: new.replicas.unwrap_or(-1),
         assignments: Vec::new(),
-        configs: values_of(new.settings)?.into_iter().map(setting).collect(),
+        configs: values_of(new.settings)?,
     };
-    let created = only(
-        user.ask(None, &CreateTopicsRequest { topics: vec![topic], ..Default::default() }, 7).await?.topics,
-    )?;
-    ServiceError::check(created.error_code, created.error_message.as_deref())?;
+    topics::create(&user, topic).await?;
     // Ignore errors: a user with CREATE permission may lack DESCRIBE.
     let partitions = partitions_of(&user, &new.name).await.unwrap_or_default();
     Ok((StatusCode::CREATED, Json(Topic { name: new.name, partitions })))
@@ -160,16 +115,16 @@ pub(super) struct Partition {
 
 pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
     let topic = find(caller, name, false).await?;
-    let all = only(metadata(caller, Some(name), false).await?.topics)?.partitions;
+    let all = topics::describe(caller, name, false).await?.partitions;
     let offsets = |end| caller.offsets(&topic.info, (0..all.len() as i32).collect(), end, false);
     let (starts, ends) = (offsets(START).await, offsets(END).await);
     let partitions = all.into_iter().map(|it| Partition {
-        partition: it.partition_index,
-        leader: it.leader_id,
-        replicas: it.replica_nodes,
-        in_sync: it.isr_nodes,
-        start: starts.get(&it.partition_index).copied(),
-        end: ends.get(&it.partition_index).copied(),
+        partition: it.index,
+        leader: it.leader.unwrap_or(-1),
+        replicas: it.replicas,
+        in_sync: it.in_sync,
+        start: starts.get(&it.index).copied(),
+        end: ends.get(&it.index).copied(),
     });
     Ok(partitions.collect())
 }
@@ -185,17 +140,8 @@ async fn describe_topic(user: User, Path(topic): Path<String>) -> Reply<Topic> {
 #[utoipa::path(delete, path = "/v1/topics/{topic}",
     responses((status = 204), (status = "default", body = Failure)))]
 async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCode, HttpError> {
-    if find(&user, &topic, false).await?.is_internal() {
-        return Err(
-            ServiceError::new(ErrorCode::PolicyViolation, format!("topic '{topic}' is internal")).into()
-        );
-    }
-    let request =
-        DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: 60_000, topics: Vec::new() };
-    let deleted = only(user.ask(None, &request, 5).await?.responses)?;
-    ServiceError::check(deleted.error_code, deleted.error_message.as_deref())
-        .map(|()| StatusCode::NO_CONTENT)
-        .map_err(HttpError)
+    topics::delete(&user, &topic).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Serialize, ToSchema)]
@@ -230,36 +176,24 @@ struct Node {
 #[utoipa::path(get, path = "/v1/cluster",
     responses((status = 200, body = Cluster), (status = "default", body = Failure)))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {
-    let (metadata, image) = (metadata(&user, None, false).await?, user.broker.node.metadata());
-    let assessment = health::assess(&user.broker).await;
-    let partitions = || metadata.topics.iter().flat_map(|topic| &topic.partitions);
-    let nodes = image.brokers.values().map(|info| Node {
-        id: info.id,
-        address: user
-            .broker
-            .reached(info, user.context.listener)
-            .map(|(host, port)| format!("{host}:{port}")),
-        rack: info.rack.clone(),
-        alive: user.broker.node.is_alive(info.id),
-        state: health::state(&user.broker, &image, info.id),
-        controller: assessment.controller == Some(info.id),
-        leaders: partitions().filter(|it| it.leader_id == info.id).count(),
-        replicas: partitions().filter(|it| it.replica_nodes.contains(&info.id)).count(),
+    let status = topics::cluster_status(&user).await?;
+    let nodes = status.nodes.into_iter().map(|node| Node {
+        id: node.id,
+        address: node.address.map(|(host, port)| format!("{host}:{port}")),
+        rack: node.rack,
+        alive: node.is_alive,
+        state: node.state,
+        controller: status.controller == Some(node.id),
+        leaders: node.leaders,
+        replicas: node.replicas,
     });
-    let visible: HashSet<&str> = metadata.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
-    let names = |partitions: &[PartitionName]| {
-        let shown = partitions.iter().filter(|(topic, _)| visible.contains(&**topic));
-        shown.map(|(topic, index)| format!("{topic}-{index}")).collect()
-    };
+    let name = |(topic, index): &PartitionName| format!("{topic}-{index}");
     Ok(Json(Cluster {
-        id: image.cluster_id.clone(),
-        healthy: assessment.is_healthy(),
-        problems: health::checks(&assessment, |topic| visible.contains(topic))
-            .iter()
-            .filter_map(Check::failure)
-            .collect(),
+        id: status.id,
+        healthy: status.is_healthy,
+        problems: status.checks.iter().filter_map(Check::failure).collect(),
         nodes: nodes.collect(),
-        leaderless: names(&assessment.offline),
-        under_replicated: names(&assessment.under_replicated),
+        leaderless: status.offline.iter().map(name).collect(),
+        under_replicated: status.under_replicated.iter().map(name).collect(),
     }))
 }

@@ -63,12 +63,12 @@ pub fn creation_error(name: &str) -> Option<String> {
 }
 
 /// The default replication factor, if there are enough brokers.
-const USUAL_REPLICAS: usize = 3;
+const DEFAULT_REPLICAS: usize = 3;
 
 /// The replication factor for a topic that is created without one.
 pub fn default_factor(broker: &Broker) -> i16 {
     let brokers = broker.node.metadata().takers().len();
-    broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, USUAL_REPLICAS) as i16)
+    broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, DEFAULT_REPLICAS) as i16)
 }
 
 /// A partition's replica count, excluding replicas that a reassignment is removing.
@@ -96,8 +96,8 @@ pub fn place(
         return Err(MetadataError::ReplicationFactor { factor, brokers: brokers.len() });
     }
     let replicas = |partition: usize| {
-        let in_turn = brokers.iter().cycle().skip((first + partition) % brokers.len().max(1));
-        by_racks(in_turn.take(brokers.len())).take(factor).map(|(node, _)| *node).collect()
+        let rotated = brokers.iter().cycle().skip((first + partition) % brokers.len().max(1));
+        by_racks(rotated.take(brokers.len())).take(factor).map(|(node, _)| *node).collect()
     };
     Ok((0..usize::try_from(partitions).unwrap_or(0)).map(replicas).collect())
 }
@@ -113,13 +113,13 @@ fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<I
 }
 
 /// The candidate brokers for new replicas, interleaved by rack. Only live brokers are used if there are enough of them.
-pub fn takers(broker: &Broker, factor: i16) -> Vec<Candidate> {
+pub fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let image = broker.node.metadata();
     let all: Vec<Candidate> =
         image.takers().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
-    let living = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
-    match usize::try_from(factor).is_ok_and(|factor| factor <= living().count()) {
-        true => by_racks(living()).cloned().collect(),
+    let live = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
+    match usize::try_from(factor).is_ok_and(|factor| factor <= live().count()) {
+        true => by_racks(live()).cloned().collect(),
         false => by_racks(all.iter()).cloned().collect(),
     }
 }
@@ -130,10 +130,10 @@ pub async fn create_within_limits(
     topics: Vec<NewTopic>,
     validate_only: bool,
 ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
-    let _turn = broker.creations.lock().await;
+    let _guard = broker.creations.lock().await;
     let partitions: usize = topics.iter().map(|new| new.partitions.len()).sum();
     let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
-    match allow(broker, partitions, is_offsets) {
+    match check_limits(broker, partitions, is_offsets) {
         Ok(()) => broker.node.create_topics(topics, validate_only).await,
         Err(limit) => topics.iter().map(|_| Err(limit.clone())).collect(),
     }
@@ -151,22 +151,22 @@ pub async fn add_partitions_within_limits(
     added: Vec<Vec<i32>>,
     is_pinned: bool,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
-    let _turn = broker.creations.lock().await;
-    allow(broker, added.len(), false)?;
+    let _guard = broker.creations.lock().await;
+    check_limits(broker, added.len(), false)?;
     broker.node.add_partitions(topic, total, added, is_pinned).await
 }
 
 /// Checks that the OS resource limits allow this many more partitions. User topics must leave capacity for the offsets
 /// topic.
-fn allow(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<(), MetadataError> {
+fn check_limits(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<(), MetadataError> {
     let open = broker.node.partition_count() as u64;
-    let kept = match is_offsets || broker.node.metadata().topics.contains_key(CONSUMER_OFFSETS) {
+    let reserved = match is_offsets || broker.node.metadata().topics.contains_key(CONSUMER_OFFSETS) {
         true => 0,
         false => {
             broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
         }
     };
-    broker.limits.allow_partitions(open + kept, partitions as u64).map_err(MetadataError::Limit)
+    broker.limits.allow_partitions(open + reserved, partitions as u64).map_err(MetadataError::Limit)
 }
 
 /// The configuration of the offsets and transaction state topics, as in Kafka.
@@ -182,7 +182,7 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
     let image = broker.node.metadata();
     let brokers = image.takers();
     // Cap Kafka's default replication factor of 3 at the broker count, so that groups work on a single broker.
-    let coordinators = brokers.len().clamp(1, USUAL_REPLICAS) as i16;
+    let coordinators = brokers.len().clamp(1, DEFAULT_REPLICAS) as i16;
     let config = &broker.config;
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
@@ -192,7 +192,7 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
     if !broker.node.decides() {
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
-    let placed = place(&takers(broker, factor), image.topics.len(), partitions, factor)?;
+    let placed = place(&candidates(broker, factor), image.topics.len(), partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };
@@ -208,9 +208,9 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
 }
 
 /// How long to wait for the controller to create a topic.
-const CREATION_WAIT: Duration = Duration::from_secs(30);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks the controller to create a topic, and waits until it appears in the local metadata.
+/// Creates a topic on the controller, and waits until it appears in the local metadata.
 async fn create_via_controller(
     broker: &Broker,
     name: &str,
@@ -232,17 +232,17 @@ async fn create_via_controller(
     };
     let request = CreateTopicsRequest {
         topics: vec![topic],
-        timeout_ms: CREATION_WAIT.as_millis() as i32,
+        timeout_ms: CREATION_TIMEOUT.as_millis() as i32,
         validate_only: false,
     };
-    let response = send_to_controller(broker, &request, VERSION, CREATION_WAIT).await?;
-    let lost = || MetadataError::Replication(ReplicationError::NotLeader);
-    let result = response.topics.into_iter().next().ok_or_else(lost)?;
+    let response = send_to_controller(broker, &request, VERSION, CREATION_TIMEOUT).await?;
+    let unavailable = || MetadataError::Replication(ReplicationError::NotLeader);
+    let result = response.topics.into_iter().next().ok_or_else(unavailable)?;
     let exists = ErrorCode::TopicAlreadyExists.number();
     if result.error_code != 0 && result.error_code != exists {
         let reason = result.error_message.unwrap_or_default();
         return match ErrorCode::from_number(result.error_code) {
-            Some(code) if code.is_retriable() => Err(lost()),
+            Some(code) if code.is_retriable() => Err(unavailable()),
             _ => Err(MetadataError::Limit(reason.to_string())),
         };
     }
@@ -254,7 +254,7 @@ async fn create_via_controller(
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(CREATION_WAIT, known).await.map_err(|_| lost())
+    tokio::time::timeout(CREATION_TIMEOUT, known).await.map_err(|_| unavailable())
 }
 
 #[cfg(test)]

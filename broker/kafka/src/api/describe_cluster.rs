@@ -17,12 +17,9 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::AccessCheck,
     broker::{Broker, Context},
-    health,
+    operations::topics::{self, ClusterQuery},
 };
-
-use super::metadata;
 
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
@@ -32,66 +29,45 @@ pub(crate) async fn handle(
     context: &Context,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
-    let refused = match request.endpoint_type {
+    let rejection = match request.endpoint_type {
         BROKERS => None,
         CONTROLLERS => {
             Some((ErrorCode::MismatchedEndpointType, "this is a broker, not a controller".to_owned()))
         }
         other => Some((ErrorCode::UnsupportedEndpointType, format!("unsupported endpoint type {other}"))),
     };
-    if let Some((error, message)) = refused {
+    if let Some((error, message)) = rejection {
         return DescribeClusterResponse {
             error_code: error.number(),
             error_message: Some(Str::from(message)),
             ..DescribeClusterResponse::default()
         };
     }
-    let image = broker.node.metadata();
-    let listed = metadata::brokers(broker, &image, context);
-    let mut brokers: Vec<_> = listed.into_iter().map(|it| (it.node_id, it.host, it.port, it.rack)).collect();
-    if request.include_fenced_brokers {
-        let missing = image.brokers.values().filter(|it| brokers.iter().all(|(id, ..)| *id != it.id));
-        let missing = missing.filter(|it| !broker.node.is_alive(it.id)).map(|it| {
-            let (host, port) = broker.reached(it, context.listener).unwrap_or((Str::default(), -1));
-            (it.id, host, port, it.rack.as_deref().map(Str::from))
-        });
-        brokers.extend(missing.collect::<Vec<_>>());
-        brokers.sort_by_key(|(id, ..)| *id);
-    }
-    let brokers = brokers.into_iter().map(|(broker_id, host, port, rack)| DescribeClusterBroker {
-        broker_id,
-        host,
-        port,
-        rack,
-        is_fenced: request.include_fenced_brokers && !broker.node.is_alive(broker_id),
-        state: Str::from_static(if request.include_health {
-            health::state(broker, &image, broker_id)
-        } else {
-            ""
-        }),
+    let query = ClusterQuery {
+        include_fenced: request.include_fenced_brokers,
+        include_health: request.include_health,
+        include_operations: request.include_cluster_authorized_operations,
+    };
+    let cluster = topics::describe_cluster(broker, context, query).await;
+    let brokers = cluster.brokers.into_iter().map(|it| DescribeClusterBroker {
+        broker_id: it.address.node_id,
+        host: it.address.host,
+        port: it.address.port,
+        rack: it.address.rack,
+        is_fenced: it.is_fenced,
+        state: Str::from_static(it.state.unwrap_or_default()),
     });
-    let brokers = brokers.collect();
-    let mut checks = Vec::new();
-    if request.include_health {
-        let (assessment, access) = (health::assess(broker).await, AccessCheck::new(broker, context));
-        checks.extend(health::checks(&assessment, |topic| access.sees(topic)).into_iter().map(|check| {
-            HealthCheck {
-                name: Str::from_static(check.name),
-                failures: i32::try_from(check.failures).unwrap_or(i32::MAX),
-                first: check.first.into_iter().map(Str::from).collect(),
-            }
-        }));
-    }
+    let health = cluster.health.into_iter().map(|check| HealthCheck {
+        name: Str::from_static(check.name),
+        failures: i32::try_from(check.failures).unwrap_or(i32::MAX),
+        first: check.first.into_iter().map(Str::from).collect(),
+    });
     DescribeClusterResponse {
-        cluster_id: Str::from(image.cluster_id.as_str()),
-        controller_id: broker.node.active_controller().unwrap_or(-1),
-        brokers,
-        health: checks,
-        cluster_authorized_operations: if request.include_cluster_authorized_operations {
-            metadata::CLUSTER_OPERATIONS
-        } else {
-            OPERATIONS_NOT_ASKED
-        },
+        cluster_id: cluster.id,
+        controller_id: cluster.controller.unwrap_or(-1),
+        brokers: brokers.collect(),
+        health: health.collect(),
+        cluster_authorized_operations: cluster.authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
         ..DescribeClusterResponse::default()
     }
 }

@@ -6,50 +6,32 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode, Str,
-    messages::list_config_resources::{
-        ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
-    },
+use alluvium_protocol::messages::list_config_resources::{
+    ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
-use alluvium_service::broker::{Broker, Context};
+use alluvium_service::{
+    broker::{Broker, Context},
+    operations::configs::{self, CLIENT_METRICS, ResourceKind},
+};
 
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
-const BROKER_LOGGER: i8 = 8;
-const CLIENT_METRICS: i8 = 16;
-const GROUP: i8 = 32;
+use super::permissions::Guarded;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {
-    let known: &[i8] = match context.version {
-        0 => &[CLIENT_METRICS],
-        _ => &[TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP],
+    let kinds = match context.version {
+        0 => vec![CLIENT_METRICS],
+        _ => request.resource_types.iter().copied().map(ResourceKind).collect(),
     };
-    if request.resource_types.iter().any(|wanted| !known.contains(wanted)) {
-        let error_code = ErrorCode::UnsupportedVersion.number();
-        return ListConfigResourcesResponse { error_code, ..ListConfigResourcesResponse::default() };
+    match configs::list_resources(broker, context, &kinds) {
+        Ok(resources) => {
+            let resources = resources
+                .into_iter()
+                .map(|it| ConfigResource { resource_name: it.name, resource_type: it.kind.0 });
+            ListConfigResourcesResponse { config_resources: resources.collect(), ..Default::default() }
+        }
+        Err(code) => request.refusal(code.number()),
     }
-    let wanted = |kind: i8| {
-        known.contains(&kind) && (request.resource_types.is_empty() || request.resource_types.contains(&kind))
-    };
-    let image = broker.node.metadata();
-    let mut config_resources = Vec::new();
-    if wanted(BROKER) {
-        config_resources.extend(image.brokers.keys().map(|id| resource(BROKER, id.to_string().into())));
-    }
-    if wanted(GROUP) {
-        config_resources.extend(image.group_configs.keys().map(|name| resource(GROUP, name.as_str().into())));
-    }
-    if wanted(TOPIC) {
-        config_resources.extend(image.topics.keys().map(|name| resource(TOPIC, Str::from(&**name))));
-    }
-    ListConfigResourcesResponse { config_resources, ..ListConfigResourcesResponse::default() }
-}
-
-fn resource(resource_type: i8, resource_name: Str) -> ConfigResource {
-    ConfigResource { resource_name, resource_type }
 }

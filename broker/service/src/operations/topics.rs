@@ -1,1 +1,66 @@
+//! Topic and cluster metadata, and the creation and deletion of topics, partitions and records.
+//!
+//! An operation on several topics returns the denied ones last. Their errors have an empty message.
 
+pub(super) mod batch;
+mod cluster;
+mod create;
+mod create_partitions;
+mod delete;
+mod delete_records;
+mod metadata;
+mod mutation;
+mod pagination;
+mod remote;
+
+use std::sync::Arc;
+
+use alluvium_protocol::{ErrorCode, Str};
+pub use batch::Results;
+pub use cluster::{
+    BrokerAddress, BrokerDescription, ClusterDescription, ClusterQuery, ClusterStatus, NodeStatus,
+    cluster_status, describe_cluster,
+};
+pub use create::{CreatedTopic, TopicDetails, TopicSpec, create, create_topics};
+pub use create_partitions::{NewPartitions, create_partitions};
+pub use delete::{delete, delete_topics};
+pub use delete_records::{LogStartOffsets, delete_records};
+pub use metadata::{
+    Metadata, MetadataQuery, MetadataVersion, PartitionMetadata, TopicMetadata, all_metadata, describe, list,
+    metadata, sees_all_topics,
+};
+pub use mutation::{MutationOptions, Mutations};
+pub use pagination::{PageCursor, TopicPage, describe_topic_partitions};
+use uuid::Uuid;
+
+use crate::{access::AccessCheck, caller::Caller, error::ServiceError};
+pub use crate::{health::Check, partitions::Topic, topics::name_error};
+
+/// Identifies a topic by name or by ID. An absent ID is nil.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct TopicRef {
+    pub name: Option<Str>,
+    pub id: Uuid,
+}
+
+impl TopicRef {
+    pub fn named(name: Str) -> Self {
+        Self { name: Some(name), id: Uuid::nil() }
+    }
+}
+
+/// Looks up a topic, requiring DESCRIBE on it. With `auto_create`, a missing topic is created as it would be for a
+/// Kafka producer.
+pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<Topic>, ServiceError> {
+    let Caller { broker, context } = caller;
+    let with_name = |error: ServiceError| error.of(format_args!("topic '{name:.250}'"));
+    AccessCheck::new(broker, context).describes(name).map_err(|code| with_name(code.into()))?;
+    if auto_create
+        && broker.partitions.topic(name).is_none()
+        && let Some(code) = describe(caller, name, true).await?.error
+    {
+        return Err(with_name(code.into()));
+    }
+    let unknown = || ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic");
+    broker.partitions.topic(name).ok_or_else(|| with_name(unknown()))
+}

@@ -1,9 +1,7 @@
 //! Cache of encoded all-topics Metadata responses.
 
-use std::sync::Arc;
-
+use alluvium_service::operations::topics::MetadataVersion;
 use bytes::Bytes;
-use replication::metadata::MetadataImage;
 
 /// Maximum number of cached responses. There is one per listener and API version in use, and each takes about 0.5 MB
 /// for ten thousand partitions.
@@ -22,32 +20,20 @@ pub(super) struct CachedResponses(Vec<CachedResponse>);
 pub(super) struct CachedResponse {
     pub(super) version: i16,
     pub(super) listener: usize,
-    pub(super) image: Arc<MetadataImage>,
-    /// The node's `leaders_version` when the response was built.
-    pub(super) leaders: u64,
-    /// The number of live brokers when the response was built.
-    pub(super) brokers: usize,
+    pub(super) built_from: MetadataVersion,
     pub(super) frame: Bytes,
 }
 
 impl CachedResponses {
-    /// Drops stale entries, then returns the cached response for this API version and listener. `now` is the current
-    /// `leaders_version` and live broker count.
-    pub(super) fn find(
-        &mut self,
-        version: i16,
-        listener: usize,
-        image: &Arc<MetadataImage>,
-        now: (u64, usize),
-    ) -> Option<Bytes> {
-        let is_asked = |answer: &CachedResponse| (answer.version, answer.listener) == (version, listener);
-        self.0.retain(|answer| Arc::ptr_eq(&answer.image, image) && (answer.leaders, answer.brokers) == now);
-        self.0.iter().find(|answer| is_asked(answer)).map(|answer| answer.frame.clone())
+    /// Drops stale entries, then returns the cached response for this API version and listener.
+    pub(super) fn find(&mut self, version: i16, listener: usize, current: &MetadataVersion) -> Option<Bytes> {
+        self.0.retain(|it| it.built_from == *current);
+        self.0.iter().find(|it| (it.version, it.listener) == (version, listener)).map(|it| it.frame.clone())
     }
 
-    /// Inserts a response, evicting the oldest if the cache is full.
-    pub(super) fn keep(&mut self, answer: CachedResponse) {
+    /// Evicts the oldest response if the cache is full.
+    pub(super) fn insert(&mut self, response: CachedResponse) {
         self.0.truncate(MAX_ENTRIES - 1);
-        self.0.insert(0, answer);
+        self.0.insert(0, response);
     }
 }
