@@ -6,7 +6,13 @@ use alluvium_formats::{
     records::json::{ConsumedRecord, bytes_to_json, headers_to_json},
     time::parse_duration,
 };
-use alluvium_service::{access::AccessCheck, error::ServiceError};
+use alluvium_service::{
+    error::ServiceError,
+    operations::{
+        append::{append, authorize_append, wait_for_quota},
+        read::{Cursor, format_cursor},
+    },
+};
 use axum::{
     Json,
     extract::{
@@ -23,7 +29,6 @@ use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
-use replication::access::Quota;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::{IntoParams, ToSchema};
@@ -32,9 +37,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 use super::{
     Failure, Reply, User,
     body::{BODY_BYTES, estimate_working_memory},
-    cursor::{Cursor, format_cursor, locate_for},
-    guard::charge_and_throttle,
-    producing::{Produced, append, from_json, warnings_of},
+    producing::{Produced, from_json, warnings_of},
     topics::find,
 };
 use crate::{admin::pages::text, failure::HttpError};
@@ -42,7 +45,7 @@ use crate::{admin::pages::text, failure::HttpError};
 const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Maximum size of an incoming WebSocket message.
 const MESSAGE_BYTES: usize = BODY_BYTES / 8;
-const MOST_RECORDS: usize = 10_000;
+const MAX_RECORDS: usize = 10_000;
 /// Maximum number of partitions in a stream. It is limited because every event carries the offsets of all partitions.
 const STREAMED_PARTITIONS: usize = 1000;
 
@@ -103,8 +106,8 @@ pub(super) fn wait_of(text: Option<&str>) -> Result<Duration, ServiceError> {
 
 pub(super) fn limit_of(limit: usize) -> Result<usize, ServiceError> {
     Some(limit)
-        .filter(|it| (1..=MOST_RECORDS).contains(it))
-        .ok_or_else(|| ServiceError::invalid(format!("limit={limit} must be from 1 to {MOST_RECORDS}")))
+        .filter(|it| (1..=MAX_RECORDS).contains(it))
+        .ok_or_else(|| ServiceError::invalid(format!("limit={limit} must be from 1 to {MAX_RECORDS}")))
 }
 
 impl ReadParams {
@@ -117,18 +120,9 @@ impl ReadParams {
             }
         };
         let topic = find(user, topic, false).await?;
-        AccessCheck::new(&user.broker, &user.context).shares(topic.info.id)?;
-        let place = self.offset.as_deref().filter(|place| !place.is_empty()).unwrap_or(default_offset);
-        let positions = locate_for(user, &topic, self.partition, place, reads_committed).await?;
-        if positions.is_empty() {
-            return Err(ServiceError::invalid("the offset cursor does not include the requested partition"));
-        }
-        Ok(Cursor {
-            reads_all: self.partition.is_none(),
-            reads_committed,
-            filter: self.filter.unwrap_or_default(),
-            ..Cursor::new(topic, positions)
-        })
+        let start = self.offset.as_deref().filter(|it| !it.is_empty()).unwrap_or(default_offset);
+        let cursor = Cursor::open(user, topic, self.partition, start, reads_committed).await?;
+        Ok(Cursor { filter: self.filter.unwrap_or_default(), ..cursor })
     }
 }
 
@@ -174,9 +168,9 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
             positions.insert(record.partition, record.offset + 1);
             Ok(Streamed { record: Some(record.into()), next: format_cursor(&positions) })
         };
-        Some(match cursor.next(&user, MOST_RECORDS, Duration::from_secs(2)).await {
+        Some(match cursor.next(&user, MAX_RECORDS, Duration::from_secs(2)).await {
             Ok(records) => (stream::iter(records).map(streamed).boxed(), Some((user, cursor))),
-            Err(refused) => (stream::iter([Err(refused)]).boxed(), None),
+            Err(error) => (stream::iter([Err(error)]).boxed(), None),
         })
     });
     Ok(stream::iter([Ok(first)]).chain(reads.flatten()).boxed())
@@ -207,7 +201,7 @@ async fn tail(
             .id(&next)
             .data(json!({"next": next}).to_string())
             .retry(Duration::from_secs(1)),
-        Err(refused) => Event::default().event("failure").data(json!(Failure::from(refused)).to_string()),
+        Err(error) => Event::default().event("failure").data(json!(Failure::from(error)).to_string()),
     });
     // Stop nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];
@@ -239,7 +233,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
     // The socket's write buffer never shrinks, so charge the size of the largest message sent so far.
     let mut write_buffer = user.budget().charge(0);
     loop {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             streamed = records.next() => match streamed {
                 Some(streamed) => streamed.map(|it| json!(it)),
                 None => break,
@@ -267,9 +261,9 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
                 Err(_) => break,
             },
         };
-        let answer = answer.unwrap_or_else(|refused| json!(Failure::from(refused))).to_string();
-        write_buffer.charge(answer.len().saturating_sub(write_buffer.bytes()));
-        if socket.send(Message::text(answer)).await.is_err() {
+        let response = response.unwrap_or_else(|error| json!(Failure::from(error))).to_string();
+        write_buffer.charge(response.len().saturating_sub(write_buffer.bytes()));
+        if socket.send(Message::text(response)).await.is_err() {
             return;
         }
     }
@@ -285,13 +279,13 @@ fn close_frame(error: axum::Error) -> Option<CloseFrame> {
 }
 
 async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, ServiceError> {
-    AccessCheck::new(&user.broker, &user.context).writes(topic)?;
+    authorize_append(user, topic)?;
     let message = message.into_data();
     let memory = user.budget().reserve(estimate_working_memory(&message)).await?;
     let records = from_json(&message)?;
     let results = append(user, &*find(user, topic, false).await?, &records, None).await?;
     let (_, Json(produced)) = Produced::of(results, warnings_of(&records));
     drop((memory, records));
-    charge_and_throttle(user, Quota::Produce, 0).await;
+    wait_for_quota(user).await;
     Ok(json!(produced))
 }

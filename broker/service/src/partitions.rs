@@ -8,6 +8,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use alluvium_protocol::{ErrorCode, Str};
 use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
 use log_store::config::LogConfig;
@@ -17,7 +18,17 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::topics::{self, MAX_NAME};
+use crate::{
+    error::ServiceError,
+    topics::{self, MAX_NAME},
+};
+
+/// How a request identifies a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum TopicKey {
+    Name(Str),
+    Id(Uuid),
+}
 
 /// Per-topic metric counters.
 #[derive(Debug, Default)]
@@ -58,6 +69,17 @@ impl Topic {
     /// Whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
         topics::is_internal(&self.info.name)
+    }
+
+    /// Returns `index` if the topic has that partition.
+    pub fn check_partition(&self, index: i32) -> Result<i32, ServiceError> {
+        match self.info.partitions.len() as i32 {
+            count if (0..count).contains(&index) => Ok(index),
+            count => Err(ServiceError::new(
+                ErrorCode::UnknownTopicOrPartition,
+                format!("topic '{}' has partitions 0 to {}, not {index}", self.info.name, count - 1),
+            )),
+        }
     }
 }
 
@@ -106,6 +128,33 @@ impl Partitions {
 
     pub fn topic_by_id(&self, id: Uuid) -> Option<Arc<Topic>> {
         self.current().by_id.get(&id).cloned()
+    }
+
+    /// Looks up a topic whose name passes `authorize`. A denial does not reveal whether a name exists.
+    pub(crate) fn authorized_topic(
+        &self,
+        key: &TopicKey,
+        authorize: impl FnOnce(&str) -> Result<(), ErrorCode>,
+    ) -> Result<Arc<Topic>, ErrorCode> {
+        match key {
+            TopicKey::Name(name) => {
+                authorize(name)?;
+                self.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)
+            }
+            TopicKey::Id(id) => {
+                let topic = self.topic_by_id(*id).ok_or(ErrorCode::UnknownTopicId)?;
+                authorize(&topic.info.name).map(|()| topic)
+            }
+        }
+    }
+
+    /// Like `partition`, with the error code for a client if there is no local replica.
+    pub(crate) fn replica(&self, topic: &Topic, index: i32) -> Result<Arc<Partition>, ErrorCode> {
+        match self.partition(topic, index) {
+            Lookup::Here(partition) => Ok(partition),
+            Lookup::Elsewhere => Err(ErrorCode::NotLeaderOrFollower),
+            Lookup::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
+        }
     }
 
     /// Looks up the local replica of a partition.

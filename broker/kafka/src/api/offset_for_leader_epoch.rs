@@ -15,62 +15,35 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::HasErrorCode,
-    partitions::{Lookup, Topic},
+    operations::read::{self, PartitionQuery, PartitionResult},
 };
-
-use super::fetch::check_epoch;
 
 pub async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let topics = request
-        .topics
-        .into_iter()
-        .map(|topic| {
-            let known = broker.partitions.topic(&topic.topic);
-            let partitions = topic
-                .partitions
-                .iter()
-                .map(|wanted| match end_offset(broker, known.as_deref(), wanted) {
-                    Ok((leader_epoch, end_offset)) => EpochEndOffset {
-                        partition: wanted.partition,
-                        leader_epoch,
-                        end_offset,
-                        ..EpochEndOffset::default()
-                    },
-                    Err(code) => EpochEndOffset {
-                        partition: wanted.partition,
-                        error_code: code.number(),
-                        ..EpochEndOffset::default()
-                    },
-                })
-                .collect();
-            OffsetForLeaderTopicResult { topic: topic.topic, partitions }
-        })
-        .collect();
-    OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
+    let topics =
+        request.topics.into_iter().map(|it| (it.topic, it.partitions.into_iter().map(decode).collect()));
+    let results = read::epoch_end_offsets(broker, context, topics.collect());
+    let topics = results.into_iter().map(|(topic, partitions)| OffsetForLeaderTopicResult {
+        topic,
+        partitions: partitions.into_iter().map(encode).collect(),
+    });
+    OffsetForLeaderEpochResponse { topics: topics.collect(), ..OffsetForLeaderEpochResponse::default() }
 }
 
-fn end_offset(
-    broker: &Broker,
-    topic: Option<&Topic>,
-    wanted: &OffsetForLeaderPartition,
-) -> Result<(i32, i64), ErrorCode> {
-    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = match broker.partitions.partition(topic, wanted.partition) {
-        Lookup::Here(partition) => partition,
-        Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
-        Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
-    };
-    let offsets = partition.offsets().map_err(|error| error.code())?;
-    check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
-    let known = partition.end_offset_for_epoch(wanted.leader_epoch).map_err(|error| error.code())?;
-    Ok(match known {
-        Some(known) if wanted.leader_epoch <= offsets.epoch => known,
-        // The requested epoch is outside the range of known epochs.
-        _ => (-1, -1),
-    })
+fn decode(wanted: OffsetForLeaderPartition) -> PartitionQuery<i32> {
+    let OffsetForLeaderPartition { partition, current_leader_epoch, leader_epoch } = wanted;
+    PartitionQuery { partition, current_leader_epoch, query: leader_epoch }
+}
+
+fn encode((partition, result): PartitionResult<Option<(i32, i64)>>) -> EpochEndOffset {
+    let (leader_epoch, end_offset) = result.ok().flatten().unwrap_or((-1, -1));
+    EpochEndOffset {
+        error_code: result.err().map_or(0, ErrorCode::number),
+        partition,
+        leader_epoch,
+        end_offset,
+    }
 }

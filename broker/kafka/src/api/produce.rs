@@ -11,55 +11,34 @@
 //! | 11 | TRANSACTION_ABORTABLE (KIP-890) |
 //! | 12 | partitions are added to the transaction implicitly (KIP-890) |
 //! | 13 | topic IDs (KIP-516) |
-//!
-//! Batches are validated and submitted in request order, and each gets its own result. Very large batches are validated
-//! on a blocking thread (`check_long`). Before a transaction's first batch in a partition, the leader verifies the
-//! transaction with its coordinator. The whole request frame counts against `producer_byte_rate`.
-//!
-//! With acks=all, a batch fails immediately with NOT_ENOUGH_REPLICAS if the ISR is smaller than `min.insync.replicas`
-//! or than a majority, which Raft needs to commit. As in Kafka, `min.insync.replicas` is capped at the replication
-//! factor.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::{Deref, DerefMut},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_protocol::{
-    ErrorCode, Str,
+    ErrorCode, Str, encode_response,
     messages::produce::{
-        LeaderIdAndEpoch, NodeEndpoint, PartitionData, PartitionResponse, ProduceRequest, ProduceResponse,
-        RecordError, TopicData, TopicResponse,
+        LeaderIdAndEpoch, NodeEndpoint, PartitionResponse, ProduceRequest, ProduceResponse, RecordError,
+        TopicResponse,
     },
 };
 use alluvium_service::{
-    access::{
-        AccessCheck,
-        quotas::{TokenBucket, throttle_time_ms},
-    },
+    access::quotas::throttle_time_ms,
     broker::{Broker, Context},
-    error::HasErrorCode,
-    partitions::{Lookup, Topic, TopicCounters},
-    producer_memory,
+    budget::Share,
+    operations::{
+        append::{AppendError, AppendOptions, PendingAppend, Submission, TopicKey, Transaction},
+        read::{NodeAddress, node_address},
+    },
 };
-use log_store::batch::{self, BatchError, BatchHeader, ProduceRules, Validated};
-use replication::{Acks, Completion, CompletionQueue, Partition, access::Quota};
-use tokio::{sync::oneshot, time::Instant};
+use replication::{Acks, CompletionQueue};
+use uuid::Uuid;
 
-use super::permissions::Guarded;
-use crate::connection::Close;
-
-mod checks;
-mod pending;
-mod transactions;
-
-use checks::Check;
-pub use pending::PendingProduce;
-use pending::{BatchSlot, refuse};
-use transactions::Joining;
-
-/// As in Kafka, only acks=all requests can time out. With acks=0 or acks=1 the batch is already in the log, and an
-/// error would make the client send a duplicate.
-const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The only client ID allowed to produce to internal topics, as in Kafka.
-const ADMIN_CLIENT_ID: &str = "__admin_client";
+use crate::{connection::Close, output::Answer};
 
 /// Validates and submits every batch of a request.
 ///
@@ -69,354 +48,180 @@ pub fn start(
     broker: &Arc<Broker>,
     context: &Context,
     correlation_id: i32,
-    mut request: ProduceRequest,
+    request: ProduceRequest,
     number: u64,
     completions: &Arc<CompletionQueue>,
 ) -> Result<PendingProduce, Close> {
-    let acks = match request.acks {
-        -1 => Some(Acks::All),
-        0 => Some(Acks::None),
-        1 => Some(Acks::Leader),
-        _ => None,
+    let version = context.version;
+    let options = AppendOptions {
+        acks: decode_acks(request.acks),
+        timeout: Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)),
+        transaction: request.transactional_id.map(|id| Transaction {
+            id,
+            adds_partitions: version >= 12,
+            supports_abortable: version >= 11,
+        }),
+        allows_zstd: version >= 7,
+        leader_hints: version >= 10,
     };
-    let account = TokenBucket::of(broker, context, Quota::Produce);
-    let delay = account
-        .map(|account| account.take(context.frame_bytes as f64))
-        .unwrap_or_default()
-        .max(context.delay);
-    let now = Instant::now();
-    let mut produce = PendingProduce {
+    let mut submission = Submission::new(broker, context, options, number, completions);
+    let mut responses = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let key = topic_key(version >= 13, topic.name, topic.topic_id);
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        let batches = topic.partitions.into_iter().map(|it| (it.index, it.records.unwrap_or_default()));
+        submission.submit(&key, batches, |index, result| {
+            partitions.push(match result {
+                Ok(()) => PartitionResponse { index, ..PartitionResponse::default() },
+                Err(error) => failed(index, error),
+            });
+        });
+        let (name, topic_id) = topic_fields(key);
+        responses.push(TopicResponse { name, topic_id, partitions });
+    }
+    let throttle_time_ms = throttle_time_ms(submission.throttle_time().max(context.delay));
+    Ok(PendingProduce {
         api: 0,
-        started: now,
-        deadline: now,
-        timeout: match acks {
-            Some(Acks::All) | None => Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)),
-            Some(Acks::None | Acks::Leader) => NO_TIMEOUT,
-        },
         share: None,
-        version: context.version,
+        version,
         listener: context.listener,
         correlation_id,
         expects_response: request.acks != 0,
-        response: ProduceResponse { throttle_time_ms: throttle_time_ms(delay), ..ProduceResponse::default() },
-        slots: Vec::new(),
-        unfinished: 0,
-        checks: Vec::new(),
-        joining: Vec::new(),
-    };
-    let refused = acks.is_none().then(|| {
-        let reason = format!("invalid acks = {}; expected -1, 0 or 1", request.acks);
-        (ErrorCode::InvalidRequiredAcks, Str::from(reason))
-    });
-    let access = AccessCheck::new(broker, context);
-    let refused = request.screen(&access).err().map(denied).or(refused);
-    let submission = Submission {
-        access,
-        broker,
-        context,
-        acks: acks.unwrap_or(Acks::All),
-        transactional: request.transactional_id.is_some(),
-        refused,
-        number,
-        completions,
-    };
-    for topic in request.topics {
-        submission.topic(topic, &mut produce);
-    }
-    if let Some(id) = request.transactional_id
-        && !produce.joining.is_empty()
-    {
-        transactions::join_all(broker, id, context.version, std::mem::take(&mut produce.joining));
-    }
-    Ok(produce)
+        response: ProduceResponse { responses, throttle_time_ms, ..ProduceResponse::default() },
+        append: submission.finish(),
+    })
 }
 
-/// State shared by all batches of a Produce request.
-struct Submission<'a> {
-    access: AccessCheck<'a>,
-    broker: &'a Arc<Broker>,
-    context: &'a Context,
-    acks: Acks,
-    /// Whether the request belongs to a transaction.
-    transactional: bool,
-    refused: Option<(ErrorCode, Str)>,
-    number: u64,
-    completions: &'a Arc<CompletionQueue>,
+/// A submitted Produce request that is waiting for its results.
+#[derive(Debug)]
+pub struct PendingProduce {
+    /// Position in [`alluvium_protocol::apis::APIS`].
+    pub api: usize,
+    /// The request frame's share of the memory budget.
+    pub share: Option<Share>,
+    pub version: i16,
+    /// Index into `Broker::endpoints` of the listener that received the request.
+    pub listener: usize,
+    pub correlation_id: i32,
+    /// Whether the client expects a response. False for acks=0.
+    pub expects_response: bool,
+    /// The response, complete except for the results of pending batches.
+    pub response: ProduceResponse,
+    /// Has one result for each partition in `response` that has no error.
+    pub append: PendingAppend,
 }
 
-impl Submission<'_> {
-    fn topic(&self, data: TopicData, produce: &mut PendingProduce) {
-        let by_id = self.context.version >= 13;
-        // Error messages omit the topic name to keep the response small: they are repeated for every partition, and a
-        // request can list any number of partitions.
-        let topic = match &self.refused {
-            Some(refused) => Err(refused.clone()),
-            None if by_id => self
-                .broker
-                .partitions
-                .topic_by_id(data.topic_id)
-                .ok_or((ErrorCode::UnknownTopicId, Str::from_static("unknown topic ID")))
-                .and_then(|topic| self.access.writes(&topic.info.name).map(|()| topic).map_err(denied)),
-            None if let Err(code) = self.access.writes(&data.name) => Err(denied(code)),
-            None => self
-                .broker
-                .partitions
-                .topic(&data.name)
-                .ok_or((ErrorCode::UnknownTopicOrPartition, Str::from_static("the topic does not exist"))),
-        };
-        let index = produce.response.responses.len();
-        produce.response.responses.push(TopicResponse {
-            name: data.name,
-            topic_id: data.topic_id,
-            partitions: Vec::with_capacity(data.partitions.len()),
-        });
-        match topic {
-            Ok(topic) => {
-                let rules = ProduceRules {
-                    transactional: self.transactional,
-                    ..ProduceRules::new(&topic.config, self.context.version >= 7)
-                };
-                for partition in data.partitions {
-                    let answer = self.partition(&topic, &rules, index, partition, produce);
-                    produce.response.responses[index].partitions.push(answer);
+impl PendingProduce {
+    /// Unpacks a completion token into the request number and the slot index.
+    pub fn split(token: u64) -> (u64, usize) {
+        PendingAppend::split(token)
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.append.is_finished()
+    }
+
+    pub fn is_checking(&self) -> bool {
+        self.append.is_checking()
+    }
+
+    /// Encodes the response. Returns `None` for acks=0.
+    ///
+    /// # Errors
+    /// A batch failed with acks=0, so the connection must be closed.
+    pub fn into_answer(mut self, broker: &Broker) -> Result<Option<Answer>, Close> {
+        let mut leaders = BTreeSet::new();
+        let partitions = self.response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
+        for (partition, result) in
+            partitions.filter(|it| it.error_code == 0).zip(self.append.into_results(broker))
+        {
+            match result {
+                Ok(appended) => {
+                    partition.base_offset = appended.base_offset;
+                    partition.log_append_time_ms = appended.log_append_time;
+                    partition.log_start_offset = appended.log_start;
                 }
-            }
-            Err((code, message)) => {
-                for partition in data.partitions {
-                    let mut answer =
-                        PartitionResponse { index: partition.index, ..PartitionResponse::default() };
-                    refuse(&mut answer, code, message.clone());
-                    produce.response.responses[index].partitions.push(answer);
+                Err(error) => {
+                    leaders.extend(error.leader.map(|(node, _)| node));
+                    *partition = failed(partition.index, error);
                 }
             }
         }
-    }
-
-    /// Submits one batch. The returned partition response is final if the batch is rejected; otherwise it is filled in
-    /// when the append completes.
-    fn partition(
-        &self,
-        topic: &Arc<Topic>,
-        rules: &ProduceRules,
-        topic_index: usize,
-        data: PartitionData,
-        produce: &mut PendingProduce,
-    ) -> PartitionResponse {
-        TopicCounters::add(&topic.counters.produce_requests, 1);
-        let mut answer = PartitionResponse { index: data.index, ..PartitionResponse::default() };
-        let mut fail = |code: ErrorCode, message: Str| {
-            TopicCounters::add(&topic.counters.failed_produce_requests, 1);
-            refuse(&mut answer, code, message);
-        };
-        if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
-            let message = Str::from_static("clients may not write to an internal topic");
-            fail(ErrorCode::InvalidTopicException, message);
-            return answer;
+        if !self.expects_response {
+            let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partitions);
+            return match partitions.find(|partition| partition.error_code != 0) {
+                Some(partition) => {
+                    Err(Close::Unanswered(partition.error_message.as_deref().unwrap_or("error").to_owned()))
+                }
+                None => Ok(None),
+            };
         }
-        let partition = match self.broker.partitions.partition(topic, data.index) {
-            Lookup::Here(partition) => partition,
-            Lookup::Elsewhere => {
-                let message = Str::from_static("this broker does not lead the partition");
-                fail(ErrorCode::NotLeaderOrFollower, message);
-                return answer;
-            }
-            Lookup::Unknown => {
-                let message = Str::from_static("the topic has no such partition");
-                fail(ErrorCode::UnknownTopicOrPartition, message);
-                return answer;
-            }
-        };
-        let records = data.records.unwrap_or_default();
-        let node = &self.broker.node;
-        let retriable_error = if node.has_withdrawn() {
-            Some((ErrorCode::NotLeaderOrFollower, Str::from_static("the disk of this broker is stalled")))
-        } else if node.may_be_replaced(&partition) {
-            // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
-            let message =
-                Str::from_static("this broker has lost contact with a majority of the partition's replicas");
-            Some((ErrorCode::NotLeaderOrFollower, message))
-        } else if node.followers_are_full(&partition) && !partition.is_led_elsewhere() {
-            let message = Str::from_static("the disks of the partition's other replicas are nearly full");
-            Some((ErrorCode::KafkaStorageError, message))
-        } else {
-            let lacks = (self.acks == Acks::All).then(|| min_isr_error(topic, &partition)).flatten();
-            lacks.map(|message| (ErrorCode::NotEnoughReplicas, Str::from(message)))
-        };
-        if let Some((code, message)) = retriable_error {
-            if let Ok(header) = BatchHeader::parse(&records) {
-                partition.note_refusal(&header);
-            }
-            fail(code, message);
-            return answer;
-        }
-        let validated = match batch::validate_short(records, rules, self.broker.clock.now_ms()) {
-            Ok(Validated::Long(_)) if topic.is_internal() => {
-                let message = Str::from_static(
-                    "the batch is too large for an internal topic, which coordinators must load",
-                );
-                fail(ErrorCode::MessageTooLarge, message);
-                return answer;
-            }
-            Ok(validated) => validated,
-            Err(error) => {
-                TopicCounters::add(&topic.counters.failed_produce_requests, 1);
-                refuse_batch(&mut answer, &error);
-                return answer;
-            }
-        };
-        let header = validated.header();
-        if !partition.is_led_elsewhere()
-            && !producer_memory::admits(self.broker, self.context, &partition, header.producer_id)
-        {
-            partition.note_refusal(&header);
-            fail(ErrorCode::KafkaStorageError, Str::from_static(producer_memory::EXHAUSTED));
-            return answer;
-        }
-        let slot = produce.slots.len();
-        produce.slots.push(BatchSlot {
-            topic: topic_index,
-            partition: produce.response.responses[topic_index].partitions.len(),
-            finished: false,
-            counted: Arc::clone(topic),
-            quorum_partition: (self.acks == Acks::All).then(|| Arc::clone(&partition)),
-            bytes: 0,
-            records: 0,
-        });
-        produce.unfinished += 1;
-        let token = PendingProduce::token(self.number, slot);
-        let completion = Completion::Queue(Arc::clone(self.completions), token);
-        let producer = (header.producer_id, header.producer_epoch);
-        if header.is_transactional()
-            && let Some(asked) = partition.question(producer.0, producer.1)
-        {
-            let (sender, check_result) = oneshot::channel();
-            produce.joining.push(Joining {
-                topic: Arc::clone(&topic.info.name),
-                partition: data.index,
-                producer,
-                batch: validated,
-                asked,
-                check_result: sender,
-            });
-            produce.checks.push(Check { slot, partition, acks: self.acks, completion, check_result });
-            return answer;
-        }
-        match validated {
-            Validated::Whole(batch) => {
-                produce.slots[slot].count(&batch);
-                partition.append(batch, self.acks, completion);
-            }
-            Validated::Long(batch) => {
-                produce.checks.push(Check::start(batch, slot, partition, self.acks, completion));
-            }
-        }
-        answer
+        self.response.node_endpoints = node_endpoints(broker, self.listener, &leaders);
+        let pieces = encode_response::<ProduceRequest>(&self.response, self.version, self.correlation_id);
+        Ok(Some(pieces.into()))
     }
 }
 
-fn denied(code: ErrorCode) -> (ErrorCode, Str) {
-    (code, Str::from_static("no ACL authorizes this write"))
-}
+impl Deref for PendingProduce {
+    type Target = PendingAppend;
 
-/// Returns an error message if the ISR is too small for an acks=all write.
-fn min_isr_error(topic: &Topic, partition: &Partition) -> Option<String> {
-    let index = usize::try_from(partition.index()).ok()?;
-    let replicas =
-        topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
-    let factor = replicas.max(topic.info.former_factor(partition.index()));
-    if factor == 1 || partition.is_led_elsewhere() {
-        return None;
-    }
-    let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
-    let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(&topic.info) };
-    (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
-}
-
-/// Sets the error code, message and record errors for a batch that failed validation.
-fn refuse_batch(answer: &mut PartitionResponse, error: &BatchError) {
-    let message = match error {
-        BatchError::Refused(records) => format!(
-            "{} record(s) rejected; first: record {}, {}",
-            records.len(),
-            records[0].index,
-            format_reason(records[0].reason)
-        ),
-        other => other.to_string(),
-    };
-    refuse(answer, error.code(), Str::from(message));
-    answer.record_errors = record_errors(error);
-}
-
-/// Formats the reason for rejecting a record, showing timestamps as dates.
-fn format_reason(reason: log_store::batch::RefusalReason) -> String {
-    use alluvium_formats::time::Rfc3339;
-    match reason {
-        log_store::batch::RefusalReason::Timestamp { timestamp, earliest, latest } => {
-            let (side, limit, setting) =
-                if timestamp > latest { ("ahead", latest, "after") } else { ("back", earliest, "before") };
-            format!(
-                "timestamp {timestamp} ({}) is too far {side}: message.timestamp.{setting}.max.ms allows up to {}",
-                Rfc3339(timestamp),
-                Rfc3339(limit)
-            )
-        }
-        other => other.to_string(),
+    fn deref(&self) -> &PendingAppend {
+        &self.append
     }
 }
 
-fn record_errors(error: &BatchError) -> Vec<RecordError> {
-    let BatchError::Refused(records) = error else { return Vec::new() };
-    records
-        .iter()
-        .map(|record| RecordError {
-            batch_index: record.index,
-            message: Some(Str::from(format_reason(record.reason))),
-        })
-        .collect()
+impl DerefMut for PendingProduce {
+    fn deref_mut(&mut self) -> &mut PendingAppend {
+        &mut self.append
+    }
 }
 
-/// From version 10, adds the current leader and its address to each NOT_LEADER_OR_FOLLOWER result.
-fn set_current_leaders(broker: &Broker, version: i16, listener: usize, response: &mut ProduceResponse) {
-    if version < 10 {
-        return;
+fn decode_acks(acks: i16) -> Result<Acks, AppendError> {
+    match acks {
+        -1 => Ok(Acks::All),
+        0 => Ok(Acks::None),
+        1 => Ok(Acks::Leader),
+        _ => Err(AppendError::new(
+            ErrorCode::InvalidRequiredAcks,
+            format!("invalid acks = {acks}; expected -1, 0 or 1"),
+        )),
     }
-    let not_leader = ErrorCode::NotLeaderOrFollower.number();
-    let mut named = std::collections::BTreeSet::new();
-    for topic in &mut response.responses {
-        if topic.partitions.iter().all(|partition| partition.error_code != not_leader) {
-            continue;
-        }
-        let known = match version {
-            13.. => broker.partitions.topic_by_id(topic.topic_id),
-            _ => broker.partitions.topic(&topic.name),
-        };
-        let Some(known) = known else { continue };
-        for partition in topic.partitions.iter_mut().filter(|partition| partition.error_code == not_leader) {
-            if let Some(leader) = broker.partitions.leader(&known, partition.index) {
-                partition.current_leader = LeaderIdAndEpoch { leader_id: leader.0, leader_epoch: leader.1 };
-                named.insert(leader.0);
-            }
-        }
+}
+
+fn failed(index: i32, error: AppendError) -> PartitionResponse {
+    let record_error = |(batch_index, message)| RecordError { batch_index, message: Some(message) };
+    PartitionResponse {
+        index,
+        error_code: error.code.number(),
+        error_message: Some(error.message),
+        record_errors: error.records.into_iter().map(record_error).collect(),
+        current_leader: current_leader(error.leader),
+        ..PartitionResponse::default()
     }
-    response.node_endpoints = node_endpoints(broker, listener, &named);
+}
+
+pub(super) fn topic_key(by_id: bool, name: Str, topic_id: Uuid) -> TopicKey {
+    if by_id { TopicKey::Id(topic_id) } else { TopicKey::Name(name) }
+}
+
+/// The `name` and `topic_id` fields of a response. Each version encodes only one of them.
+pub(super) fn topic_fields(key: TopicKey) -> (Str, Uuid) {
+    match key {
+        TopicKey::Name(name) => (name, Uuid::nil()),
+        TopicKey::Id(id) => (Str::default(), id),
+    }
+}
+
+pub(super) fn current_leader(leader: Option<(i32, i32)>) -> LeaderIdAndEpoch {
+    let (leader_id, leader_epoch) = leader.unwrap_or((-1, -1));
+    LeaderIdAndEpoch { leader_id, leader_epoch }
 }
 
 /// Returns the advertised addresses of `nodes` on a listener, for the leader hints sent with NOT_LEADER_OR_FOLLOWER.
-pub fn node_endpoints(
-    broker: &Broker,
-    listener: usize,
-    nodes: &std::collections::BTreeSet<i32>,
-) -> Vec<NodeEndpoint> {
-    if nodes.is_empty() {
-        return Vec::new();
-    }
-    let image = broker.node.metadata();
-    nodes
-        .iter()
-        .filter_map(|node| image.brokers.get(node))
-        .filter_map(|info| {
-            let (host, port) = broker.reached(info, listener)?;
-            Some(NodeEndpoint { node_id: info.id, host, port, rack: info.rack.as_deref().map(Str::from) })
-        })
-        .collect()
+pub fn node_endpoints(broker: &Broker, listener: usize, nodes: &BTreeSet<i32>) -> Vec<NodeEndpoint> {
+    let endpoint = |node_id| {
+        let NodeAddress { host, port, rack } = node_address(broker, listener, node_id)?;
+        Some(NodeEndpoint { node_id, host, port, rack })
+    };
+    nodes.iter().copied().filter_map(endpoint).collect()
 }

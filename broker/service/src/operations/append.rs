@@ -1,35 +1,96 @@
-use crate::caller::Caller;
-use crate::caller::REQUEST_TIMEOUT;
-use crate::caller::RouteTarget;
-use crate::caller::only;
-use crate::error::ServiceError;
-use alluvium_protocol::messages::produce::PartitionData;
-use alluvium_protocol::messages::produce::ProduceRequest;
-use alluvium_protocol::messages::produce::TopicData;
+//! Appends records to topics.
+//!
+//! ```text
+//! append: validate, partition, pack -> Caller::produce: route, retry -> Submission -> PendingAppend
+//! ```
+//! A front end whose clients build batches and find the leader themselves starts at `Submission`. It is synchronous,
+//! so a batch costs no task.
+
+mod checks;
+mod error;
+mod pending;
+pub(crate) mod quota;
+mod records;
+mod remote;
+mod submission;
+mod transactions;
+mod validation;
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+pub use error::AppendError;
 use log_store::RecordBatch;
-use replication::metadata::TopicInfo;
+pub use pending::PendingAppend;
+pub use records::{MAX_RECORDS, RecordResults, append, single_use_producer_id};
+use replication::{Acks, access::Quota, metadata::TopicInfo};
+pub use submission::{AppendOptions, Submission};
+pub use transactions::Transaction;
+use uuid::Uuid;
+pub use validation::validate_record;
+
+pub use crate::partitions::TopicKey;
+use crate::{
+    access::AccessCheck,
+    caller::{Caller, REQUEST_TIMEOUT, RouteTarget},
+    error::ServiceError,
+};
+
+/// Requires WRITE on the topic. A front end can call this before it reads a large request.
+pub fn authorize_append(caller: &Caller, topic: &str) -> Result<(), ServiceError> {
+    Ok(AccessCheck::new(&caller.broker, &caller.context).writes(topic)?)
+}
+
+/// Sleeps until the caller is within `producer_byte_rate`. This is separate from `append`, so that a throttled client
+/// need not hold its records in memory.
+pub async fn wait_for_quota(caller: &Caller) {
+    quota::throttle(caller, Quota::Produce).await;
+}
 
 impl Caller {
-    /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch.
+    /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch. Charges no quota.
     pub async fn produce(
         &self,
         topic: &TopicInfo,
         index: i32,
         batch: &RecordBatch,
     ) -> Result<i64, ServiceError> {
-        let partitions = vec![PartitionData { index, records: Some(batch.to_bytes()) }];
-        let topics = vec![TopicData { topic_id: topic.id, partitions, ..Default::default() }];
-        let request = ProduceRequest {
-            acks: -1,
-            timeout_ms: REQUEST_TIMEOUT.as_millis() as i32,
-            topics,
-            transactional_id: None,
-        };
-        self.send_with_retries(RouteTarget::Leader(topic, index), &request, 13, |answer| {
-            let answer = only(only(answer.responses)?.partitions)?;
-            ServiceError::check(answer.error_code, answer.error_message.as_deref())
-                .map(|()| answer.base_offset)
+        let bytes = &batch.to_bytes();
+        self.route(RouteTarget::Leader(topic, index), |node| async move {
+            match self.is_local(node) {
+                true => {
+                    self.forwarded()
+                        .run(|caller| produce_locally(caller, topic.id, index, bytes.clone()))
+                        .await
+                }
+                false => remote::produce(self, node, topic.id, index, bytes.clone()).await,
+            }
         })
         .await
     }
+}
+
+async fn produce_locally(
+    mut caller: Caller,
+    topic: Uuid,
+    index: i32,
+    batch: Bytes,
+) -> Result<i64, ServiceError> {
+    caller.context.api = "Produce";
+    let options = AppendOptions {
+        acks: Ok(Acks::All),
+        timeout: REQUEST_TIMEOUT,
+        transaction: None,
+        allows_zstd: true,
+        leader_hints: false,
+    };
+    let (completions, mut submitted) = (Arc::default(), Ok(()));
+    let mut submission = Submission::new(&caller.broker, &caller.context, options, 0, &completions);
+    submission.submit(&TopicKey::Id(topic), [(index, batch)], |_, result| submitted = result);
+    submitted?;
+    let mut pending = submission.finish();
+    pending.complete(&completions).await;
+    let result = pending.into_results(&caller.broker).next().ok_or(ErrorCode::UnknownServerError)?;
+    Ok(result?.base_offset)
 }

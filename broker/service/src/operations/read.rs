@@ -1,48 +1,72 @@
-use crate::caller::Caller;
-use crate::caller::by_leader;
-use alluvium_protocol::messages::list_offsets::ListOffsetsPartition;
-use alluvium_protocol::messages::list_offsets::ListOffsetsRequest;
-use alluvium_protocol::messages::list_offsets::ListOffsetsTopic;
-use replication::metadata::TopicInfo;
-use std::collections::BTreeMap;
+//! Reads records and looks up offsets.
+//!
+//! `fetch`, `list_offsets` and `epoch_end_offsets` serve this node's replicas. `Cursor`, `locate` and `Caller::offsets`
+//! build on them, and reach the leaders on any node.
 
-impl Caller {
-    /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
-    /// fails are omitted.
-    pub async fn offsets(
-        &self,
-        topic: &TopicInfo,
-        partitions: Vec<i32>,
-        timestamp: i64,
-        reads_committed: bool,
-    ) -> BTreeMap<i32, i64> {
-        let mut offsets = BTreeMap::new();
-        for (node, indexes) in by_leader(&self.broker, topic, partitions).await {
-            let wanted = |partition_index| ListOffsetsPartition {
-                partition_index,
-                timestamp,
-                current_leader_epoch: -1,
-            };
-            let topics = vec![ListOffsetsTopic {
-                name: (*topic.name).into(),
-                partitions: indexes.into_iter().map(wanted).collect(),
-            }];
-            let answer = self
-                .ask(
-                    node,
-                    &ListOffsetsRequest {
-                        topics,
-                        isolation_level: reads_committed.into(),
-                        ..Default::default()
-                    },
-                    7,
-                )
-                .await
-                .unwrap_or_default();
-            let found =
-                answer.topics.into_iter().flat_map(|topic| topic.partitions).filter(|it| it.error_code == 0);
-            offsets.extend(found.map(|it| (it.partition_index, it.offset)));
-        }
-        offsets
+mod cursor;
+mod fetch;
+mod offsets;
+mod positions;
+mod remote;
+mod routed;
+
+use alluvium_protocol::{ErrorCode, Str};
+pub use cursor::{Cursor, rotate_randomly};
+pub use fetch::{FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch};
+pub use offsets::{
+    ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,
+};
+pub use positions::{Positions, format_cursor, locate};
+use replication::Isolation;
+
+use crate::broker::Broker;
+pub use crate::{
+    partitions::{Topic, TopicKey},
+    topics::MAX_NAME,
+};
+
+#[derive(Debug)]
+pub struct NodeAddress {
+    pub host: Str,
+    pub port: i32,
+    pub rack: Option<Str>,
+}
+
+/// What a node advertises on a listener, for leader hints. As in Metadata responses, any client may see it.
+pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<NodeAddress> {
+    let image = broker.node.metadata();
+    let info = image.brokers.get(&node)?;
+    let (host, port) = broker.reached(info, listener)?;
+    Some(NodeAddress { host, port, rack: info.rack.as_deref().map(Str::from) })
+}
+
+pub fn isolation(reads_committed: bool) -> Isolation {
+    if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted }
+}
+
+/// Validates the client's leader epoch (-1 if unknown) against the partition's.
+///
+/// # Errors
+/// FENCED_LEADER_EPOCH if the client's epoch is older, UNKNOWN_LEADER_EPOCH if it is newer.
+fn check_epoch(client_epoch: i32, ours: i32) -> Result<(), ErrorCode> {
+    match client_epoch {
+        -1 => Ok(()),
+        epoch if epoch < ours => Err(ErrorCode::FencedLeaderEpoch),
+        epoch if epoch > ours => Err(ErrorCode::UnknownLeaderEpoch),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves: F10.
+    #[test]
+    fn older_leader_epoch_is_fenced_and_newer_is_unknown() {
+        assert_eq!(check_epoch(-1, 5), Ok(()));
+        assert_eq!(check_epoch(5, 5), Ok(()));
+        assert_eq!(check_epoch(4, 5), Err(ErrorCode::FencedLeaderEpoch));
+        assert_eq!(check_epoch(6, 5), Err(ErrorCode::UnknownLeaderEpoch));
     }
 }

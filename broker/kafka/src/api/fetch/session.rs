@@ -18,10 +18,14 @@ use std::{
 
 use alluvium_protocol::{
     ErrorCode, Str,
-    messages::fetch::{FetchPartition, FetchRequest, PartitionRecords},
+    messages::fetch::{FetchPartition, FetchRequest},
 };
-use alluvium_service::{clock::entropy, topics::MAX_NAME};
-use uuid::Uuid;
+use alluvium_service::{
+    clock::entropy,
+    operations::read::{FetchTarget, FetchedPartition, MAX_NAME, PartitionFetch, TopicKey},
+};
+
+use crate::api::produce::topic_key;
 
 /// A session idle for this long can be evicted by a new session of any size.
 const IDLE_MS: i64 = 120_000;
@@ -29,24 +33,24 @@ const IDLE_MS: i64 = 120_000;
 /// is bounded by the partitions that exist in the cluster.
 const MAX_UNKNOWN: usize = 64;
 
-/// Identifies a topic in a Fetch request: by name up to version 12, by ID from version 13.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct TopicKey {
-    /// Empty if the topic is identified by ID.
-    pub name: Str,
-    /// Nil if the topic is identified by name.
-    pub topic_id: Uuid,
-}
-
 /// One partition to fetch.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Shared by all partitions of the topic, to avoid copying a long name many times.
-    pub topic: Arc<TopicKey>,
-    /// The partition index, fetch offset, byte limit and epochs sent by the client.
-    pub wanted: FetchPartition,
+    pub fetch: FetchTarget,
     /// The partition's position in the session's read order.
     position: u64,
+}
+
+impl Target {
+    fn new(topic: Arc<TopicKey>, wanted: PartitionFetch, position: u64) -> Self {
+        Self { fetch: FetchTarget { topic, wanted }, position }
+    }
+}
+
+impl AsRef<FetchTarget> for Target {
+    fn as_ref(&self) -> &FetchTarget {
+        &self.fetch
+    }
 }
 
 /// A request's partitions, merged with those cached in its session.
@@ -108,59 +112,58 @@ impl Session {
     }
 
     /// Returns the session's shared key for a topic, or a new key if the topic is not in the session.
-    fn topic_key(&self, name: &Str, topic_id: Uuid) -> Arc<TopicKey> {
-        let topic_key = TopicKey { name: name.clone(), topic_id };
-        match self.positions.get_key_value(&topic_key) {
-            Some((known, _)) => Arc::clone(known),
+    fn shared_key(&self, key: &TopicKey) -> Arc<TopicKey> {
+        match (self.positions.get_key_value(key), key) {
+            (Some((known, _)), _) => Arc::clone(known),
             // Copy the name, because a slice would keep the whole request buffer alive.
-            None => Arc::new(TopicKey { name: Str::from(&**name), ..topic_key }),
+            (None, TopicKey::Name(name)) => Arc::new(TopicKey::Name(Str::from(&**name))),
+            (None, TopicKey::Id(id)) => Arc::new(TopicKey::Id(*id)),
         }
     }
 
     /// Appends a partition to the end of the read order.
-    fn put(&mut self, topic: Arc<TopicKey>, wanted: FetchPartition, last_sent: (i64, i64)) {
+    fn put(&mut self, topic: Arc<TopicKey>, wanted: PartitionFetch, last_sent: (i64, i64)) {
         let position = self.next_position;
         self.next_position += 1;
         self.positions.entry(Arc::clone(&topic)).or_default().insert(wanted.partition, position);
         self.partitions
-            .insert(position, CachedPartition { target: Target { topic, wanted, position }, last_sent });
+            .insert(position, CachedPartition { target: Target::new(topic, wanted, position), last_sent });
     }
 
     /// Applies the changes of an incremental request.
     fn update(&mut self, request: &FetchRequest) {
         for topic in &request.forgotten_topics {
-            let topic_key = TopicKey { name: topic.name.clone(), topic_id: topic.topic_id };
-            let Some(positions) = self.positions.get_mut(&topic_key) else { continue };
+            let key = topic_key(self.by_id, topic.name.clone(), topic.topic_id);
+            let Some(positions) = self.positions.get_mut(&key) else { continue };
             for partition in &topic.partitions {
                 if let Some(position) = positions.remove(partition) {
                     self.partitions.remove(&position);
                 }
             }
             if positions.is_empty() {
-                self.positions.remove(&topic_key);
+                self.positions.remove(&key);
             }
         }
         for topic in &request.topics {
             // Look up the topic once rather than per partition, because hashing a long name is expensive.
-            let topic_key = self.topic_key(&topic.name, topic.topic_id);
-            let mut positions = self.positions.remove(&topic_key).unwrap_or_default();
+            let key = self.shared_key(&topic_key(self.by_id, topic.name.clone(), topic.topic_id));
+            let mut positions = self.positions.remove(&key).unwrap_or_default();
             for wanted in &topic.partitions {
                 let known =
                     positions.get(&wanted.partition).and_then(|position| self.partitions.get_mut(position));
                 match known {
-                    Some(cached) => cached.target.wanted = wanted.clone(),
+                    Some(cached) => cached.target.fetch.wanted = decode(wanted),
                     None => {
                         let position = self.next_position;
                         self.next_position += 1;
                         positions.insert(wanted.partition, position);
-                        let target =
-                            Target { topic: Arc::clone(&topic_key), wanted: wanted.clone(), position };
+                        let target = Target::new(Arc::clone(&key), decode(wanted), position);
                         self.partitions.insert(position, CachedPartition { target, last_sent: (-1, -1) });
                     }
                 }
             }
             if !positions.is_empty() {
-                self.positions.insert(topic_key, positions);
+                self.positions.insert(key, positions);
             }
         }
     }
@@ -195,7 +198,7 @@ impl Sessions {
         if request.session_epoch == 0 || request.session_epoch == -1 {
             sessions.remove(&request.session_id);
             let kind = if request.session_epoch == 0 { Kind::New { by_id } } else { Kind::Sessionless };
-            return Ok(FetchContext { targets: targets(request), kind });
+            return Ok(FetchContext { targets: targets(request, by_id), kind });
         }
         let session = sessions.get_mut(&request.session_id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != request.session_epoch {
@@ -216,27 +219,27 @@ impl Sessions {
     }
 
     /// Completes a fetch by recording its results in the session. Returns which partitions to include in the response,
-    /// and the session ID. `answers` has one entry per target, in the same order.
+    /// and the session ID. `results` has one entry per target, in the same order.
     pub fn finish(
         &self,
-        fetch_context: FetchContext,
-        answers: &[PartitionRecords],
+        fetch_context: &FetchContext,
+        results: &[FetchedPartition],
         now_ms: i64,
     ) -> (Vec<bool>, i32) {
         match fetch_context.kind {
-            Kind::Sessionless => (vec![true; answers.len()], 0),
+            Kind::Sessionless => (vec![true; results.len()], 0),
             Kind::New { by_id } => {
-                (vec![true; answers.len()], self.create(&fetch_context.targets, by_id, answers, now_ms))
+                (vec![true; results.len()], self.create(&fetch_context.targets, by_id, results, now_ms))
             }
             Kind::Incremental { id } => {
                 let mut sessions = self.lock();
                 // The session was closed or evicted during the fetch. The client finds out on its next request.
-                let Some(session) = sessions.get_mut(&id) else { return (vec![true; answers.len()], id) };
-                let targets = fetch_context.targets.iter().zip(answers);
+                let Some(session) = sessions.get_mut(&id) else { return (vec![true; results.len()], id) };
+                let targets = fetch_context.targets.iter().zip(results);
                 let send = targets
-                    .map(|(target, answer)| session.record_response(target.position, answer))
+                    .map(|(target, result)| session.record_response(target.position, result))
                     .collect();
-                if has_too_many_unknown(&fetch_context.targets, answers) {
+                if has_too_many_unknown(&fetch_context.targets, results) {
                     sessions.remove(&id);
                 }
                 (send, id)
@@ -244,8 +247,8 @@ impl Sessions {
         }
     }
 
-    fn create(&self, targets: &[Target], by_id: bool, answers: &[PartitionRecords], now_ms: i64) -> i32 {
-        if targets.is_empty() || has_too_many_unknown(targets, answers) {
+    fn create(&self, targets: &[Target], by_id: bool, results: &[FetchedPartition], now_ms: i64) -> i32 {
+        if targets.is_empty() || has_too_many_unknown(targets, results) {
             return 0;
         }
         let mut sessions = self.lock();
@@ -259,15 +262,15 @@ impl Sessions {
             }
         };
         let mut session = Session::new(by_id, now_ms);
-        for (target, answer) in targets.iter().zip(answers) {
-            let topic_key = session.topic_key(&target.topic.name, target.topic.topic_id);
+        for (target, result) in targets.iter().zip(results) {
+            let key = session.shared_key(&target.fetch.topic);
             // If a partition is listed twice, the last entry wins.
             if let Some(position) =
-                session.positions.get(&topic_key).and_then(|it| it.get(&target.wanted.partition))
+                session.positions.get(&key).and_then(|it| it.get(&target.fetch.wanted.partition))
             {
                 session.partitions.remove(position);
             }
-            session.put(topic_key, target.wanted.clone(), (answer.high_watermark, answer.log_start_offset));
+            session.put(key, target.fetch.wanted, (result.high_watermark, result.log_start_offset));
         }
         sessions.insert(id, session);
         id
@@ -276,37 +279,33 @@ impl Sessions {
 
 impl Session {
     /// Records the offsets in a partition's response. Returns whether it has anything new and so must be sent.
-    fn record_response(&mut self, position: u64, answer: &PartitionRecords) -> bool {
+    fn record_response(&mut self, position: u64, result: &FetchedPartition) -> bool {
         let Some(cached) = self.partitions.get_mut(&position) else { return true };
-        let now = (answer.high_watermark, answer.log_start_offset);
+        let now = (result.high_watermark, result.log_start_offset);
         let changed = cached.last_sent != now;
+        // A failed read has offsets of -1, so the next response includes the partition too, as in Kafka.
         cached.last_sent = now;
-        if answer.error_code != 0 {
-            // As in Kafka, an error resets the cached offsets, so that the next response always includes the partition.
-            cached.last_sent = (-1, -1);
-            return true;
-        }
-        if !answer.records.is_empty() {
+        if result.bytes() > 0 {
             if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
-                self.put(target.topic, target.wanted, last_sent);
+                self.put(target.fetch.topic, target.fetch.wanted, last_sent);
             }
             return true;
         }
-        changed || answer.preferred_read_replica != -1 || answer.diverging_epoch.epoch != -1
+        changed || result.is_urgent()
     }
 }
 
 /// Lists the partitions of a full fetch. As in Kafka, a duplicated partition takes the values of its last entry and the
 /// position of its first.
-fn targets(request: &FetchRequest) -> Vec<Target> {
+fn targets(request: &FetchRequest, by_id: bool) -> Vec<Target> {
     let mut positions: HashMap<_, HashMap<i32, usize>> = HashMap::new();
     let mut targets = Vec::new();
     for topic in &request.topics {
-        let topic_key = Arc::new(TopicKey { name: topic.name.clone(), topic_id: topic.topic_id });
+        let key = Arc::new(topic_key(by_id, topic.name.clone(), topic.topic_id));
         // A name may be long, so it is hashed once for all its partitions.
-        let positions = positions.entry(Arc::clone(&topic_key)).or_default();
+        let positions = positions.entry(Arc::clone(&key)).or_default();
         for wanted in &topic.partitions {
-            let target = Target { topic: Arc::clone(&topic_key), wanted: wanted.clone(), position: 0 };
+            let target = Target::new(Arc::clone(&key), decode(wanted), 0);
             match positions.entry(wanted.partition) {
                 Entry::Occupied(position) => targets[*position.get()] = target,
                 Entry::Vacant(position) => {
@@ -319,13 +318,26 @@ fn targets(request: &FetchRequest) -> Vec<Target> {
     targets
 }
 
+fn decode(wanted: &FetchPartition) -> PartitionFetch {
+    PartitionFetch {
+        partition: wanted.partition,
+        offset: wanted.fetch_offset,
+        max_bytes: usize::try_from(wanted.partition_max_bytes).unwrap_or(0),
+        current_leader_epoch: wanted.current_leader_epoch,
+        last_fetched_epoch: wanted.last_fetched_epoch,
+    }
+}
+
 /// Whether a session must not be cached because it has too many unknown partitions or an overlong topic name.
-fn has_too_many_unknown(targets: &[Target], answers: &[PartitionRecords]) -> bool {
+fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> bool {
     let codes =
         [ErrorCode::UnknownTopicOrPartition, ErrorCode::UnknownTopicId, ErrorCode::TopicAuthorizationFailed]
-            .map(ErrorCode::number);
-    let unknown = answers.iter().filter(|answer| codes.contains(&answer.error_code)).count();
-    unknown > MAX_UNKNOWN || targets.iter().any(|target| target.topic.name.len() > MAX_NAME)
+            .map(Some);
+    let unknown = results.iter().filter(|result| codes.contains(&result.error)).count();
+    unknown > MAX_UNKNOWN
+        || targets
+            .iter()
+            .any(|target| matches!(&*target.fetch.topic, TopicKey::Name(name) if name.len() > MAX_NAME))
 }
 
 /// Ensures a free slot for a session with this many partitions, evicting another if needed. Returns false if none can
@@ -374,18 +386,18 @@ mod tests {
         }
     }
 
-    fn answer(high_watermark: i64) -> PartitionRecords {
-        PartitionRecords { high_watermark, log_start_offset: 0, ..PartitionRecords::default() }
+    fn result(high_watermark: i64) -> FetchedPartition {
+        FetchedPartition { high_watermark, log_start_offset: 0, ..FetchedPartition::default() }
     }
 
     fn served(fetch_context: &FetchContext) -> Vec<i32> {
-        fetch_context.targets.iter().map(|target| target.wanted.partition).collect()
+        fetch_context.targets.iter().map(|target| target.fetch.wanted.partition).collect()
     }
 
     fn create(sessions: &Sessions, partitions: &[i32], now_ms: i64) -> i32 {
         let fetch_context = sessions.begin(&request(0, 0, partitions), false, now_ms).unwrap();
-        let answers = vec![answer(0); partitions.len()];
-        sessions.finish(fetch_context, &answers, now_ms).1
+        let results = vec![result(0); partitions.len()];
+        sessions.finish(&fetch_context, &results, now_ms).1
     }
 
     /// Proves: F15.
@@ -396,26 +408,27 @@ mod tests {
         assert!(id > 0);
         let fetch_context = sessions.begin(&request(id, 1, &[]), false, 0).unwrap();
         assert_eq!(served(&fetch_context), [0, 1, 2]);
-        let mut with_records = answer(5);
-        with_records.records.0.push(log_store::LogSlice::Bytes("x".into()));
-        let (send, same) = sessions.finish(fetch_context, &[with_records, answer(0), answer(1)], 0);
+        let mut with_records = result(5);
+        with_records.records.push(log_store::LogSlice::Bytes("x".into()));
+        let (send, same) = sessions.finish(&fetch_context, &[with_records, result(0), result(1)], 0);
         assert_eq!((send, same), (vec![true, false, true], id));
         let fetch_context = sessions.begin(&request(id, 2, &[]), false, 0).unwrap();
         assert_eq!(served(&fetch_context), [1, 2, 0]);
-        assert_eq!(sessions.finish(fetch_context, &[answer(0), answer(1), answer(5)], 0).0, [false; 3]);
+        assert_eq!(sessions.finish(&fetch_context, &[result(0), result(1), result(5)], 0).0, [false; 3]);
         let mut forget = request(id, 3, &[7]);
         forget.forgotten_topics =
             vec![ForgottenTopic { name: "t".into(), partitions: vec![1, 9], ..ForgottenTopic::default() }];
         let fetch_context = sessions.begin(&forget, false, 0).unwrap();
         assert_eq!(served(&fetch_context), [2, 0, 7]);
-        let failed = PartitionRecords { error_code: 3, ..answer(-1) };
+        let failed =
+            FetchedPartition { error: Some(ErrorCode::UnknownTopicOrPartition), ..Default::default() };
         assert_eq!(
-            sessions.finish(fetch_context, &[answer(1), answer(5), failed.clone()], 0).0,
+            sessions.finish(&fetch_context, &[result(1), result(5), failed.clone()], 0).0,
             [false, false, true]
         );
         let fetch_context = sessions.begin(&request(id, 4, &[]), false, 0).unwrap();
         assert_eq!(
-            sessions.finish(fetch_context, &[answer(1), answer(5), failed], 0).0,
+            sessions.finish(&fetch_context, &[result(1), result(5), failed], 0).0,
             [false, false, true]
         );
     }
@@ -430,7 +443,7 @@ mod tests {
         assert_eq!(code(&request(id, 2, &[]), false), ErrorCode::InvalidFetchSessionEpoch);
         assert_eq!(code(&request(id, 1, &[]), true), ErrorCode::FetchSessionTopicIdError);
         let fetch_context = sessions.begin(&request(id, -1, &[0]), false, 0).unwrap();
-        assert_eq!(sessions.finish(fetch_context, &[answer(0)], 0).1, 0);
+        assert_eq!(sessions.finish(&fetch_context, &[result(0)], 0).1, 0);
         assert_eq!(code(&request(id, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
     }
 
@@ -451,18 +464,19 @@ mod tests {
     #[test]
     fn sessions_with_many_unknown_partitions_are_not_cached() {
         let sessions = Sessions::new(10);
-        let failed = PartitionRecords { error_code: 3, ..answer(-1) };
+        let failed =
+            FetchedPartition { error: Some(ErrorCode::UnknownTopicOrPartition), ..Default::default() };
         let many: Vec<i32> = (0..=MAX_UNKNOWN as i32).collect();
         let fetch_context = sessions.begin(&request(0, 0, &many), false, 0).unwrap();
-        assert_eq!(sessions.finish(fetch_context, &vec![failed.clone(); many.len()], 0).1, 0);
+        assert_eq!(sessions.finish(&fetch_context, &vec![failed.clone(); many.len()], 0).1, 0);
         let few = &many[1..];
         let fetch_context = sessions.begin(&request(0, 0, few), false, 0).unwrap();
-        let id = sessions.finish(fetch_context, &vec![failed.clone(); few.len()], 0).1;
+        let id = sessions.finish(&fetch_context, &vec![failed.clone(); few.len()], 0).1;
         assert!(id > 0);
         let fetch_context = sessions.begin(&request(id, 1, &many[..1]), false, 0).unwrap();
         assert_eq!(fetch_context.targets.len(), many.len());
         assert_eq!(
-            sessions.finish(fetch_context, &vec![failed; many.len()], 0),
+            sessions.finish(&fetch_context, &vec![failed; many.len()], 0),
             (vec![true; many.len()], id)
         );
         assert_eq!(
@@ -473,7 +487,16 @@ mod tests {
         long.topics[0].name = "x".repeat(MAX_NAME + 1).as_str().into();
         let fetch_context = sessions.begin(&long, false, 0).unwrap();
         assert_eq!(
-            sessions.finish(fetch_context, &[PartitionRecords { error_code: 3, ..answer(-1) }], 0).1,
+            sessions
+                .finish(
+                    &fetch_context,
+                    &[FetchedPartition {
+                        error: Some(ErrorCode::UnknownTopicOrPartition),
+                        ..Default::default()
+                    }],
+                    0
+                )
+                .1,
             0
         );
     }

@@ -23,15 +23,15 @@ static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// A batch that passed its checks and can be appended.
 #[derive(Debug)]
-pub(in crate::api) struct Checked {
+pub(super) struct Checked {
     pub(super) batch: RecordBatch,
     /// Set if the batch needed transaction verification; see `Partition::question`.
-    pub(super) asked: Option<Question>,
+    pub(super) verification: Option<Question>,
 }
 
 /// The reason a batch was rejected.
 #[derive(Debug)]
-pub(in crate::api) enum Refusal {
+pub(super) enum Rejection {
     /// The batch is malformed or violates the topic's config.
     Batch(BatchError),
     /// Transaction verification failed for the batch with this header.
@@ -40,14 +40,14 @@ pub(in crate::api) enum Refusal {
 
 /// A batch check in progress, with the arguments for the append that follows.
 #[derive(Debug)]
-pub(in crate::api) struct Check {
-    /// Index into `PendingProduce::slots`.
+pub(super) struct Check {
+    /// Index into `PendingAppend::slots`.
     pub(super) slot: usize,
     pub(super) partition: Arc<Partition>,
     pub(super) acks: Acks,
     /// Receives the result of the append.
     pub(super) completion: Completion,
-    pub(super) check_result: oneshot::Receiver<Result<Checked, Refusal>>,
+    pub(super) check_result: oneshot::Receiver<Result<Checked, Rejection>>,
 }
 
 impl Check {
@@ -69,7 +69,7 @@ impl Check {
     pub(super) fn poll(
         &mut self,
         context: &mut task::Context<'_>,
-    ) -> task::Poll<Option<Result<Checked, Refusal>>> {
+    ) -> task::Poll<Option<Result<Checked, Rejection>>> {
         Pin::new(&mut self.check_result).poll(context).map(Result::ok)
     }
 }
@@ -77,8 +77,8 @@ impl Check {
 /// Validates a large batch on a blocking thread. Stops early if the result's receiver is dropped.
 pub(super) async fn check_long(
     batch: LongBatch,
-    asked: Option<Question>,
-    mut check_result: oneshot::Sender<Result<Checked, Refusal>>,
+    verification: Option<Question>,
+    mut check_result: oneshot::Sender<Result<Checked, Rejection>>,
 ) {
     let permit = tokio::select! {
         permit = VALIDATION_PERMIT.acquire() => permit,
@@ -88,7 +88,8 @@ pub(super) async fn check_long(
         let limit = thread_cpu_time() + CPU_TIME_LIMIT;
         let result = batch.validate(&mut || !check_result.is_closed() && thread_cpu_time() < limit);
         // The client may have disconnected.
-        let _ = check_result.send(result.map(|batch| Checked { batch, asked }).map_err(Refusal::Batch));
+        let _ =
+            check_result.send(result.map(|batch| Checked { batch, verification }).map_err(Rejection::Batch));
     });
     // A panic drops the sender, which the receiver notices.
     let _ = work.await;

@@ -1,0 +1,21 @@
+//! Byte-rate quotas of a `Caller`. They are charged on the node that the client is connected to, not on the leader.
+
+use std::time::Duration;
+
+use replication::access::Quota;
+
+use crate::{access::quotas::TokenBucket, caller::Caller};
+
+/// Returns the throttle time.
+pub(crate) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
+    TokenBucket::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
+}
+
+/// Sleeps for the throttle time of earlier charges.
+pub(crate) async fn throttle(caller: &Caller, quota: Quota) {
+    let delay = charge(caller, quota, 0);
+    if !delay.is_zero() {
+        caller.broker.metrics.throttle(caller.context.api, delay);
+        tokio::time::sleep(delay).await;
+    }
+}

@@ -1,0 +1,100 @@
+//! A producer inside the broker, for front ends whose clients send records rather than batches.
+//!
+//! A request with an idempotency key acts as a single-use idempotent producer, whose ID is a hash of the user, key and
+//! body. Ordinary producer deduplication then detects a retry, through any node and after failovers.
+
+use std::collections::BTreeMap;
+
+use alluvium_formats::records::{json::ProducedRecord, pack, partition_of_key};
+use alluvium_protocol::ErrorCode;
+use aws_lc_rs::digest::{self, SHA256};
+use bytes::Buf;
+use futures_util::future::join_all;
+use log_store::producer_state::{FIRST_SINGLE_USE, REMEMBERED_BATCHES};
+use replication::access::Quota;
+
+use super::{authorize_append, quota::charge, validation::validate};
+use crate::{caller::Caller, clock::entropy, error::ServiceError, partitions::Topic};
+
+/// Limits for one call of `append`.
+pub const MAX_RECORDS: usize = 250_000;
+const MAX_BYTES: usize = 64 << 20;
+
+/// The partition of each record, and its offset or error.
+pub type RecordResults = Vec<(i32, Result<i64, ServiceError>)>;
+
+/// Validates all records, then appends them. Records without a key all go to one partition, to preserve their order.
+/// The quota is charged here, but the caller must then call `wait_for_quota`.
+pub async fn append(
+    caller: &Caller,
+    topic: &Topic,
+    records: &[ProducedRecord],
+    producer: Option<i64>,
+) -> Result<RecordResults, ServiceError> {
+    authorize_append(caller, &topic.info.name)?;
+    let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
+    let (keyless, now_ms) =
+        (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
+    let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
+    let mut bytes = 0;
+    for (at, (record, validated)) in records.iter().zip(validate(topic, records, now_ms)).enumerate() {
+        bytes += record.batch_bytes();
+        if at == MAX_RECORDS || bytes > MAX_BYTES {
+            return Err(ServiceError::new(
+                ErrorCode::MessageTooLarge,
+                "the request has too many records: split it",
+            ));
+        }
+        let index = record.partition.unwrap_or_else(|| {
+            record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
+        });
+        validated.map_err(|it| it.of(format_args!("records[{at}]")))?;
+        by_partition.entry(index).or_default().push(at);
+    }
+    let batches: Vec<_> = by_partition
+        .values()
+        .map(|positions| pack(positions.iter().map(|at| &records[*at]), max_bytes, producer, now_ms))
+        .collect();
+    if producer.is_some() && batches.iter().any(|batches| batches.len() > REMEMBERED_BATCHES) {
+        let reason = format!(
+            "with an idempotency key, a request is limited to {REMEMBERED_BATCHES} times max.message.bytes per partition"
+        );
+        return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
+    }
+    let bytes = batches.iter().flatten().map(|batch| batch.size()).sum();
+    charge(caller, Quota::Produce, bytes);
+    // Charge the batches too: the `key` query parameter is copied into each record, so they can be larger than the
+    // body.
+    let _memory = caller.budget().charge(bytes);
+    let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
+        let (mut offsets, mut first) = (Vec::new(), Ok(0));
+        for batch in batches {
+            if first.is_ok() {
+                first = caller.produce(&topic.info, index, &batch).await;
+            }
+            offsets.extend(
+                (0..batch.record_count()).map(|at| (index, first.clone().map(|first| first + i64::from(at)))),
+            );
+        }
+        positions.into_iter().zip(offsets)
+    });
+    Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
+}
+
+/// Derives the `producer` of `append` from an idempotency key. `content` is the parts of the request that determine its
+/// records, and `format` labels a non-default interpretation of them. All nodes must derive the same ID, whatever
+/// their version.
+pub fn single_use_producer_id<'a>(
+    caller: &'a Caller,
+    idempotency_key: &'a [u8],
+    content: impl IntoIterator<Item = &'a [u8]>,
+    format: Option<&str>,
+) -> i64 {
+    let mut hash = digest::Context::new(&SHA256);
+    for part in [caller.context.principal.as_str().as_bytes(), idempotency_key].into_iter().chain(content) {
+        hash.update(&(part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    hash.update(format.unwrap_or_default().as_bytes());
+    hash.finish().as_ref().get_i64() & i64::MAX | FIRST_SINGLE_USE
+}

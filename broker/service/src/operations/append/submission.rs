@@ -1,0 +1,297 @@
+//! Submits batches to the partitions that this node leads.
+//!
+//! Batches are validated and submitted in request order, and each gets its own result. Very large batches are validated
+//! on a blocking thread (`check_long`). Before a transaction's first batch in a partition, the leader verifies the
+//! transaction with its coordinator. The whole request frame counts against `producer_byte_rate`.
+//!
+//! With acks=all, a batch fails immediately with NOT_ENOUGH_REPLICAS if the ISR is smaller than `min.insync.replicas`
+//! or than a majority, which Raft needs to commit. As in Kafka, `min.insync.replicas` is capped at the replication
+//! factor.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use log_store::batch::{self, BatchHeader, ProduceRules, Validated};
+use replication::{
+    Acks, Completion, CompletionQueue, Partition,
+    access::{
+        Quota,
+        acl::{Operation::Write, ResourceType::TransactionalId},
+    },
+};
+use tokio::sync::oneshot;
+
+use super::{
+    AppendError,
+    checks::Check,
+    pending::PendingAppend,
+    transactions::{Transaction, UnverifiedBatch, verify_all},
+};
+use crate::{
+    access::{AccessCheck, quotas::TokenBucket},
+    broker::{Broker, Context},
+    partitions::{Topic, TopicCounters, TopicKey},
+    producer_memory,
+};
+
+/// As in Kafka, only acks=all requests can time out. With acks=0 or acks=1 the batch is already in the log, and an
+/// error would make the client send a duplicate.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The only client ID allowed to produce to internal topics, as in Kafka.
+const ADMIN_CLIENT_ID: &str = "__admin_client";
+
+#[derive(Debug)]
+pub struct AppendOptions {
+    /// An error rejects every batch. The quota is still charged, and a denied transactional ID takes precedence.
+    pub acks: Result<Acks, AppendError>,
+    pub timeout: Duration,
+    pub transaction: Option<Transaction>,
+    pub allows_zstd: bool,
+    /// Whether NOT_LEADER_OR_FOLLOWER comes with the current leader.
+    pub leader_hints: bool,
+}
+
+/// A request whose batches are being submitted: call `submit` for each topic, then `finish`.
+#[must_use]
+pub struct Submission<'a> {
+    broker: &'a Arc<Broker>,
+    context: &'a Context,
+    access: AccessCheck<'a>,
+    options: AppendOptions,
+    throttle_time: Duration,
+    number: u64,
+    completions: &'a Arc<CompletionQueue>,
+    pending: PendingAppend,
+    unverified: Vec<UnverifiedBatch>,
+}
+
+impl<'a> Submission<'a> {
+    /// Charges the quota, and requires WRITE on the transactional ID. `number` identifies the request in `completions`.
+    pub fn new(
+        broker: &'a Arc<Broker>,
+        context: &'a Context,
+        mut options: AppendOptions,
+        number: u64,
+        completions: &'a Arc<CompletionQueue>,
+    ) -> Self {
+        let throttle_time = TokenBucket::of(broker, context, Quota::Produce)
+            .map_or(Duration::ZERO, |bucket| bucket.take(context.frame_bytes as f64));
+        let timeout = match options.acks {
+            Ok(Acks::All) | Err(_) => options.timeout,
+            Ok(Acks::None | Acks::Leader) => NO_TIMEOUT,
+        };
+        let pending = PendingAppend::new(timeout, options.leader_hints);
+        let access = AccessCheck::new(broker, context);
+        if let Some(transaction) = &options.transaction
+            && let Err(code) = access.needs(Write, (TransactionalId, &transaction.id))
+        {
+            options.acks = Err(denied(code));
+        }
+        Self {
+            broker,
+            context,
+            access,
+            options,
+            throttle_time,
+            number,
+            completions,
+            pending,
+            unverified: Vec::new(),
+        }
+    }
+
+    /// How long the client must pause under `producer_byte_rate`.
+    pub fn throttle_time(&self) -> Duration {
+        self.throttle_time
+    }
+
+    /// Requires WRITE on the topic, and submits each batch to the partition with the given index. `report` is called
+    /// for each in order: with its final error, or with `Ok` if its result will be in `PendingAppend::into_results`.
+    pub fn submit(
+        &mut self,
+        topic: &TopicKey,
+        batches: impl IntoIterator<Item = (i32, Bytes)>,
+        mut report: impl FnMut(i32, Result<(), AppendError>),
+    ) {
+        let (acks, topic) = match self.authorize(topic) {
+            Ok(authorized) => authorized,
+            Err(error) => {
+                return batches.into_iter().for_each(|(index, _)| report(index, Err(error.clone())));
+            }
+        };
+        let rules = ProduceRules {
+            transactional: self.options.transaction.is_some(),
+            ..ProduceRules::new(&topic.config, self.options.allows_zstd)
+        };
+        for (index, records) in batches {
+            report(index, self.submit_batch(&topic, &rules, acks, index, records));
+        }
+    }
+
+    /// Starts transaction verification for the batches that need it.
+    pub fn finish(self) -> PendingAppend {
+        if let Some(transaction) = self.options.transaction
+            && !self.unverified.is_empty()
+        {
+            verify_all(self.broker, transaction, self.unverified);
+        }
+        self.pending
+    }
+
+    fn authorize(&self, topic: &TopicKey) -> Result<(Acks, Arc<Topic>), AppendError> {
+        let acks = self.options.acks.clone()?;
+        let topic = self.broker.partitions.authorized_topic(topic, |name| self.access.writes(name));
+        topic.map(|topic| (acks, topic)).map_err(|code| match code {
+            ErrorCode::UnknownTopicId => AppendError::from_static(code, "unknown topic ID"),
+            ErrorCode::UnknownTopicOrPartition => AppendError::from_static(code, "the topic does not exist"),
+            _ => denied(code),
+        })
+    }
+
+    fn submit_batch(
+        &mut self,
+        topic: &Arc<Topic>,
+        rules: &ProduceRules,
+        acks: Acks,
+        index: i32,
+        records: Bytes,
+    ) -> Result<(), AppendError> {
+        TopicCounters::add(&topic.counters.produce_requests, 1);
+        match self.admit(topic, rules, acks, index, records) {
+            Ok((partition, batch)) => self.start(topic, partition, acks, batch),
+            // The leader is looked up with the results, because it can change while the request waits.
+            Err(error) if self.options.leader_hints && error.code == ErrorCode::NotLeaderOrFollower => {
+                let slot = self.pending.add_slot(topic, index, None);
+                self.pending.set_result(slot, Err(error));
+            }
+            Err(error) => {
+                TopicCounters::add(&topic.counters.failed_produce_requests, 1);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the checks that do not need to wait.
+    fn admit(
+        &self,
+        topic: &Topic,
+        rules: &ProduceRules,
+        acks: Acks,
+        index: i32,
+        records: Bytes,
+    ) -> Result<(Arc<Partition>, Validated), AppendError> {
+        let reject = |code, message| Err(AppendError::from_static(code, message));
+        if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
+            return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
+        }
+        let partition = match self.broker.partitions.replica(topic, index) {
+            Ok(partition) => partition,
+            Err(code @ ErrorCode::NotLeaderOrFollower) => {
+                return reject(code, "this broker does not lead the partition");
+            }
+            Err(code) => return reject(code, "the topic has no such partition"),
+        };
+        if let Err(error) = self.check_writable(topic, &partition, acks) {
+            if let Ok(header) = BatchHeader::parse(&records) {
+                partition.note_refusal(&header);
+            }
+            return Err(error);
+        }
+        let batch = batch::validate_short(records, rules, self.broker.clock.now_ms())?;
+        if matches!(batch, Validated::Long(_)) && topic.is_internal() {
+            let message = "the batch is too large for an internal topic, which coordinators must load";
+            return reject(ErrorCode::MessageTooLarge, message);
+        }
+        let header = batch.header();
+        if !partition.is_led_elsewhere()
+            && !producer_memory::admits(self.broker, self.context, &partition, header.producer_id)
+        {
+            partition.note_refusal(&header);
+            return reject(ErrorCode::KafkaStorageError, producer_memory::EXHAUSTED);
+        }
+        Ok((partition, batch))
+    }
+
+    /// All errors are retriable.
+    fn check_writable(
+        &self,
+        topic: &Topic,
+        partition: &Arc<Partition>,
+        acks: Acks,
+    ) -> Result<(), AppendError> {
+        let reject = |code, message| Err(AppendError::from_static(code, message));
+        let node = &self.broker.node;
+        if node.has_withdrawn() {
+            reject(ErrorCode::NotLeaderOrFollower, "the disk of this broker is stalled")
+        } else if node.may_be_replaced(partition) {
+            // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
+            let message = "this broker has lost contact with a majority of the partition's replicas";
+            reject(ErrorCode::NotLeaderOrFollower, message)
+        } else if node.followers_are_full(partition) && !partition.is_led_elsewhere() {
+            reject(
+                ErrorCode::KafkaStorageError,
+                "the disks of the partition's other replicas are nearly full",
+            )
+        } else if acks == Acks::All
+            && let Some(message) = min_isr_error(topic, partition)
+        {
+            Err(AppendError::new(ErrorCode::NotEnoughReplicas, message))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Appends an admitted batch, or starts its remaining checks.
+    fn start(&mut self, topic: &Arc<Topic>, partition: Arc<Partition>, acks: Acks, batch: Validated) {
+        let index = partition.index();
+        let slot = self.pending.add_slot(topic, index, (acks == Acks::All).then(|| Arc::clone(&partition)));
+        let completion =
+            Completion::Queue(Arc::clone(self.completions), PendingAppend::token(self.number, slot));
+        let header = batch.header();
+        let producer = (header.producer_id, header.producer_epoch);
+        if header.is_transactional()
+            && let Some(verification) = partition.question(producer.0, producer.1)
+        {
+            let (sender, check_result) = oneshot::channel();
+            self.unverified.push(UnverifiedBatch {
+                topic: Arc::clone(&topic.info.name),
+                partition: index,
+                producer,
+                batch,
+                verification,
+                check_result: sender,
+            });
+            self.pending.checks.push(Check { slot, partition, acks, completion, check_result });
+            return;
+        }
+        match batch {
+            Validated::Whole(batch) => {
+                self.pending.set_size(slot, &batch);
+                partition.append(batch, acks, completion);
+            }
+            Validated::Long(batch) => {
+                self.pending.checks.push(Check::start(batch, slot, partition, acks, completion))
+            }
+        }
+    }
+}
+
+fn denied(code: ErrorCode) -> AppendError {
+    AppendError::from_static(code, "no ACL authorizes this write")
+}
+
+/// Returns an error message if the ISR is too small for an acks=all write.
+pub(super) fn min_isr_error(topic: &Topic, partition: &Partition) -> Option<String> {
+    let index = usize::try_from(partition.index()).ok()?;
+    let replicas =
+        topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
+    let factor = replicas.max(topic.info.former_factor(partition.index()));
+    if factor == 1 || partition.is_led_elsewhere() {
+        return None;
+    }
+    let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
+    let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(&topic.info) };
+    (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
+}

@@ -1,0 +1,93 @@
+//! Transaction verification (KIP-890). If the leader does not know that a partition belongs to the producer's
+//! transaction, it contacts the transaction coordinator before appending. One call covers all such batches of a
+//! request.
+
+use std::{collections::HashMap, sync::Arc};
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::transactions::{Partitions, Producer};
+use log_store::batch::Validated;
+use replication::Question;
+use tokio::sync::oneshot;
+
+use super::checks::{Checked, Rejection, check_long};
+use crate::{
+    broker::Broker,
+    transactions::{Joins, join},
+};
+
+/// The transaction that the batches of a request belong to.
+#[derive(Debug)]
+pub struct Transaction {
+    pub id: Str,
+    /// Whether the leader adds partitions to the transaction. Otherwise it verifies that the producer has added them.
+    pub adds_partitions: bool,
+    /// Whether the producer understands TRANSACTION_ABORTABLE.
+    pub supports_abortable: bool,
+}
+
+/// A batch that is waiting for the transaction coordinator's response.
+#[derive(Debug)]
+pub(super) struct UnverifiedBatch {
+    pub(super) topic: Arc<str>,
+    pub(super) partition: i32,
+    pub(super) producer: Producer,
+    pub(super) batch: Validated,
+    pub(super) verification: Question,
+    pub(super) check_result: oneshot::Sender<Result<Checked, Rejection>>,
+}
+
+/// Adds or verifies the batches' partitions at the transaction coordinator, and sends the result to each batch's
+/// `Check`.
+pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverified: Vec<UnverifiedBatch>) {
+    let broker = Arc::clone(broker);
+    broker.runtime.clone().spawn(async move {
+        let mut by_producer: HashMap<Producer, Vec<UnverifiedBatch>> = HashMap::new();
+        unverified.into_iter().for_each(|entry| by_producer.entry(entry.producer).or_default().push(entry));
+        for (producer, unverified) in by_producer {
+            let mut partitions = Partitions::new();
+            for entry in &unverified {
+                partitions.entry(Arc::clone(&entry.topic)).or_default().insert(entry.partition);
+            }
+            let joins = if transaction.adds_partitions { Joins::Now } else { Joins::Added };
+            let joined = join(&broker, &transaction.id, producer, &partitions, joins).await;
+            for entry in unverified {
+                let verification = if transaction.adds_partitions {
+                    entry.verification.for_new_producer()
+                } else {
+                    entry.verification
+                };
+                match (joined, entry.batch) {
+                    (Ok(()), Validated::Long(batch)) => {
+                        tokio::spawn(check_long(batch, Some(verification), entry.check_result));
+                    }
+                    // Ignore send errors: the client may have disconnected.
+                    (Ok(()), Validated::Whole(batch)) => {
+                        let _ =
+                            entry.check_result.send(Ok(Checked { batch, verification: Some(verification) }));
+                    }
+                    (Err(code), batch) => {
+                        let _ = entry
+                            .check_result
+                            .send(Err(Rejection::Transaction(code_for(code, &transaction), batch.header())));
+                    }
+                }
+            }
+        }
+    });
+}
+
+/// Maps a coordinator error to a Produce error code. Returning coordinator errors unchanged would make the producer
+/// look up the leader again.
+fn code_for(code: ErrorCode, transaction: &Transaction) -> ErrorCode {
+    match code {
+        ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
+        ErrorCode::TransactionAbortable if !transaction.supports_abortable => ErrorCode::InvalidTxnState,
+        ErrorCode::ConcurrentTransactions if transaction.adds_partitions => code,
+        ErrorCode::ConcurrentTransactions
+        | ErrorCode::CoordinatorLoadInProgress
+        | ErrorCode::CoordinatorNotAvailable
+        | ErrorCode::NotCoordinator => ErrorCode::NotEnoughReplicas,
+        code => code,
+    }
+}

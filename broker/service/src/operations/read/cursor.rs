@@ -1,0 +1,306 @@
+//! A consumer inside the broker, for front ends whose clients receive records rather than batches.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use alluvium_formats::records::{
+    self,
+    bounded::{self, MAX_RECORD_BYTES, memory_as_json},
+    json::ConsumedRecord,
+};
+use alluvium_protocol::ErrorCode;
+use futures_util::{
+    FutureExt,
+    future::{join_all, select_all},
+};
+use replication::access::Quota;
+use tokio::time::Instant;
+
+use super::{
+    PartitionFetch,
+    positions::{Positions, locate, locate_for},
+    routed::{LoadedPartition, NodeFetch, fetch},
+};
+use crate::{
+    access::AccessCheck,
+    budget::{Budget, Share},
+    caller::{Caller, RetryBackoff, by_leader},
+    clock::entropy,
+    error::ServiceError,
+    operations::append::quota::{charge, throttle},
+    partitions::Topic,
+    queues::reading::damaged,
+};
+
+/// Maximum wait of a single fetch, and maximum time that a read spends scanning for records that match its filter.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+const PARTITION_FETCH_BYTES: usize = 256 << 10;
+const NODE_FETCH_BYTES: usize = 2 << 20;
+const DEFAULT_MAX_BYTES: usize = 8 << 20;
+/// A read ends once its decoded records take this much memory.
+const MAX_MEMORY: usize = 16 << 20;
+
+/// Reads a topic, tracking the next offset of each partition.
+#[derive(Clone)]
+pub struct Cursor {
+    pub topic: Arc<Topic>,
+    pub positions: Positions,
+    /// Whether to also read partitions missing from `positions`, including those added later, from their start.
+    pub reads_all: bool,
+    pub reads_committed: bool,
+    /// Whether a position beyond the end of the log resets to the start rather than to the end.
+    pub restarts: bool,
+    /// If not empty, only records whose key, value or headers contain this text are returned.
+    pub filter: String,
+    /// Soft size limit for a response: the record that reaches it is the last one included.
+    pub max_bytes: usize,
+    /// Memory reserved for the most recently returned records. It is held until `next` is called again.
+    pub memory: Option<Arc<Share>>,
+}
+
+impl Cursor {
+    pub fn new(topic: Arc<Topic>, positions: Positions) -> Self {
+        Self {
+            topic,
+            positions,
+            reads_all: false,
+            reads_committed: false,
+            restarts: false,
+            filter: String::new(),
+            max_bytes: DEFAULT_MAX_BYTES,
+            memory: None,
+        }
+    }
+
+    /// Starts reading one partition or all, at a position that `locate` accepts. Requires READ on the topic, as every
+    /// later fetch does.
+    pub async fn open(
+        caller: &Caller,
+        topic: Arc<Topic>,
+        partition: Option<i32>,
+        start: &str,
+        reads_committed: bool,
+    ) -> Result<Self, ServiceError> {
+        AccessCheck::new(&caller.broker, &caller.context).shares(topic.info.id)?;
+        let positions = locate_for(caller, &topic, partition, start, reads_committed).await?;
+        if positions.is_empty() {
+            return Err(ServiceError::invalid("the offset cursor does not include the requested partition"));
+        }
+        Ok(Self { reads_all: partition.is_none(), reads_committed, ..Self::new(topic, positions) })
+    }
+
+    /// Returns the next records, waiting up to `wait` for the first. After an error or cancellation, the positions are
+    /// no longer valid.
+    pub async fn next(
+        &mut self,
+        caller: &Caller,
+        limit: usize,
+        wait: Duration,
+    ) -> Result<Vec<ConsumedRecord>, ServiceError> {
+        let (started, mut retries) = (Instant::now(), RetryBackoff::new());
+        let budget = caller.budget();
+        let mut found = Found {
+            records: Vec::new(),
+            limit,
+            bytes_left: self.max_bytes,
+            memory: budget.charge(0),
+            budget,
+            lacks_memory: false,
+        };
+        self.memory = None;
+        loop {
+            self.topic = caller
+                .broker
+                .partitions
+                .topic_by_id(self.topic.info.id)
+                .ok_or(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "the topic was deleted"))?;
+            for index in (0..self.topic.info.partitions.len() as i32).filter(|_| self.reads_all) {
+                self.positions.entry(index).or_default();
+            }
+            let before = self.positions.clone();
+            let nodes =
+                by_leader(&caller.broker, &self.topic.info, before.keys().copied().collect::<Vec<_>>()).await;
+            let fetch = |wait| {
+                nodes
+                    .iter()
+                    .map(|(node, indexes)| fetch(caller, *node, self.request(indexes, wait)).boxed())
+                    .collect::<Vec<_>>()
+            };
+            let (now, later) =
+                (fetch(Duration::ZERO), fetch(wait.saturating_sub(started.elapsed()).min(POLL_TIMEOUT)));
+            let fetched = |indexes: &Vec<i32>| {
+                (indexes.len() * PARTITION_FETCH_BYTES).min(NODE_FETCH_BYTES)
+                    + self.topic.config.max_message_bytes as usize
+            };
+            let taken = match found.budget.reserve(nodes.values().map(fetched).sum()).await {
+                Ok(_reserved) => self.take_all(caller, join_all(now).await, &mut found).await,
+                Err(error) if found.records.is_empty() => return Err(error),
+                Err(error) => Err(error),
+            };
+            throttle(caller, Quota::Fetch).await;
+            let has_moved = self.positions != before;
+            match taken {
+                Err(error) if found.records.is_empty() && !has_moved => {
+                    if found.lacks_memory {
+                        // Do not retry: each attempt would decompress the record again.
+                        return Err(error);
+                    }
+                    retries.back_off(error).await?;
+                    continue;
+                }
+                _ => retries = RetryBackoff::new(),
+            }
+            let is_over = !found.records.is_empty()
+                || started.elapsed() >= wait
+                || nodes.is_empty()
+                || caller.broker.stopping.is_set();
+            if found.is_full()
+                || is_over && (!has_moved || !wait.is_zero() || started.elapsed() >= POLL_TIMEOUT)
+            {
+                self.memory = Some(Arc::new(found.memory));
+                return Ok(found.records);
+            }
+            if !has_moved {
+                let _ = select_all(later).await;
+            }
+        }
+    }
+
+    /// A waiting fetch requests just one byte because it only serves as a wake-up: when one
+    /// node responds, the fetches to the others are cancelled.
+    fn request(&self, indexes: &[i32], wait: Duration) -> NodeFetch {
+        let wanted = |index: &i32| PartitionFetch {
+            partition: *index,
+            offset: self.positions[index],
+            max_bytes: PARTITION_FETCH_BYTES,
+            current_leader_epoch: -1,
+            last_fetched_epoch: -1,
+        };
+        NodeFetch {
+            topic_id: self.topic.info.id,
+            partitions: rotate_randomly(indexes.iter().map(wanted).collect()),
+            max_bytes: if wait.is_zero() { NODE_FETCH_BYTES } else { 1 },
+            max_wait: wait,
+            reads_committed: self.reads_committed,
+        }
+    }
+
+    /// Collects the records of all successful partitions into `found`. If any failed, returns one of the errors.
+    async fn take_all(
+        &mut self,
+        caller: &Caller,
+        responses: Vec<Result<Vec<LoadedPartition>, ServiceError>>,
+        found: &mut Found,
+    ) -> Result<(), ServiceError> {
+        let mut result = Ok(());
+        for response in rotate_randomly(responses) {
+            for partition in response.map_err(|error| result = Err(error)).unwrap_or_default() {
+                let index = partition.partition;
+                result = result.and(
+                    self.take(caller, partition, found)
+                        .await
+                        .map_err(|it| it.of(format_args!("{}-{index}", self.topic.info.name))),
+                );
+            }
+        }
+        result
+    }
+
+    async fn take(
+        &mut self,
+        caller: &Caller,
+        response: LoadedPartition,
+        found: &mut Found,
+    ) -> Result<(), ServiceError> {
+        let index = response.partition;
+        let Some(position) = self.positions.get_mut(&index).filter(|_| !found.is_full()) else {
+            return Ok(());
+        };
+        if response.error == Some(ErrorCode::OffsetOutOfRange) {
+            let start = locate(caller, &self.topic, Some(index), "start").await?[&index];
+            let end = locate(caller, &self.topic, Some(index), "end").await?[&index];
+            *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
+            return Ok(());
+        }
+        if let Some(code) = response.error {
+            return Err(code.into());
+        }
+        let has = |bytes: &[u8]| records::has_text(bytes, &self.filter);
+        let (mut bytes, mut too_large) = (0, None);
+        for (batch, is_visible) in
+            records::batches(response.batches, response.aborted_transactions).map_err(damaged)?
+        {
+            bytes += batch.size();
+            let mut is_whole = true;
+            bounded::for_each(&batch, |record| {
+                match record {
+                    _ if !is_visible => return ControlFlow::Break(()),
+                    Err(oversized) if oversized.offset >= *position => too_large = Some(oversized.offset),
+                    Ok(record) if record.offset >= *position => {
+                        let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
+                        let parts = headers.chain([record.key, record.value]).flatten();
+                        let next = record.offset + 1;
+                        if self.filter.is_empty() || parts.clone().any(has) {
+                            let memory = memory_as_json(&record);
+                            if !found.budget.has_room_for_record(memory) {
+                                (is_whole, found.lacks_memory) = (false, true);
+                                return ControlFlow::Break(());
+                            }
+                            found.bytes_left =
+                                found.bytes_left.saturating_sub(parts.map(|part| part.len() + 1).sum());
+                            found.memory.charge(memory);
+                            found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
+                        }
+                        *position = next;
+                    }
+                    _ => {}
+                }
+                is_whole = too_large.is_none() && !found.is_full();
+                if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })
+            .map_err(damaged)?;
+            if !is_whole {
+                break;
+            }
+            *position = batch.next_offset().max(*position);
+        }
+        charge(caller, Quota::Fetch, bytes);
+        if found.lacks_memory {
+            return Err(crate::budget::exhausted());
+        }
+        too_large.map_or(Ok(()), |offset| {
+            let reason = format!(
+                "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, \
+                 and continue at offset {}",
+                MAX_RECORD_BYTES >> 20,
+                offset + 1
+            );
+            Err(ServiceError::new(ErrorCode::MessageTooLarge, reason))
+        })
+    }
+}
+
+struct Found {
+    records: Vec<ConsumedRecord>,
+    limit: usize,
+    bytes_left: usize,
+    budget: Budget,
+    memory: Share,
+    /// Whether a record did not fit in the memory budget.
+    lacks_memory: bool,
+}
+
+impl Found {
+    fn is_full(&self) -> bool {
+        let is_short_of_memory = || {
+            self.memory.bytes() >= MAX_MEMORY || !self.records.is_empty() && self.budget.is_under_pressure()
+        };
+        self.records.len() >= self.limit || self.bytes_left == 0 || is_short_of_memory()
+    }
+}
+
+/// Rotates a list by a random amount, so that no item is always last.
+pub fn rotate_randomly<T>(mut items: Vec<T>) -> Vec<T> {
+    let first = entropy() as usize % items.len().max(1);
+    items.rotate_left(first);
+    items
+}

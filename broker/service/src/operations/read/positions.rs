@@ -1,0 +1,80 @@
+//! A consumer's next offset in each partition of a topic, formatted as `0:12,1:40`.
+
+use std::collections::BTreeMap;
+
+use alluvium_formats::offset_spec::{Bound, OffsetSpec};
+use alluvium_protocol::ErrorCode;
+
+use crate::{
+    caller::{Caller, END, RetryBackoff, START},
+    error::ServiceError,
+    partitions::Topic,
+};
+
+/// The next offset by partition.
+pub type Positions = BTreeMap<i32, i64>;
+
+pub fn format_cursor(positions: &Positions) -> String {
+    positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
+}
+
+/// Resolves a cursor or a CLI-style offset expression to offsets, in one partition or in all.
+pub async fn locate(
+    caller: &Caller,
+    topic: &Topic,
+    partition: Option<i32>,
+    text: &str,
+) -> Result<Positions, ServiceError> {
+    locate_for(caller, topic, partition, text, false).await
+}
+
+/// Like `locate`, but with `reads_committed` the end of a partition is its last stable offset.
+pub(super) async fn locate_for(
+    caller: &Caller,
+    topic: &Topic,
+    partition: Option<i32>,
+    text: &str,
+    reads_committed: bool,
+) -> Result<Positions, ServiceError> {
+    let pair = |pair: &str| {
+        pair.split_once(':').and_then(|(index, offset)| {
+            Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
+        })
+    };
+    if let Some(mut positions) = text.split(',').map(pair).collect::<Option<Positions>>() {
+        positions.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+        positions.retain(|index, _| partition.is_none_or(|only| only == *index));
+        return Ok(positions);
+    }
+    let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(text, caller.broker.clock.now_ms()) else {
+        return Err(ServiceError::invalid(format!(
+            "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+        )));
+    };
+    let all: Vec<_> = match partition {
+        Some(index) => vec![topic.check_partition(index)?],
+        None => (0..topic.info.partitions.len() as i32).collect(),
+    };
+    let retries = RetryBackoff::new();
+    loop {
+        let offsets = |at| caller.offsets(&topic.info, all.clone(), at, reads_committed);
+        let (starts, ends) = (offsets(START).await, offsets(END).await);
+        let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
+        let position = |index: &i32| {
+            let (start, end) = (*starts.get(index)?, *ends.get(index)?);
+            let offset = match from {
+                Bound::Start => start,
+                Bound::End => end,
+                Bound::Offset(offset) => offset,
+                Bound::AfterStart(count) => start.saturating_add(count),
+                Bound::BeforeEnd(count) => end.saturating_sub(count),
+                Bound::Time(_) => Some(*by_time.get(index)?).filter(|found| *found >= 0).unwrap_or(end),
+            };
+            Some((*index, offset.min(end).max(start)))
+        };
+        if let Some(positions) = all.iter().map(position).collect() {
+            return Ok(positions);
+        }
+        retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
+    }
+}

@@ -1,0 +1,71 @@
+//! Reads from another node, as Fetch and ListOffsets requests.
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        fetch::{FetchPartition, FetchRequest, FetchTopic},
+        list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
+    },
+};
+
+use super::{
+    PartitionFetch,
+    routed::{LoadedPartition, NodeFetch},
+};
+use crate::{
+    caller::{Caller, only},
+    error::ServiceError,
+};
+
+pub(super) async fn fetch(
+    caller: &Caller,
+    node: i32,
+    request: NodeFetch,
+) -> Result<Vec<LoadedPartition>, ServiceError> {
+    let wanted = |it: PartitionFetch| FetchPartition {
+        partition: it.partition,
+        fetch_offset: it.offset,
+        partition_max_bytes: it.max_bytes as i32,
+        current_leader_epoch: it.current_leader_epoch,
+        last_fetched_epoch: it.last_fetched_epoch,
+        ..Default::default()
+    };
+    let partitions = request.partitions.into_iter().map(wanted).collect();
+    let request = FetchRequest {
+        max_wait_ms: request.max_wait.as_millis() as i32,
+        min_bytes: 1,
+        max_bytes: request.max_bytes as i32,
+        isolation_level: request.reads_committed.into(),
+        topics: vec![FetchTopic { topic_id: request.topic_id, partitions, ..Default::default() }],
+        ..Default::default()
+    };
+    let response = caller.send(node, &request, 13).await?;
+    ServiceError::check(response.error_code, None)?;
+    let loaded = only(response.responses)?.partitions.into_iter().map(|result| {
+        let aborted = result.aborted_transactions.iter().flatten();
+        LoadedPartition {
+            partition: result.partition_index,
+            error: ServiceError::check(result.error_code, None).err().map(|it| it.error),
+            aborted_transactions: aborted.map(|it| (it.producer_id, it.first_offset)).collect(),
+            batches: result.records.into_bytes(),
+        }
+    });
+    Ok(loaded.collect())
+}
+
+pub(super) async fn offsets(
+    caller: &Caller,
+    node: i32,
+    name: Str,
+    partitions: Vec<i32>,
+    timestamp: i64,
+    reads_committed: bool,
+) -> Result<Vec<(i32, i64)>, ServiceError> {
+    let wanted =
+        |partition_index| ListOffsetsPartition { partition_index, timestamp, current_leader_epoch: -1 };
+    let topics = vec![ListOffsetsTopic { name, partitions: partitions.into_iter().map(wanted).collect() }];
+    let request =
+        ListOffsetsRequest { topics, isolation_level: reads_committed.into(), ..Default::default() };
+    let results = caller.send(node, &request, 7).await?.topics.into_iter().flat_map(|topic| topic.partitions);
+    Ok(results.filter(|it| it.error_code == 0).map(|it| (it.partition_index, it.offset)).collect())
+}
