@@ -34,7 +34,7 @@ pub const TARGETS: [Target; 4] = [
 
 /// Decodes a request and encodes the matching error response.
 fn kafka_request(frame: &[u8]) {
-    drop(api::refusal(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
+    drop(api::error_response(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
 }
 
 fn json_records(input: &[u8]) {

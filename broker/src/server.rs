@@ -37,15 +37,13 @@ use alluvium_service::{
         connections::{Admission, ByAddress},
         listener::Entrance,
     },
-    broker::{Broker, Endpoint},
+    broker::{Broker, Endpoint, node_options},
     clock::{CORRECTION_INTERVAL, Clock, entropy},
     config::{Config, Origin, Peers, log_filter},
-    groups,
     limits::Limits,
     metrics,
     metrics::Metrics,
     stopping::Stopping,
-    topics, transactions,
 };
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
@@ -259,7 +257,8 @@ async fn serve(
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
     // Drop the original sockets, or the ports would stay open during shutdown.
     drop(given);
-    let options = node_options(&config, disk, &clock, &endpoints, &admin, &limits, fsync_seconds);
+    let options =
+        node_options(&config, disk, &clock, &endpoints, admin.recovery_observer(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let gives_up = async {
         asked_to_stop.wait().await;
@@ -291,18 +290,10 @@ async fn serve(
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = Arc::new(broker);
+    broker.start();
     let kafka = KafkaBroker::new(&broker);
-    broker.groups.load(&broker);
-    broker.transactions.load(&broker);
-    spawn_loop(&broker, "transaction markers", transactions::watch);
-    spawn_loop(&broker, "producer memory", alluvium_service::producer_memory::watch);
     if fault_switch::FILE.get().is_some() {
-        spawn_loop(&broker, "fault switch", fault_switch::watch);
-    }
-    if broker.config.peers.is_some() {
-        node.answer_clients(api::forwarded_request_handler(&kafka));
-        spawn_loop(&broker, "coordinator loading", groups::follow_cluster);
-        spawn_loop(&broker, "offsets of deleted topics", groups::forget_deleted_topics);
+        tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
@@ -325,10 +316,11 @@ async fn serve(
             repeats::report();
         }
     });
-    let retained = Arc::clone(&broker);
-    admin_thread.runtime.spawn(supervise("retention", move || retention_loop(Arc::clone(&retained))));
-    let wiped = Arc::downgrade(&broker);
-    admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped))));
+    let retained = (Arc::clone(&broker), Arc::clone(&node));
+    admin_thread.runtime.spawn(supervise("retention", move || retention_loop(retained.clone())));
+    let wiped = Arc::downgrade(&node);
+    let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
+    admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
     // Run the liveness tick on the main runtime, because that is the one `/livez` reports on.
     tokio::spawn(admin.clone().tick());
     admin.started(Arc::clone(&broker));
@@ -388,77 +380,23 @@ const READER_NICE: i32 = 10;
 /// them busy.
 const PASSWORD_NICE: i32 = 19;
 
-/// Spawns a background loop that is restarted if it panics.
-fn spawn_loop<F>(broker: &Arc<Broker>, name: &'static str, run: fn(Weak<Broker>) -> F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let broker = Arc::downgrade(broker);
-    tokio::spawn(supervise(name, move || run(Weak::clone(&broker))));
-}
-
 /// Periodically enforces retention and expires idle producers.
-async fn retention_loop(broker: Arc<Broker>) {
+async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     loop {
         tokio::time::sleep(check_interval.max(SHORTEST_CHECK)).await;
-        broker.node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
+        node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
     }
 }
 
 /// Periodically overwrites old write-ahead log contents, so that deleted records do not remain on disk.
-async fn wal_wipe_loop(broker: Weak<Broker>) {
-    let interval =
-        broker.upgrade().and_then(|it| it.config.values["wal.wipe.interval.ms"].0.trim().parse().ok());
-    while let Some(interval) = interval.map(Duration::from_millis) {
+async fn wal_wipe_loop(node: Weak<Node>, interval_ms: Option<u64>) {
+    while let Some(interval) = interval_ms.map(Duration::from_millis) {
         tokio::time::sleep(interval).await;
-        let Some(node) = broker.upgrade().map(|it| Arc::clone(&it.node)) else { return };
+        let Some(node) = node.upgrade() else { return };
         // Any panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
-    }
-}
-
-pub(crate) fn node_options(
-    config: &Config,
-    disk: Arc<dyn Disk>,
-    clock: &Clock,
-    endpoints: &[Endpoint],
-    admin: &Admin,
-    limits: &Limits,
-    fsync_seconds: Histogram,
-) -> NodeOptions {
-    let clock = clock.clone();
-    let monotonic = {
-        let (clock, begun) = (clock.clone(), clock.instant());
-        Arc::new(move || clock.instant() - begun)
-    };
-    NodeOptions {
-        data_dir: config.data_dir.clone(),
-        wal_dir: config.wal_dir.clone(),
-        wal_file_bytes: config.wal_file_bytes,
-        disk,
-        runtimes: vec![runtime::Handle::current()],
-        now: Arc::new(move || clock.now_ms()),
-        monotonic,
-        entropy: Arc::new(entropy),
-        progress: Arc::new(admin.recovery_observer()),
-        synced: Arc::new(move |took| fsync_seconds.observe(took.as_secs_f64())),
-        broker: BrokerInfo {
-            id: config.node_id,
-            endpoints: endpoints
-                .iter()
-                .map(|endpoint| (endpoint.listener.clone(), endpoint.host.clone(), endpoint.port))
-                .collect(),
-            rack: config.rack.clone(),
-            peer: None,
-        },
-        log_defaults: config.log_defaults.clone(),
-        internal_topics: &topics::INTERNAL,
-        open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
-        settings: config.node_settings(),
-        cluster_id: config.cluster_id(),
-        cluster: None,
     }
 }
 
@@ -474,7 +412,7 @@ pub(crate) fn offline_options(
         disk,
         &clock,
         &[],
-        &Admin::new(clock.clone()),
+        Admin::new(clock.clone()).recovery_observer(),
         &Limits::raise(),
         metrics::fsync_seconds()?,
     );

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use log_store::{
     LogSlice, RecordBatch,
     batch::{BatchBuilder, BatchHeader, crc32c},
-    compression::{Codec, Inflater},
+    batch::compression::{Codec, Inflater},
 };
 
 /// Byte position of the attributes field, the first field covered by the CRC.

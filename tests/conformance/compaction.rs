@@ -12,7 +12,7 @@ use alluvium::protocol::messages::{
     list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
 };
 use bytes::Bytes;
-use log_store::{batch::BatchBuilder, compression::Codec};
+use log_store::{batch::BatchBuilder, batch::compression::Codec};
 use uuid::Uuid;
 
 use super::{

@@ -10,7 +10,7 @@ use alluvium::protocol::{
         produce::ProduceRequest,
     },
 };
-use log_store::{compression::Codec, disk::overlay::SLOW_SYNC};
+use log_store::{batch::compression::Codec, disk::overlay::SLOW_SYNC};
 use uuid::Uuid;
 
 use super::{

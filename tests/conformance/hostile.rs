@@ -17,7 +17,7 @@ use alluvium::protocol::{
     },
 };
 use bytes::Bytes;
-use log_store::{batch::BatchBuilder, compression::Codec};
+use log_store::{batch::BatchBuilder, batch::compression::Codec};
 use uuid::Uuid;
 
 use super::{

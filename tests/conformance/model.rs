@@ -13,7 +13,7 @@ use alluvium::protocol::{
         produce::ProduceRequest,
     },
 };
-use log_store::{batch::BatchBuilder, compression::Codec};
+use log_store::{batch::BatchBuilder, batch::compression::Codec};
 use uuid::Uuid;
 
 use super::{

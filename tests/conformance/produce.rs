@@ -13,9 +13,9 @@ use alluvium::protocol::{
 use bytes::Bytes;
 use log_store::{
     batch::{BatchBuilder, CONTROL_BIT, LOG_APPEND_TIME_BIT, TRANSACTIONAL_BIT},
-    compression::{self, Codec, Inflater},
+    batch::compression::{self, Codec, Inflater},
     disk::overlay::SLOW_SYNC,
-    record::Header,
+    batch::record::Header,
 };
 use uuid::Uuid;
 

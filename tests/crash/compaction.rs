@@ -12,7 +12,7 @@ use std::{
 };
 
 use kafka_protocol::protocol::StrBytes;
-use log_store::{RecordBatch, batch::BatchBuilder, compression::Codec};
+use log_store::{RecordBatch, batch::BatchBuilder, batch::compression::Codec};
 
 use super::{Disk, random::Random, rounds, router};
 use crate::support::{

@@ -18,7 +18,7 @@ use std::{
 };
 
 use log_store::{
-    LogSlice, RecordBatch, batch::BatchBuilder, compression::Inflater, config::LogConfig, disk::RealDisk,
+    LogSlice, RecordBatch, batch::BatchBuilder, batch::compression::Inflater, config::LogConfig, disk::RealDisk,
 };
 use replication::{
     Isolation, Node, NodeOptions, Partition, ReplicationError, Waiting,
@@ -51,6 +51,7 @@ fn options(data: &Path) -> NodeOptions {
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 64,
+        tuning: Default::default(),
         settings: Default::default(),
         cluster_id: None,
         cluster: None,

@@ -135,7 +135,7 @@ fn decompressed_records_are_bounded() {
     assert_eq!(each(&receive(), "delivery_count"), json!(vec![1; 10]));
     assert_eq!(each(&receive(), "delivery_count"), json!(vec![1; 4]), "what did not fit was not delivered");
 
-    let mut batch = log_store::batch::BatchBuilder::new(log_store::compression::Codec::Zstd);
+    let mut batch = log_store::batch::BatchBuilder::new(log_store::batch::compression::Codec::Zstd);
     for value in [&b"before"[..], &vec![0; 40 << 20], b"after"] {
         batch.append(crate::support::peer::now_ms(), None, Some(value), &[]);
     }
@@ -244,7 +244,7 @@ fn a_response_with_configurations_is_bounded() {
 fn a_stream_counts_its_records_as_they_are_encoded() {
     let broker = Broker::ephemeral();
     run_ok(&broker, "topic create t", "");
-    let mut batch = log_store::batch::BatchBuilder::new(log_store::compression::Codec::Zstd);
+    let mut batch = log_store::batch::BatchBuilder::new(log_store::batch::compression::Codec::Zstd);
     batch.append(crate::support::peer::now_ms(), None, Some(&vec![0; 3 << 20]), &[]);
     let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
     crate::support::peer::produce(&mut connection, "t", 0, batch.build().to_bytes()).expect("a response");

@@ -4,7 +4,7 @@ use alluvium::protocol::{
     Str,
     messages::{create_acls::AclCreation, describe_acls::DescribeAclsRequest},
 };
-use replication::access::acl::{Operation::Read, Permission::Allow, ResourceType::Topic};
+use replication::metadata::access::acl::{Operation::Read, Permission::Allow, ResourceType::Topic};
 
 use super::{
     Endpoints,

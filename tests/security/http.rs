@@ -2,7 +2,7 @@
 
 use alluvium::protocol::messages::{alter_configs, incremental_alter_configs as incremental};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{Describe, Read, Write},
     Permission::Allow,
     ResourceType::{Group, Topic},

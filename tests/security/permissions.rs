@@ -16,7 +16,7 @@ use alluvium::{
     protocol::{Request, Str},
 };
 use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{
         self, All, Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs,
         IdempotentWrite, Read, Write,

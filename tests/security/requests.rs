@@ -7,7 +7,7 @@ use alluvium::protocol::messages::{
 };
 use bytes::Bytes;
 use log_store::batch::BatchBuilder;
-use replication::access::acl::{Operation, Permission, ResourceType};
+use replication::metadata::access::acl::{Operation, Permission, ResourceType};
 use uuid::Uuid;
 
 use super::{Endpoints, PASSWORD};

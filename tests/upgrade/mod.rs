@@ -19,7 +19,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use log_store::{Marker, RecordBatch, compression::Inflater, record::Record};
+use log_store::{Marker, RecordBatch, batch::compression::Inflater, batch::record::Record};
 use serde_json::Value;
 
 use crate::support::{

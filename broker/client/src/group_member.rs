@@ -6,7 +6,6 @@
 //! subscription  version, [topic], user data (nullable)        assignment  version, [topic, [partition]], user data
 //! ```
 
-use consumer_groups::consumer_protocol::{self, encode_subscription};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -24,6 +23,7 @@ use alluvium_protocol::{
     },
 };
 use bytes::Bytes;
+use consumer_groups::consumer_protocol::{self, encode_subscription};
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use super::{

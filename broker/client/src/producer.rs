@@ -34,7 +34,7 @@ use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use log_store::{
     batch::{BatchBuilder, RecordBatch, TRANSACTIONAL_BIT},
-    compression::Codec,
+    batch::compression::Codec,
 };
 use tokio::{
     sync::{Semaphore, mpsc},

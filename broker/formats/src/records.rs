@@ -11,8 +11,8 @@ use bytes::Bytes;
 use log_store::{
     LogSlice, RecordBatch,
     batch::BatchBuilder,
-    compression::{Codec, with_inflater},
-    record::Record,
+    batch::compression::{Codec, with_inflater},
+    batch::record::Record,
     sys::copy_mapped,
 };
 

@@ -29,7 +29,6 @@ use axum::{
     extract::{RawQuery, State},
     http::{StatusCode, header},
     response::IntoResponse,
-    routing::get,
 };
 use replication::Progress;
 use serde_json::{Value, json};

@@ -8,10 +8,10 @@ use alluvium_security::{
     sasl::{Expected, Mechanism},
 };
 use alluvium_service::{
-    access::{audit, connections::UserConnectionSlot, listener::Entrance},
+    access::{audit, connections::UserConnectionSlot, listener, listener::Entrance},
     caller::Caller,
     error::ServiceError,
-    queues::lock,
+    lock,
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::time::{Instant, sleep_until};
@@ -70,7 +70,7 @@ impl Guard {
             _ => return Err(refused("authenticate with the header Authorization: Basic or Bearer")),
         };
         let Caller { broker, context } = &mut user.caller;
-        let (access, arrived) = (Arc::clone(&broker.node.metadata().access), Instant::now());
+        let (access, arrived) = (listener::credentials(broker), Instant::now());
         let (own, users, address) = (self.entrance.clone(), Arc::clone(&access), context.peer.ip());
         let mut check = tokio::task::JoinSet::new();
         check.spawn_on(

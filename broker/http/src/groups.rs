@@ -1,16 +1,16 @@
 //! Endpoints to list, describe, seek and delete groups of all types.
 
 use alluvium_protocol::{ErrorCode, Str};
-pub(super) use alluvium_service::operations::groups::{
-    dead_letter_topic as dead_letters_of,
-    routed::{commit, committed as commits_of},
-};
 use alluvium_service::{
     caller::Caller,
     error::ServiceError,
-    operations::groups::{
-        Counted, dead_letter_topic,
-        routed::{self, Commits, GroupSummary},
+    operations::{
+        groups::{
+            Counted, dead_letter_topic as dead_letters_of, dead_letter_topic,
+            routed::{self, Commits, GroupSummary, commit, committed as commits_of},
+        },
+        read::{Positions, locate},
+        topics::find,
     },
 };
 use axum::{Json, extract::Path, http::StatusCode};
@@ -19,12 +19,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{
-    Failure, Reply, User,
-    body::Sent,
-    cursor::{Positions, locate},
-    topics::find,
-};
+use super::{Failure, Reply, User, body::Sent};
 use crate::failure::HttpError;
 
 pub(super) fn routes() -> OpenApiRouter {

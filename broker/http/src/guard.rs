@@ -9,15 +9,14 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::{
-        AccessCheck,
         connections::{Place, UserConnectionSlot},
         listener::Entrance,
-        quotas::TokenBucket,
     },
     budget::Budget,
     caller::Caller,
     config::Config,
     error::ServiceError,
+    operations::{append, groups},
 };
 use axum::{
     body::{Body, HttpBody, to_bytes},
@@ -26,7 +25,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 use tokio::time::sleep;
 
 use super::{
@@ -76,20 +75,6 @@ impl User {
         !self.broker.stopping.is_set()
             && !self.context.is_deleted(&self.broker)
             && self.expires_ms.is_none_or(|end| self.broker.clock.now_ms() < end)
-    }
-}
-
-/// Charges bytes to a quota and returns the throttle time.
-pub(super) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
-    TokenBucket::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
-}
-
-/// Charges bytes to a quota and sleeps for the throttle time.
-pub(super) async fn charge_and_throttle(caller: &Caller, quota: Quota, bytes: usize) {
-    let delay = charge(caller, quota, bytes);
-    if !delay.is_zero() {
-        caller.broker.metrics.throttle("HTTP", delay);
-        sleep(delay).await;
     }
 }
 
@@ -192,7 +177,7 @@ impl Guard {
         let payer = (content == Content::Records).then(|| user.caller.clone());
         let wait_for_quota = async || {
             if let Some(payer) = &payer {
-                charge_and_throttle(payer, Quota::Produce, 0).await;
+                append::wait_for_quota(payer).await;
             }
         };
         head.extensions.insert(user);
@@ -225,15 +210,14 @@ async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceErro
         RawPathParams::from_request_parts(head, &()).await.ok().filter(|_| head.method == Method::POST);
     let name =
         |wanted: &str| names.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value);
-    let (access, path) = (AccessCheck::new(&user.broker, &user.context), head.uri.path());
+    let path = head.uri.path();
     match (name("topic"), name("group").filter(|_| name("verb").is_some())) {
         (Some(topic), _) if path.starts_with("/topics/") || path.ends_with("/records") => {
-            access
-                .writes(topic)
-                .map_err(|code| ServiceError::from(code).of(format_args!("topic '{topic:.250}'")))?;
+            append::authorize_append(user, topic)
+                .map_err(|error| error.of(format_args!("topic '{topic:.250}'")))?;
             Ok(Content::Records)
         }
-        (_, Some(group)) => Ok(access.joins(group).map(|()| Content::Receipts)?),
+        (_, Some(group)) => Ok(groups::authorize_join(user, group).map(|()| Content::Receipts)?),
         _ => Ok(Content::Other),
     }
 }

@@ -11,7 +11,6 @@ pub mod admin;
 mod authentication;
 mod body;
 mod console;
-mod cursor;
 mod failure;
 mod groups;
 mod guard;
@@ -40,7 +39,7 @@ use alluvium_service::{
     config::{Config, Origin},
 };
 use anyhow::Context as _;
-use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
+use axum::{Json, Router, extract::DefaultBodyLimit, middleware, serve::Listener};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};

@@ -3,14 +3,16 @@
 use std::io::Cursor;
 
 use alluvium_formats::{
-    records::json::{ADVICE, JsonReader, NO_VALUE, ProducedRecord, parse_record},
+    records::json::{JsonReader, NO_VALUE, ProducedRecord, parse_record},
     text_input::{TextInput, decode_text},
 };
 use alluvium_protocol::ErrorCode;
-pub(super) use alluvium_service::operations::append::{append, validate_record as check};
 use alluvium_service::{
     error::ServiceError,
-    operations::append::{MAX_RECORDS, RecordResults, single_use_producer_id},
+    operations::{
+        append::{MAX_RECORDS, RecordResults, append, single_use_producer_id, validate_record as check},
+        topics::find,
+    },
 };
 use axum::{
     Json,
@@ -27,7 +29,6 @@ use super::{
     Failure, User,
     body::{bounded, parse},
     failure::{Cause, status_of},
-    topics::find,
 };
 use crate::{admin::pages::text, failure::HttpError};
 

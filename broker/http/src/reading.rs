@@ -11,6 +11,7 @@ use alluvium_service::{
     operations::{
         append::{append, authorize_append, wait_for_quota},
         read::{Cursor, format_cursor},
+        topics::find,
     },
 };
 use axum::{
@@ -38,7 +39,6 @@ use super::{
     Failure, Reply, User,
     body::{BODY_BYTES, estimate_working_memory},
     producing::{Produced, from_json, warnings_of},
-    topics::find,
 };
 use crate::{admin::pages::text, failure::HttpError};
 

@@ -10,7 +10,7 @@ use alluvium_formats::records::{
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
-    operations::{configs, topics},
+    operations::{append::append, configs, topics, topics::find},
 };
 use axum::{
     Extension, Json, Router,
@@ -18,7 +18,6 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
     middleware,
     response::{IntoResponse, Response},
-    routing::get,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
@@ -31,9 +30,9 @@ use super::{
     Reply, User,
     body::{bounded, parse},
     failure::Detail,
-    producing::{append, producer_id},
+    producing::producer_id,
     settings,
-    topics::{Partition, find, partition_of, partitions_of},
+    topics::{Partition, partitions_of},
 };
 use crate::{admin::pages::text, failure::HttpError};
 
@@ -267,7 +266,7 @@ async fn produce(
         producer_id(&user, &headers, &body, None, matches!(format, Format::Binary).then_some("base64"));
     let topic = find(&user, &target.topic, true).await?;
     for index in records.iter().filter_map(|it| it.partition) {
-        partition_of(&topic, index).map_err(no_partition)?;
+        topic.check_partition(index).map_err(no_partition)?;
     }
     let results = append(&user, &topic, &records, producer).await?;
     let offsets = results.into_iter().map(|(partition, result)| match result {

@@ -1,11 +1,10 @@
 //! Endpoints for topics and cluster health.
 
 use alluvium_protocol::ErrorCode;
-pub(super) use alluvium_service::operations::topics::find;
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
-    operations::topics::{self, Check, TopicSpec},
+    operations::topics::{self, Check, TopicSpec, find},
 };
 use axum::{Json, extract::Path, http::StatusCode};
 use replication::PartitionName;
@@ -25,17 +24,6 @@ pub(super) fn routes() -> OpenApiRouter {
         .routes(routes!(list_topics, create_topic))
         .routes(routes!(describe_topic, delete_topic))
         .routes(routes!(describe_cluster))
-}
-
-/// Returns `index` if the topic has that partition.
-pub(super) fn partition_of(topic: &topics::Topic, index: i32) -> Result<i32, ServiceError> {
-    match topic.info.partitions.len() as i32 {
-        count if (0..count).contains(&index) => Ok(index),
-        count => Err(ServiceError::new(
-            ErrorCode::UnknownTopicOrPartition,
-            format!("topic '{}' has partitions 0 to {}, not {index}", topic.info.name, count - 1),
-        )),
-    }
 }
 
 #[derive(Serialize, ToSchema)]

@@ -37,6 +37,7 @@ use alluvium_service::{
     access::{listener::Entrance, quotas},
     broker::Context as RequestContext,
     budget::{Budget, Share},
+    operations::{cluster::status, queues},
 };
 use bytes::{Buf, Bytes, BytesMut};
 use replication::{AppendResult, CompletionQueue};
@@ -142,7 +143,7 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
         }
     };
     quotas::charge_time(broker, &mut connection.context);
-    broker.queues.disconnected(broker, &connection.context);
+    queues::disconnected(broker, &connection.context);
     drop(connection);
     _ = timeout(CLOSE_TIMEOUT, socket.end()).await;
     close
@@ -361,7 +362,8 @@ impl Connection {
     /// Whether reads are paused because the flush queue is full. A node that has withdrawn from leadership keeps
     /// reading: it rejects every produce request, which redirects clients to the new leaders.
     fn has_backpressure(&self) -> bool {
-        self.broker.node.flusher_stats().queued_bytes > MAX_NOT_DURABLE && !self.broker.node.has_withdrawn()
+        status::flusher_stats(&self.broker).queued_bytes > MAX_NOT_DURABLE
+            && !status::has_withdrawn(&self.broker)
     }
 
     fn may_take_more(&self) -> bool {
@@ -562,8 +564,8 @@ impl Connection {
     /// librdkafka tries no other broker while it is connected. The first lookups are still served, since this may be
     /// the only broker left.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
-        self.stale_lookups_since =
-            self.broker.node.is_out_of_touch().then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
+        self.stale_lookups_since = status::is_out_of_touch(&self.broker)
+            .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
         match self.stale_lookups_since {
             Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::CutOff),
             _ => Ok(()),
@@ -658,7 +660,7 @@ impl Connection {
             return Ok(());
         }
         let mut written = 0;
-        let rounds = self.broker.node.flusher_stats().rounds;
+        let rounds = status::flusher_stats(&self.broker).rounds;
         let result = self.output.poll_write(stream, context, rounds, &mut written);
         self.broker.metrics.bytes_sent.inc_by(written);
         if written > 0 {

@@ -21,6 +21,7 @@ pub struct KafkaBroker {
 }
 
 impl KafkaBroker {
+    /// Also starts to serve the requests that other nodes forward, until the result is dropped.
     pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
         let fetch_sessions = Sessions::new(broker.config.fetch_session_slots);
         let kafka = Arc::new(Self {
@@ -29,10 +30,7 @@ impl KafkaBroker {
             metadata_response_cache: MetadataResponseCache::default(),
         });
         let weak = Arc::downgrade(&kafka);
-        let _ = broker.local.set(Box::new(move |context, frame| match weak.upgrade() {
-            Some(kafka) => Box::pin(api::handle_frame(kafka, context, frame)),
-            None => Box::pin(std::future::ready(bytes::Bytes::new())),
-        }));
+        broker.serve_peers(move |context, frame| Some(api::handle_frame(weak.upgrade()?, context, frame)));
         kafka
     }
 }

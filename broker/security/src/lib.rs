@@ -19,7 +19,7 @@ pub mod tls;
 
 use std::{fmt, sync::Arc};
 
-use replication::access::Access;
+use replication::metadata::access::Access;
 
 const USER: &str = "User:";
 

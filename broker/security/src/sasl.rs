@@ -12,7 +12,7 @@ pub mod scram;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use replication::access::{Access, Scram};
+use replication::metadata::access::{Access, Scram};
 
 use self::{
     oauth::{Issuer, OauthSettings},

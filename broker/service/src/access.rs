@@ -16,7 +16,7 @@ use alluvium_security::{
     authorizer,
     authorizer::{Authorizer, Decision, Who},
 };
-use replication::access::{
+use replication::metadata::access::{
     Access,
     acl::{Operation, ResourceType},
 };
@@ -30,7 +30,7 @@ pub type Resource<'a> = (ResourceType, &'a str);
 pub const CLUSTER: Resource<'static> = (ResourceType::Cluster, authorizer::CLUSTER);
 
 /// Authorizes the client of one request against a snapshot of the ACLs.
-pub struct AccessCheck<'a> {
+pub(crate) struct AccessCheck<'a> {
     pub broker: &'a Broker,
     pub context: &'a Context,
     /// `None` if everything is allowed, because no authorizer is configured or the request comes from a broker.

@@ -1,9 +1,13 @@
 //! The shared `Broker` state and the per-request `Context` that every request handler receives.
 
+mod options;
+mod tasks;
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use alluvium_protocol::Str;
 use alluvium_security::{Principal, StoredUser};
+pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
 use crate::{
@@ -18,21 +22,21 @@ pub struct Broker {
     /// Wall and monotonic time.
     pub clock: Clock,
     /// The replication node, which owns the cluster metadata and the local replicas.
-    pub node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
     /// Looks up partitions by topic name or topic ID.
-    pub partitions: Partitions,
+    pub(crate) partitions: Partitions,
     pub metrics: Metrics,
     /// Limits the memory used by client requests and responses.
     pub budget: Budget,
     /// Limits the memory used by coordinator state.
-    pub state_memory: StateMemory,
+    pub(crate) state_memory: StateMemory,
     /// Limits the memory used by the replicas' producer state.
-    pub producer_memory: StateMemory,
+    pub(crate) producer_memory: StateMemory,
     /// Connections of each authenticated user.
-    pub user_connections: crate::access::connections::ByUser,
+    pub(crate) user_connections: crate::access::connections::ByUser,
     /// Serializes topic creation. Held from the OS limit check until the new topics exist, so that concurrent creations
     /// cannot together exceed the limits.
-    pub creations: tokio::sync::Mutex<()>,
+    pub(crate) creations: tokio::sync::Mutex<()>,
     /// Operating system resource limits.
     pub limits: Limits,
     /// The advertised address of each listener, in configuration order.
@@ -40,17 +44,15 @@ pub struct Broker {
     /// The shutdown signal.
     pub stopping: Arc<Stopping>,
     /// The consumer groups that this node coordinates.
-    pub groups: Groups,
+    pub(crate) groups: Groups,
     /// The queues of the partitions that this node leads.
-    pub queues: Queues,
+    pub(crate) queues: Queues,
     /// The transactions that this node coordinates.
-    pub transactions: Transactions,
+    pub(crate) transactions: Transactions,
     /// The Tokio runtime that runs request handlers and coordinators.
     pub runtime: tokio::runtime::Handle,
     /// Tracks client quota usage.
-    pub quotas: Quotas,
-    /// Handles an encoded request on this node. Startup installs it.
-    pub local: std::sync::OnceLock<LocalHandler>,
+    pub(crate) quotas: Quotas,
 }
 
 impl Broker {
@@ -80,7 +82,6 @@ impl Broker {
             transactions: Transactions::new(&config),
             runtime: tokio::runtime::Handle::current(),
             quotas: Quotas::new(config.security.quota_burst),
-            local: Default::default(),
             config,
             clock,
             node,
@@ -92,7 +93,7 @@ impl Broker {
 
     /// The host and port that `broker` advertises for a listener. `listener` indexes this broker's listeners, and is
     /// matched by name on other brokers. Returns `None` if `broker` has no listener with that name.
-    pub fn reached(&self, broker: &BrokerInfo, listener: usize) -> Option<(Str, i32)> {
+    pub(crate) fn reached(&self, broker: &BrokerInfo, listener: usize) -> Option<(Str, i32)> {
         let own = &self.endpoints[listener];
         if broker.id == self.config.node_id {
             return Some((Str::from(own.host.as_str()), i32::from(own.port)));
@@ -131,9 +132,9 @@ pub struct Context {
     /// Size of the request in bytes.
     pub frame_bytes: usize,
     /// Whether another broker forwarded the request.
-    pub is_forwarded: bool,
+    pub(crate) is_forwarded: bool,
     /// Whether a broker sent the request on its own behalf. Such requests bypass ACLs.
-    pub is_broker_request: bool,
+    pub(crate) is_broker_request: bool,
     /// Processing time spent on this connection since its last request. `None` once the client is known to have no
     /// `request_percentage` quota.
     pub worked: Option<Duration>,
@@ -175,7 +176,3 @@ impl Context {
         }
     }
 }
-
-pub type LocalHandler = Box<
-    dyn Fn(Context, bytes::Bytes) -> futures_util::future::BoxFuture<'static, bytes::Bytes> + Send + Sync,
->;

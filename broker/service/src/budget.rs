@@ -27,7 +27,7 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{broker::Context, error::ServiceError, queues::lock};
+use crate::{broker::Context, error::ServiceError, lock};
 
 /// Frames of at least this size are subject to the stricter limits for large requests.
 const LARGE: usize = 1 << 20;

@@ -1,6 +1,4 @@
-//! An internal client that sends Kafka requests to the cluster, on behalf of an HTTP user or of the broker itself.
-//!
-//! Requests go through the normal handlers, including authorization. Requests for another node use the peer connection.
+//! Routes an operation to the leader or coordinator that must run it, with the identity of its caller.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -95,7 +93,7 @@ pub async fn on_handler_runtime(
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Sends requests with the identity in `context`.
+/// The identity for which a routed operation runs.
 #[derive(Clone)]
 pub struct Caller {
     pub broker: Arc<Broker>,
@@ -104,7 +102,7 @@ pub struct Caller {
 
 impl Caller {
     /// A caller that acts as the broker itself and bypasses ACLs.
-    pub fn of(broker: &Arc<Broker>) -> Self {
+    pub(crate) fn of(broker: &Arc<Broker>) -> Self {
         let context = Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0);
         Self { broker: Arc::clone(broker), context: Context { is_broker_request: true, ..context } }
     }
@@ -166,52 +164,6 @@ impl Caller {
                 Err(error) => error,
             };
             retries.back_off(error).await?;
-        }
-    }
-
-    /// Sends a request to `node` without retrying. If `node` is `None`, the local handler runs and may forward the
-    /// request.
-    pub async fn ask<R: Request>(
-        &self,
-        node: Option<i32>,
-        request: &R,
-        version: i16,
-    ) -> Result<R::Response, ServiceError> {
-        let is_here = node.is_none_or(|node| node == self.broker.config.node_id);
-        let client_id = if is_here { self.context.client_id.clone() } else { client_id_for(&self.context)? };
-        let frame = encode_request(request, version, 0, &client_id).slice(4..);
-        let answer = match node.filter(|_| !is_here) {
-            Some(node) => self.broker.node.ask_node(node, frame, REQUEST_TIMEOUT).await?,
-            None => {
-                let context = Context { is_forwarded: node.is_some(), ..self.context.clone() };
-                on_handler_runtime(
-                    &self.broker,
-                    self.broker.local.get().ok_or(ErrorCode::BrokerNotAvailable)?(context, frame),
-                )
-                .await
-            }
-        };
-        Ok(decode::<R>(answer, version)?)
-    }
-
-    /// Sends a request and extracts the result with `read`, retrying after retriable errors.
-    pub async fn send_with_retries<R: Request, T>(
-        &self,
-        site: RouteTarget<'_>,
-        request: &R,
-        version: i16,
-        read: fn(R::Response) -> Result<T, ServiceError>,
-    ) -> Result<T, ServiceError> {
-        let patience = RetryBackoff::new();
-        loop {
-            let refused =
-                match async { read(self.ask(Some(site.node(&self.broker).await?), request, version).await?) }
-                    .await
-                {
-                    Ok(result) => return Ok(result),
-                    Err(refused) => refused,
-                };
-            patience.back_off(refused).await?;
         }
     }
 }

@@ -38,7 +38,7 @@ use log_store::config::LogConfig;
 pub use logging::log_filter;
 pub use names::{ALIASES, find, is_secret};
 pub use peers::{Peers, check_cluster_id};
-use replication::placement::NODE_SETTINGS;
+use replication::cluster::placement::NODE_SETTINGS;
 pub use security::{ListenerSecurity, Security};
 pub use settings::{
     BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, Kind, MECHANISM, OUTPUT,

@@ -39,7 +39,7 @@ use consumer_groups::{Outcome, Record, Token, partition_for};
 use log_store::{
     Marker, RecordBatch,
     batch::{BatchBuilder, TRANSACTIONAL_BIT},
-    compression::Inflater,
+    batch::compression::Inflater,
     log::Waiting,
 };
 use replication::{

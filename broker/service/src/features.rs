@@ -6,7 +6,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::update_features::{FeatureUpdate, UpdateFeaturesRequest},
 };
-use replication::features::FeatureChange;
+use replication::{metadata::features::FeatureChange, metadata::MetadataError};
 
 use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
@@ -20,8 +20,9 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
         return Ok(());
     }
     Box::pin(request_level(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
+        // An older controller has no separate error code for a node that it has not reached.
         let is_final =
-            error == ErrorCode::InvalidUpdateVersion && !reason.ends_with(replication::features::SILENT);
+            error == ErrorCode::InvalidUpdateVersion && !reason.ends_with(replication::metadata::features::SILENT);
         ServiceError::new(
             if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable },
             reason,
@@ -32,7 +33,7 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
 async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
     if broker.node.decides() {
         let change = FeatureChange { name: name.to_owned(), level, lowers: false };
-        return Ok(broker.node.change_features(vec![change], false).await?);
+        return broker.node.change_features(vec![change], false).await.map_err(error_for_broker);
     }
     let update = FeatureUpdate {
         feature: Str::from_static(name),
@@ -42,4 +43,12 @@ async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Resul
     let request = UpdateFeaturesRequest { feature_updates: vec![update], ..UpdateFeaturesRequest::default() };
     let response = send_to_controller(broker, &request, 2, CONTROLLER_TIMEOUT).await?;
     ServiceError::check(response.error_code, response.error_message.as_deref())
+}
+
+/// Clients get INVALID_UPDATE_VERSION for every rejected change, as from Kafka. A broker must know when to retry.
+pub(crate) fn error_for_broker(error: MetadataError) -> ServiceError {
+    match error {
+        MetadataError::FeatureUnconfirmed(reason) => ServiceError::new(ErrorCode::BrokerNotAvailable, reason),
+        other => other.into(),
+    }
 }

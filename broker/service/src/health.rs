@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use replication::{Assessment, PartitionName, metadata::MetadataImage, placement::NodeState};
+use replication::{Assessment, PartitionName, metadata::MetadataImage, cluster::placement::NodeState};
 
 use crate::broker::Broker;
 

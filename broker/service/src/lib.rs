@@ -1,4 +1,13 @@
 //! The operations of the broker, which all front ends share.
+//!
+//! Front ends call [`operations`]. The replicas, the coordinators and the access check are private to this crate, so a
+//! front end cannot reach data without being authorized:
+//!
+//! ```compile_fail,E0616
+//! fn bypass(broker: &alluvium_service::broker::Broker) {
+//!     broker.node.partitions();
+//! }
+//! ```
 
 pub mod access;
 pub mod broker;
@@ -6,20 +15,26 @@ pub mod budget;
 pub mod caller;
 pub mod clock;
 pub mod config;
-pub mod coordinators;
+mod coordinators;
 pub mod error;
-pub mod features;
-pub mod groups;
-pub mod health;
-pub mod lag;
+mod features;
+mod groups;
+mod health;
+mod lag;
 pub mod limits;
 pub mod metrics;
 pub mod operations;
-pub mod partitions;
-pub mod producer_memory;
-pub mod queues;
-pub mod routing;
+mod partitions;
+mod producer_memory;
+mod queues;
+mod routing;
 pub mod stopping;
-pub mod topics;
-pub mod transactions;
-pub mod workers;
+mod topics;
+mod transactions;
+mod workers;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

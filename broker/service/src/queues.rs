@@ -51,6 +51,7 @@ use crate::{
     clock::entropy,
     error::ServiceError,
     groups::settings::Reset,
+    lock,
     partitions::{Lookup, TopicCounters},
 };
 
@@ -289,8 +290,4 @@ impl Queues {
 
 fn no_renewals() -> ServiceError {
     ServiceError::new(ErrorCode::InvalidRecordState, "the group has share.renew.acknowledge.enable=false")
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,7 @@
 //! Forwards requests to other brokers.
 
+mod inbound;
+
 use std::{net::SocketAddr, time::Duration};
 
 use alluvium_protocol::{Request, Str, decode_response, encode_request};

@@ -33,7 +33,7 @@ use crate::{
     broker::{Broker, Context},
     config::Config,
     coordinators::{Coordinators, Host, Refusal, StateMachine},
-    features, topics,
+    features, lock, topics,
     topics::TRANSACTION_STATE,
 };
 
@@ -321,8 +321,4 @@ impl StateMachine for Machine {
     fn snapshot_records(&self) -> Vec<Record> {
         self.snapshot_records().collect()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

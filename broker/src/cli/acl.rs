@@ -16,7 +16,7 @@ use alluvium_protocol::messages::{
 use alluvium_security::authorizer::{Authorizer, CLUSTER, Who};
 use alluvium_service::operations::security::{AclBinding, AclFilter};
 use clap::{Args, Subcommand};
-use replication::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
+use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
 use serde_json::{Value, json};
 
 use super::{
@@ -200,7 +200,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
                 report.fail(failure.hint("alluvium acl list"));
             }
             let mut errors = vec![(0, None); acls.len()];
-            if consent.deletes(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
+            if consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
                 let results = client
                     .request_admin(&DeleteAclsRequest { filters: acls.iter().map(exact_filter).collect() })
                     .await?

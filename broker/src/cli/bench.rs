@@ -16,7 +16,7 @@ use alluvium_formats::records::json::ProducedRecord;
 use bytes::{BufMut, Bytes, BytesMut};
 use clap::{Args, Subcommand};
 use hdrhistogram::Histogram;
-use log_store::compression::Codec;
+use log_store::batch::compression::Codec;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

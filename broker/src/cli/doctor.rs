@@ -20,7 +20,7 @@ use log_store::{
     GroupState, LogStoreError,
     data_directory::identity,
     disk::{Disk, RealDisk},
-    doctor::{self, Found, Patient},
+    repair::doctor::{self, Found, Patient},
 };
 use replication::doctor::{members_of, metadata_replica, replicas_of, snapshot_of_one, topics_again};
 use serde_json::{Value, json};

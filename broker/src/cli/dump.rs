@@ -15,7 +15,7 @@ use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::records::json::{bytes_to_json, headers_to_json};
 use clap::{Args, Subcommand};
 use log_store::{
-    inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
+    repair::inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
     producer_state::SnapshotRow,
 };
 use serde_json::{Value, json};

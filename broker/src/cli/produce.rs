@@ -21,7 +21,7 @@ use alluvium_formats::{
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use clap::Args;
-use log_store::{compression::Codec, config::closest};
+use log_store::{batch::compression::Codec, config::closest};
 use serde_json::json;
 use tokio::{sync::mpsc, time::Instant};
 

@@ -15,7 +15,7 @@ use alluvium_protocol::{
         describe_share_group_offsets::ResponsePartition,
     },
 };
-use alluvium_service::queues::redrive::Selection;
+use alluvium_service::operations::queues::redrive::Selection;
 use clap::Subcommand;
 use serde_json::{Value, json};
 

@@ -15,7 +15,7 @@ use alluvium_service::config::{
     SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
 };
 use log_store::config::closest;
-use replication::access::{Scram, Secret};
+use replication::metadata::access::{Scram, Secret};
 
 use super::{
     notice::warn,

@@ -18,7 +18,7 @@ use alluvium_protocol::{
         list_transactions::ListTransactionsRequest,
     },
 };
-use alluvium_service::topics::TRANSACTION_STATE;
+use alluvium_service::operations::transactions::TRANSACTION_STATE;
 use clap::{Args, Subcommand};
 use serde_json::json;
 

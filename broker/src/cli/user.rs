@@ -22,7 +22,7 @@ use alluvium_protocol::{
 };
 use alluvium_security::sasl::{scram, scram::ITERATIONS};
 use clap::Subcommand;
-use replication::access::Scram;
+use replication::metadata::access::Scram;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde_json::json;
 

@@ -6,17 +6,17 @@ use std::{
     time::Duration,
 };
 
-use alluvium_service::broker::Broker;
+use replication::Node;
 
 pub(crate) static FILE: OnceLock<PathBuf> = OnceLock::new();
 
-pub(super) async fn watch(broker: Weak<Broker>) {
+pub(super) async fn watch(node: Weak<Node>) {
     loop {
         tokio::time::sleep(Duration::from_millis(250)).await;
-        let (Some(broker), Some(file)) = (broker.upgrade(), FILE.get()) else { return };
+        let (Some(node), Some(file)) = (node.upgrade(), FILE.get()) else { return };
         let fault = std::fs::read_to_string(file).unwrap_or_default();
         let Some(name) = fault.strip_prefix("panic ") else { continue };
-        for (.., partition) in broker.node.partitions().iter().filter(|(topic, ..)| *topic.name == *name) {
+        for (.., partition) in node.partitions().iter().filter(|(topic, ..)| *topic.name == *name) {
             partition.crash_raft_task().await;
         }
     }

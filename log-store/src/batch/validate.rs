@@ -56,6 +56,22 @@ impl ProduceRules {
     fn recompress_from(&self, codec: Codec) -> Option<(Codec, Option<i32>)> {
         self.compression.filter(|(target, _)| *target != codec)
     }
+
+    /// Checks one record's key and timestamp against the topic's settings.
+    pub fn check_record(&self, timestamp: i64, null_key: bool, now_ms: i64) -> Result<(), RejectionReason> {
+        let (earliest, latest) = (earliest_allowed(self, now_ms), latest_allowed(self, now_ms));
+        if self.compacted && null_key {
+            Err(RejectionReason::NullKey)
+        } else if self.checks_timestamp(timestamp) && !(earliest..=latest).contains(&timestamp) {
+            Err(RejectionReason::Timestamp { timestamp, earliest, latest })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn checks_timestamp(&self, timestamp: i64) -> bool {
+        self.timestamp_type == TimestampType::CreateTime && timestamp != -1
+    }
 }
 
 /// Maximum number of rejected records to report; a batch can have millions.
@@ -347,22 +363,13 @@ fn reject_records(
     rules: &ProduceRules,
     now_ms: i64,
 ) -> Result<(), BatchError> {
-    let (earliest, latest) = (earliest_allowed(rules, now_ms), latest_allowed(rules, now_ms));
     let rejected: Vec<RejectedRecord> = records
         .zip(0..)
         .filter_map(|((timestamp, null_key), index)| {
-            let reason = if rules.compacted && null_key {
-                RejectionReason::NullKey
-            } else if rules.timestamp_type == TimestampType::CreateTime && timestamp != -1 {
-                if (earliest..=latest).contains(&timestamp) {
-                    return None;
-                }
-                RejectionReason::Timestamp { timestamp, earliest, latest }
-            } else if header.is_log_append_time() {
-                RejectionReason::LogAppendTime
-            } else {
-                return None;
-            };
+            let reason = rules.check_record(timestamp, null_key, now_ms).err().or_else(|| {
+                (header.is_log_append_time() && !rules.checks_timestamp(timestamp))
+                    .then_some(RejectionReason::LogAppendTime)
+            })?;
             Some(RejectedRecord { index, reason })
         })
         .take(MAX_REJECTED)

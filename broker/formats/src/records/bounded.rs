@@ -4,7 +4,7 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use log_store::{RecordBatch, batch::RecordPlace, compression::Codec, record::Record};
+use log_store::{RecordBatch, batch::RecordPlace, batch::compression::Codec, batch::record::Record};
 
 use super::json::ConsumedRecord;
 

@@ -112,11 +112,6 @@ const MAX_RECORD_BYTES: usize = 100 << 20;
 /// memory than the text.
 const FIELD_BYTES: usize = 1 << 20;
 
-/// The warning for a record without a `value` field.
-pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; write \"value\":null if that is intended";
-/// Obsolete: CLI hints are in [`InputError::hint`], not in the message.
-pub const ADVICE: &str = "; to send";
-
 /// An invalid record.
 struct RecordError {
     why: String,

@@ -12,9 +12,13 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::connections::per_user_limit,
     error::ServiceError,
-    operations::groups::{
-        authorize_join, name_error,
-        routed::{Commits, committed},
+    operations::{
+        groups::{
+            authorize_join, name_error,
+            routed::{Commits, committed},
+        },
+        read::locate,
+        topics::find,
     },
 };
 use axum::{
@@ -22,7 +26,6 @@ use axum::{
     extract::{FromRequestParts, Path, Query, State},
     http::{HeaderMap, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
-    routing::{delete, get, post},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -38,9 +41,7 @@ use crate::{
     Reply, User,
     admin::pages::text,
     body::{BODY_BYTES, Sent, parse},
-    cursor::locate,
     failure::HttpError,
-    topics::{find, partition_of},
 };
 
 const MAX_INSTANCES: usize = 10_000;
@@ -264,7 +265,7 @@ async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): 
     let mut wanted = BTreeSet::new();
     for entry in entries.partitions.into_iter().flatten() {
         let topic = find(&instance.caller, &entry.topic, false).await?;
-        wanted.insert((topic.info.id, partition_of(&topic, entry.partition.0)?));
+        wanted.insert((topic.info.id, topic.check_partition(entry.partition.0)?));
     }
     instance.auto_commit().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
@@ -292,7 +293,7 @@ async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) ->
     for entry in &entries {
         let topic = find(&instance.caller, &entry.topic, false).await?;
         let commit = (entry.offset()? + 1, entry.metadata.as_deref().unwrap_or_default().into());
-        by_topic.entry(&entry.topic).or_default().insert(partition_of(&topic, entry.partition.0)?, commit);
+        by_topic.entry(&entry.topic).or_default().insert(topic.check_partition(entry.partition.0)?, commit);
     }
     for (topic, commits) in by_topic {
         instance.commit(topic, commits).await?;

@@ -12,9 +12,12 @@ use alluvium_service::{
     budget::Share,
     caller::Caller,
     error::ServiceError,
-    operations::groups::{
-        MemberUpdate, assigned_topic,
-        routed::{Commits, commit, committed, consumer_heartbeat},
+    operations::{
+        groups::{
+            MemberUpdate, assigned_topic,
+            routed::{Commits, commit, committed, consumer_heartbeat},
+        },
+        read::{Cursor, Positions, locate, rotate_randomly},
     },
 };
 use consumer_groups::assigned::{LEAVES, PartitionId};
@@ -23,10 +26,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::Format;
-use crate::{
-    cursor::{Cursor, Positions, locate, rotate_randomly},
-    groups::without_metadata,
-};
+use crate::groups::without_metadata;
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -12,9 +12,9 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::security::{self, AclBinding, AclFilter},
 };
-use replication::access::acl::Acl;
+use replication::metadata::access::acl::Acl;
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(super) async fn describe(
     broker: &Broker,
@@ -23,7 +23,7 @@ pub(super) async fn describe(
 ) -> DescribeAclsResponse {
     let result = match security::describe_acls(broker, context, &AclFilter::from(&request)) {
         Ok(result) => result,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let same_pattern =
         |a: &Acl, b: &Acl| (a.resource_type, a.pattern, &a.name) == (b.resource_type, b.pattern, &b.name);
@@ -48,7 +48,7 @@ pub(super) async fn create(
     let bindings: Vec<_> = request.creations.iter().map(AclBinding::from).collect();
     let results = match security::create_acls(broker, context, &bindings).await {
         Ok(results) => results.into_iter().map(outcome),
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
     CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
@@ -62,7 +62,7 @@ pub(super) async fn delete(
     let filters: Vec<_> = request.filters.iter().map(AclFilter::from).collect();
     let results = match security::delete_acls(broker, context, &filters).await {
         Ok(results) => results,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let results = results.into_iter().map(|result| {
         let deleted = result.iter().flatten().map(AclBinding::from);
@@ -71,12 +71,4 @@ pub(super) async fn delete(
         DeleteAclsFilterResult { error_code, error_message, matching_acls }
     });
     DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }
-}
-
-pub(super) fn filter_matches(filter: &DescribeAclsRequest, acl: &Acl) -> bool {
-    AclFilter::from(filter).matches(acl)
-}
-
-pub(super) fn from_wire(wire: &AclCreation) -> Option<Acl> {
-    AclBinding::from(wire).parse().ok()
 }

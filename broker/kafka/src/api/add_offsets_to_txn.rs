@@ -14,7 +14,7 @@ use alluvium_service::{
     operations::transactions,
 };
 
-use super::{init_producer_id::compatible_error_code, permissions::Guarded};
+use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -24,6 +24,6 @@ pub(crate) async fn handle(
     let (id, producer) = (&request.transactional_id, (request.producer_id, request.producer_epoch));
     match transactions::add_offsets(broker, context, id, producer, &request.group_id).await {
         Ok(()) => AddOffsetsToTxnResponse::default(),
-        Err(code) => request.refusal(compatible_error_code(code, context.version >= 2)),
+        Err(code) => request.error_response(compatible_error_code(code, context.version >= 2)),
     }
 }

@@ -24,7 +24,7 @@ use alluvium_service::{
     operations::transactions::{self, Joins, LeaderCheck, TopicResults},
 };
 
-use super::{init_producer_id::compatible_error_code, permissions::Guarded};
+use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -35,7 +35,7 @@ pub(crate) async fn handle(
         4.. => from_leader(broker, context, &request).await,
         _ => from_producer(broker, context, &request).await,
     };
-    response.unwrap_or_else(|code| request.refusal(code.number()))
+    response.unwrap_or_else(|code| request.error_response(code.number()))
 }
 
 async fn from_producer(

@@ -11,7 +11,7 @@ use alluvium_service::{
     operations::security::{self, QuotaAlteration},
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -25,7 +25,7 @@ pub(super) async fn handle(
     let entries: Vec<_> = entries.collect();
     let results = match security::alter_quotas(broker, context, &entries, request.validate_only).await {
         Ok(results) => results,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let entries = request.entries.into_iter().zip(results).map(|(entry, result)| {
         let (error_code, error_message) = outcome(result);

@@ -14,7 +14,6 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::alter_configs::{AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse},
 };
-pub(crate) use alluvium_service::operations::configs::set_node_state as set_state;
 use alluvium_service::{
     broker::{Broker, Context},
     error::ServiceError,

@@ -17,9 +17,9 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::cluster::{self, Reassignment},
 };
-use replication::placement::Pinning;
+use replication::cluster::placement::Pinning;
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -41,7 +41,7 @@ pub(crate) async fn handle(
     let (topics, allow_change) = (topics.collect(), request.allow_replication_factor_change);
     let results = match cluster::alter_reassignments(broker, context, &topics, pinning, allow_change).await {
         Ok(results) => results,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let responses = results.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {

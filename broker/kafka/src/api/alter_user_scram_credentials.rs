@@ -12,7 +12,7 @@ use alluvium_service::{
     operations::security,
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -23,7 +23,7 @@ pub(super) async fn handle(
     let upsertions: Vec<_> = request.upsertions.iter().map(Into::into).collect();
     let results = match security::alter_credentials(broker, context, &deletions, &upsertions).await {
         Ok(results) => results,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let results = results.into_iter().map(|(user, result)| {
         let (error_code, error_message) = outcome(result);

@@ -23,7 +23,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::cluster::status,
 };
-use replication::features::{FEATURES, FeatureLevels};
+use replication::metadata::features::{FEATURES, FeatureLevels};
 
 pub async fn handle(
     broker: &Arc<Broker>,

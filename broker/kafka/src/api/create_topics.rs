@@ -77,14 +77,3 @@ fn to_wire((name, result): (Str, Result<CreatedTopic, ServiceError>)) -> Creatab
         ..base
     }
 }
-
-/// Used only by `Guarded::screen`.
-pub(super) fn requested_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
-    if !topic.assignments.is_empty() {
-        return topic.assignments.len() as i64;
-    }
-    match topic.num_partitions {
-        -1 => i64::from(broker.config.num_partitions),
-        partitions => i64::from(partitions.max(0)),
-    }
-}

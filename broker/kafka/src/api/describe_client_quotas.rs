@@ -15,7 +15,7 @@ use alluvium_service::{
     operations::security::{self, EntityQuotas, QuotaFilter},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -38,7 +38,7 @@ pub(crate) async fn handle(
             let (error_code, error_message) = error.fields();
             DescribeClientQuotasResponse { error_code, error_message, ..Default::default() }
         }
-        Err(code) => request.refusal(code.number()),
+        Err(code) => request.error_response(code.number()),
     }
 }
 

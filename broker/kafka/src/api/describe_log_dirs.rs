@@ -18,7 +18,7 @@ use alluvium_service::{
     operations::cluster::{self, ReplicaUsage},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 /// The lag reported for a replica that is currently neither leader nor follower.
 const UNKNOWN_LAG: i64 = -1;
@@ -32,7 +32,7 @@ pub(crate) async fn handle(
         request.topics.take().map(|topics| topics.into_iter().map(|it| (it.topic, it.partitions)).collect());
     let directory = match cluster::describe_log_dir(broker, context, topics) {
         Ok(directory) => directory,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let log_dir = Str::from(directory.path.to_string_lossy().into_owned());
     let result = match directory.usage {

@@ -16,7 +16,7 @@ use alluvium_service::{
 };
 use replication::metadata::METADATA_TOPIC;
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -25,7 +25,7 @@ pub(crate) async fn handle(
 ) -> DescribeQuorumResponse {
     let quorum = match cluster::describe_quorum(broker, context).await {
         Ok(quorum) => quorum,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {

@@ -13,7 +13,7 @@ use alluvium_service::{
     operations::security,
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -23,7 +23,7 @@ pub(crate) async fn handle(
     let users = request.users.iter().flatten().map(|user| user.name.clone());
     let results = match security::describe_credentials(broker, context, users) {
         Ok(results) => results,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let results = results.into_iter().map(|(user, result)| {
         let infos = result.iter().flatten().map(|(scram, iterations)| CredentialInfo {

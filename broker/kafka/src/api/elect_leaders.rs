@@ -22,7 +22,7 @@ use alluvium_service::{
     operations::cluster::{self, ElectionResult, ElectionType},
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -45,7 +45,7 @@ pub(crate) async fn handle(
         Err(code @ ErrorCode::InvalidRequest) => {
             return ElectLeadersResponse { error_code: code.number(), ..Default::default() };
         }
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let topics = results.into_iter().map(|(topic, partitions)| ReplicaElectionResult {
         topic,

@@ -18,7 +18,7 @@ use alluvium_service::{
     operations::transactions::{self, EndOptions},
 };
 
-use super::{init_producer_id::compatible_error_code, permissions::Guarded};
+use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -32,6 +32,6 @@ pub(crate) async fn handle(
             EndTxnResponse { producer_id, producer_epoch, ..EndTxnResponse::default() }
         }
         Ok(_) => EndTxnResponse::default(),
-        Err(code) => request.refusal(compatible_error_code(code, context.version >= 2)),
+        Err(code) => request.error_response(compatible_error_code(code, context.version >= 2)),
     }
 }

@@ -59,19 +59,3 @@ pub async fn handle(
         ..FindCoordinatorResponse::default()
     }
 }
-
-/// The partition of the offsets topic that stores a group.
-///
-/// # Errors
-/// The offsets topic does not exist and cannot be created.
-pub(super) async fn offsets_partition(broker: &Broker, group: &str) -> Result<i32, (ErrorCode, String)> {
-    use alluvium_service::{groups::make_topic, topics::CONSUMER_OFFSETS};
-    use consumer_groups::partition_for;
-
-    make_topic(broker).await?;
-    let image = broker.node.metadata();
-    let count = image.topics.get(CONSUMER_OFFSETS).map(|topic| topic.partitions.len());
-    let count = count.and_then(|count| i32::try_from(count).ok()).filter(|count| *count > 0);
-    let unknown = || (ErrorCode::CoordinatorNotAvailable, "the offsets topic is not known yet".to_owned());
-    count.map(|count| partition_for(group, count)).ok_or_else(unknown)
-}

@@ -12,7 +12,6 @@ use alluvium_protocol::messages::{
     },
     share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse},
 };
-pub(super) use alluvium_service::operations::groups::{check_share_member_id, compile_anchored_regex};
 use alluvium_service::{
     broker::{Broker, Context},
     operations::groups::{MemberUpdate, member_heartbeat},

@@ -21,7 +21,7 @@ use alluvium_service::{
     operations::transactions,
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -34,7 +34,7 @@ pub async fn handle(
         Ok((producer_id, producer_epoch)) => {
             InitProducerIdResponse { producer_id, producer_epoch, ..InitProducerIdResponse::default() }
         }
-        Err(code) => request.refusal(compatible_error_code(code, context.version >= 4)),
+        Err(code) => request.error_response(compatible_error_code(code, context.version >= 4)),
     }
 }
 

@@ -14,7 +14,7 @@ use alluvium_service::{
     operations::configs::{self, CLIENT_METRICS, ResourceKind},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -32,6 +32,6 @@ pub(crate) async fn handle(
                 .map(|it| ConfigResource { resource_name: it.name, resource_type: it.kind.0 });
             ListConfigResourcesResponse { config_resources: resources.collect(), ..Default::default() }
         }
-        Err(code) => request.refusal(code.number()),
+        Err(code) => request.error_response(code.number()),
     }
 }

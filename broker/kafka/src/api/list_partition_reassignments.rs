@@ -14,7 +14,7 @@ use alluvium_service::{
     operations::cluster,
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -27,7 +27,7 @@ pub(crate) async fn handle(
         .map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
     let ongoing = match cluster::list_reassignments(broker, context, topics) {
         Ok(ongoing) => ongoing,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let topics = ongoing.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|it| OngoingPartitionReassignment {

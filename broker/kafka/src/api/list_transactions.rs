@@ -17,7 +17,7 @@ use alluvium_service::{
 };
 use consumer_groups::transactions::TransactionState;
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 /// Kafka transaction states that Alluvium never uses but accepts in filters.
 const UNUSED_STATES: [&str; 2] = ["PrepareEpochFence", "Dead"];
@@ -36,7 +36,7 @@ pub(crate) async fn handle(
     };
     let listings = match transactions::list(broker, context, filter).await {
         Ok(listings) => listings,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let states = listings.into_iter().map(|it| ListedTransaction {
         transactional_id: Str::from(&*it.transactional_id),

@@ -5,7 +5,7 @@
 //! through `PendingProduce`, to avoid a task per batch.
 //!
 //! ```text
-//! frame -> key, version -> [`APIS`] -> header -> body -> permissions -> handler -> response -> pieces
+//! frame -> key, version -> [`APIS`] -> header -> body -> handler -> service -> response -> pieces
 //! ```
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
@@ -59,8 +59,6 @@ use alluvium_protocol::{
 use alluvium_service::{
     access::{quotas, quotas::throttle_time_ms},
     broker::{Broker, Context},
-    queues,
-    routing::{context_of, pass_on},
 };
 use bytes::Bytes;
 use log_store::LogSlice;
@@ -68,7 +66,7 @@ use replication::{ClientHandler, CompletionQueue};
 
 use crate::{KafkaBroker, connection::Close, output::Answer};
 
-pub mod acls;
+mod acls;
 mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod alter_client_quotas;
@@ -93,6 +91,7 @@ mod describe_transactions;
 mod describe_user_scram_credentials;
 mod elect_leaders;
 mod end_txn;
+mod error_response;
 pub mod fetch;
 pub mod find_coordinator;
 mod group_descriptions;
@@ -112,7 +111,6 @@ pub mod offset_commit;
 pub mod offset_delete;
 pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
-mod permissions;
 pub mod produce;
 mod sasl;
 mod share_fetch;
@@ -123,8 +121,7 @@ mod unregister_broker;
 mod update_features;
 mod write_txn_markers;
 
-use alluvium_service::access::AccessCheck;
-use permissions::Guarded;
+use error_response::ErrorResponse;
 use produce::PendingProduce;
 
 macro_rules! apis {
@@ -141,8 +138,10 @@ macro_rules! apis {
                     let request: $request = decode_request(body)?;
                     let (broker, context) = (Arc::clone(broker), context.clone());
                     Ok(Box::pin(async move {
-                        let handler = |request| $handler(&broker, &context, request);
-                        Ok(answer(&broker, &context, header.correlation_id, request, handler).await)
+                        Ok(match Reply::<<$request as Request>::Response>::from($handler(&broker, &context, request).await) {
+                            Reply::Typed(response) => finish::<$request>(&context, header.correlation_id, response),
+                            Reply::Encoded(frame) => repeat_response(&frame, header.correlation_id).into(),
+                        })
                     }))
                 })*
                 _ => Err(DecodeError::Malformed("an API without a handler")),
@@ -151,10 +150,10 @@ macro_rules! apis {
 
         /// Encodes a response that fails every item of the request with `code`. Returns `None` if the request cannot be
         /// decoded.
-        pub fn refusal(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+        pub fn error_response(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
             match served(&frame)?.key {
-                $(<$request as Request>::KEY => refusal_of::<$request>(frame, code),)*
-                _ => refusal_of::<ProduceRequest>(frame, code),
+                $(<$request as Request>::KEY => encode_error::<$request>(frame, code),)*
+                _ => encode_error::<ProduceRequest>(frame, code),
             }
         }
 
@@ -243,37 +242,6 @@ impl<T> From<T> for Reply<T> {
     }
 }
 
-/// Authorizes a request, runs its handler or forwards it to the controller, and sets the throttle time in the response.
-async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
-    broker: &Broker,
-    context: &Context,
-    correlation_id: i32,
-    mut request: R,
-    handler: impl FnOnce(R) -> F,
-) -> Answer {
-    let access = AccessCheck::new(broker, context);
-    let amend = match request.screen(&access) {
-        Ok(amend) => amend,
-        Err(code) => return finish::<R>(context, correlation_id, request.refusal(code.number())),
-    };
-    let may_forward = const { is_controller_api(R::KEY) } && !context.is_forwarded;
-    let deciding = if may_forward { broker.node.deciding().await } else { None };
-    let mut response = if may_forward
-        && deciding.is_none()
-        && let Ok(decided) = pass_on(broker, context, &request, CONTROLLER_TIMEOUT).await
-    {
-        decided
-    } else {
-        // If forwarding to the controller failed, the local handler returns a retriable error.
-        match handler(request).await.into() {
-            Reply::Typed(response) => response,
-            Reply::Encoded(frame) => return repeat_response(&frame, correlation_id).into(),
-        }
-    };
-    amend(&mut response);
-    finish::<R>(context, correlation_id, response)
-}
-
 fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> Answer {
     let mut delay_ms = throttle_time_ms(context.delay);
     if let Some(field) = response.throttle_time_ms() {
@@ -284,9 +252,9 @@ fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::R
     Answer { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
 }
 
-fn refusal_of<R: Guarded>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+fn encode_error<R: ErrorResponse>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
     let (header, body) = RequestHeader::decode(frame, R::FLEXIBLE).ok()?;
-    let response = decode_request::<R>(body).ok()?.refusal(code.number());
+    let response = decode_request::<R>(body).ok()?.error_response(code.number());
     Some(encode_response::<R>(&response, header.api_version, header.correlation_id))
 }
 
@@ -360,59 +328,11 @@ pub fn names() -> Vec<&'static str> {
     APIS.iter().map(|api| api.name).collect()
 }
 
-/// Whether an API must be forwarded to the controller: those that change cluster metadata, and DescribeQuorum.
-const fn is_controller_api(key: i16) -> bool {
-    matches!(
-        key,
-        AlterClientQuotasRequest::KEY
-            | AlterConfigsRequest::KEY
-            | AlterPartitionReassignmentsRequest::KEY
-            | AlterUserScramCredentialsRequest::KEY
-            | CreateAclsRequest::KEY
-            | CreatePartitionsRequest::KEY
-            | CreateTopicsRequest::KEY
-            | DeleteAclsRequest::KEY
-            | DeleteTopicsRequest::KEY
-            | DescribeQuorumRequest::KEY
-            | IncrementalAlterConfigsRequest::KEY
-            | UnregisterBrokerRequest::KEY
-            | UpdateFeaturesRequest::KEY
-    )
-}
-
-/// How long a broker keeps trying to forward a request to the controller.
-const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Returns the handler for requests forwarded by other brokers.
-pub fn forwarded_request_handler(broker: &Arc<KafkaBroker>) -> ClientHandler {
-    let broker = Arc::downgrade(broker);
-    Arc::new(move |frame| {
-        let broker = broker.upgrade();
-        Box::pin(async move {
-            let broker = broker?;
-            if let Some((call, user)) = queues::calls::Call::in_frame(&frame) {
-                return Some(call.answer(Arc::clone(&broker.broker), user).await);
-            }
-            let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
-            let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
-                return Some(Bytes::new());
-            };
-            // ElectLeaders is forwarded only for unclean elections, which need the controller.
-            let needs_controller = |(key, _)| is_controller_api(key) || key == ElectLeadersRequest::KEY;
-            let _deciding = match key_and_version(&frame).is_some_and(needs_controller) {
-                true => Some(broker.node.deciding().await?),
-                false => None,
-            };
-            Some(handle_frame(Arc::clone(&broker), context, frame).await)
-        })
-    })
-}
-
-/// Handles a forwarded or in-process request and returns the complete response frame. The result is empty if there is
+/// Handles a forwarded request and returns the complete response frame. The result is empty if there is
 /// no response.
 pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
     if context.is_deleted(&broker) {
-        return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
+        return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
     let completions = Arc::default();
     let answer = match start(&broker, &mut context, frame, 0, &completions) {
@@ -532,7 +452,7 @@ pub fn table() -> String {
     for api in APIS {
         let advertised = match api.served_from == api.min {
             true => String::new(),
-            false => format!(" (told as {} to {} for the sake of old librdkafka)", api.min, api.max),
+            false => format!(" (advertised as {} to {}, which old librdkafka needs)", api.min, api.max),
         };
         let versions = match api.served_from == api.max {
             true => api.max.to_string(),

@@ -15,7 +15,7 @@ use alluvium_service::{
     operations::groups::{self, OperationError},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -29,7 +29,7 @@ pub async fn handle(
         .collect();
     let results = match groups::delete_offsets(broker, context, &request.group_id, topics).await {
         Ok(results) => results,
-        Err(OperationError::Denied(code)) => return request.refusal(code.number()),
+        Err(OperationError::Denied(code)) => return request.error_response(code.number()),
         Err(OperationError::Failed(error)) => {
             return OffsetDeleteResponse { error_code: error.code().number(), ..Default::default() };
         }

@@ -25,7 +25,7 @@ use alluvium_service::{
     operations::groups::{FetchOptions, OffsetQuery, PartitionOffset, fetch_offsets},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -68,7 +68,7 @@ async fn single_group(
     let query = OffsetQuery { group_id: request.group_id.clone(), member: None, topics };
     let group = fetch_offsets(broker, context, vec![query], options).await.remove(0);
     if group.error == ErrorCode::GroupAuthorizationFailed {
-        return request.refusal(group.error.number());
+        return request.error_response(group.error.number());
     }
     let topics = group.topics.into_iter().map(topic).map(single_group_topic).collect();
     OffsetFetchResponse { topics, error_code: group.error.number(), ..Default::default() }

@@ -24,7 +24,7 @@ use alluvium_service::{
     operations::groups::{self, OperationError, ShareTopic},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(super) async fn describe(
     broker: &Arc<Broker>,
@@ -57,7 +57,7 @@ pub(super) async fn alter(
     }));
     let changes = match groups::alter_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {
@@ -78,7 +78,7 @@ pub(super) async fn delete(
     let topics = request.topics.iter().map(|it| it.topic_name.clone()).collect();
     let changes = match groups::delete_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, result)| {
         let (error_code, error_message) = error_fields(result);

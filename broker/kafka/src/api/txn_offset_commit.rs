@@ -21,7 +21,7 @@ use alluvium_service::{
     operations::transactions::{self, Joins, PartitionOffset, TopicResults, TransactionalCommit},
 };
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -30,7 +30,7 @@ pub(crate) async fn handle(
 ) -> TxnOffsetCommitResponse {
     match transactions::commit_offsets(broker, context, decode(&request, context.version)).await {
         Ok(results) => encode(results, context.version),
-        Err(code) => request.refusal(code.number()),
+        Err(code) => request.error_response(code.number()),
     }
 }
 

@@ -11,7 +11,7 @@ use alluvium_service::{
     operations::cluster,
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -20,7 +20,7 @@ pub(crate) async fn handle(
 ) -> UnregisterBrokerResponse {
     let result = match cluster::unregister_broker(broker, context, request.broker_id).await {
         Ok(result) => result,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let (error_code, error_message) = outcome(result);
     UnregisterBrokerResponse { error_code, error_message, ..UnregisterBrokerResponse::default() }

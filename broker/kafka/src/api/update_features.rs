@@ -12,7 +12,7 @@ use alluvium_service::{
     operations::cluster::{self, FeatureUpdate},
 };
 
-use super::{alter_configs::outcome, permissions::Guarded};
+use super::{alter_configs::outcome, error_response::ErrorResponse};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -31,7 +31,7 @@ pub(crate) async fn handle(
     let updates: Vec<_> = updates.collect();
     let result = match cluster::update_features(broker, context, &updates, request.validate_only).await {
         Ok(result) => result,
-        Err(code) => return request.refusal(code.number()),
+        Err(code) => return request.error_response(code.number()),
     };
     let (error_code, error_message) = outcome(result);
     let results = updates.into_iter().map(|update| UpdatedFeature {

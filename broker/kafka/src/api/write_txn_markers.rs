@@ -20,7 +20,7 @@ use alluvium_service::{
 };
 use log_store::Marker;
 
-use super::permissions::Guarded;
+use super::error_response::ErrorResponse;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -33,7 +33,7 @@ pub(crate) async fn handle(
                 request.markers.into_iter().zip(results).map(|(marker, written)| encode(marker, written));
             WriteTxnMarkersResponse { markers: markers.collect() }
         }
-        Err(code) => request.refusal(code.number()),
+        Err(code) => request.error_response(code.number()),
     }
 }
 

@@ -25,7 +25,10 @@ use alluvium_security::{
     sasl::{Authenticated, Expected, Mechanism, Next, Sasl, oauth},
     socket::Socket,
 };
-use alluvium_service::{access::audit, broker::Context};
+use alluvium_service::{
+    access::{audit, listener},
+    broker::Context,
+};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::{
     io::AsyncReadExt,
@@ -118,7 +121,7 @@ impl Authentication<'_> {
         loop {
             let (mut header, message) = self.message(is_bare).await?;
             let arrived = Instant::now();
-            let access = Arc::clone(&self.broker.node.metadata().access);
+            let access = listener::credentials(self.broker);
             let reason = match self.sasl.step(&access, self.context.peer.ip(), expected, &message).await {
                 Ok((answer, Next::Expect(next))) => {
                     expected = next;
@@ -204,7 +207,8 @@ impl Authentication<'_> {
         match decode::<SaslAuthenticateRequest>(frame.clone()) {
             Ok((header, request)) => Ok((Some(header), request.auth_bytes)),
             Err(close) => {
-                self.send(api::refusal(frame, ErrorCode::IllegalSaslState).unwrap_or_default()).await?;
+                self.send(api::error_response(frame, ErrorCode::IllegalSaslState).unwrap_or_default())
+                    .await?;
                 Err(close)
             }
         }

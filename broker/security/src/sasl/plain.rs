@@ -12,7 +12,7 @@ use std::{
 };
 
 use regex::Regex;
-use replication::access::{Access, Scram, Secret};
+use replication::metadata::access::{Access, Scram, Secret};
 
 use super::{
     AUTHZID_MISMATCH, Authenticated,

@@ -8,7 +8,7 @@
 use std::fmt::Display;
 
 use alluvium_security::{authorizer::Decision, log_limit::LineLimit};
-use replication::access::acl::{Operation, ResourceType};
+use replication::metadata::access::acl::{Operation, ResourceType};
 
 use crate::broker::{Broker, Context};
 

@@ -9,7 +9,7 @@ use std::{
 use alluvium_security::{Principal, log_limit::WarningLimiter};
 use tokio::time::Instant;
 
-use crate::{broker::Broker, queues::lock};
+use crate::{broker::Broker, lock};
 
 /// Connection counts per client IP address, across all listeners.
 pub type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;

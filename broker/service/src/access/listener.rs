@@ -60,3 +60,8 @@ impl Entrance {
         Ok(Socket::Tls(Box::new(stream)))
     }
 }
+
+/// The stored credentials, for one step of a SASL exchange.
+pub fn credentials(broker: &Broker) -> Arc<replication::metadata::access::Access> {
+    Arc::clone(&broker.node.metadata().access)
+}

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use replication::access::{Access, Entity, Part, Quota};
+use replication::metadata::access::{Access, Entity, Part, Quota};
 use tokio::time::Instant;
 
 use crate::broker::{Broker, Context};
@@ -38,7 +38,7 @@ struct Buckets {
 }
 
 /// The token bucket for one quota of one client.
-pub struct TokenBucket<'a> {
+pub(crate) struct TokenBucket<'a> {
     quotas: &'a Quotas,
     key: (Entity, Quota),
     rate: f64,
@@ -159,7 +159,7 @@ pub fn throttle_time_ms(delay: Duration) -> i32 {
 
 #[cfg(test)]
 mod tests {
-    use replication::access::{AccessChange, Rate};
+    use replication::metadata::access::{AccessChange, Rate};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use alluvium_protocol::{
     ErrorCode,
     messages::{delete_topics::DeleteTopicState, fetch::FetchRequest},
 };
-use replication::access::{
+use replication::metadata::access::{
     Quota,
     acl::{
         Operation::{self, *},
@@ -29,14 +29,6 @@ impl AccessCheck<'_> {
         self.needs(Write, (Topic, topic))
     }
 
-    /// Requires READ on the topic. A fetch with a replica ID requires CLUSTER_ACTION instead.
-    pub fn reads(&self, request: &FetchRequest, topic: &str) -> Result<(), ErrorCode> {
-        match request.replica_id >= 0 || request.replica_state.replica_id >= 0 {
-            true => self.needs(ClusterAction, CLUSTER).map_err(|_| Topic.code()),
-            false => self.needs(Read, (Topic, topic)),
-        }
-    }
-
     /// Requires DESCRIBE on a topic that the client explicitly requested.
     pub fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Describe, (Topic, topic))
@@ -52,41 +44,8 @@ impl AccessCheck<'_> {
         self.needs_or(Create, (Topic, topic), Create)
     }
 
-    /// Authorizes deleting a topic. An unknown topic ID is rejected rather than forwarded, because the controller might
-    /// know the ID and have no authorizer.
-    pub fn deletes(&self, topic: &DeleteTopicState) -> Result<(), ErrorCode> {
-        let image = self.broker.node.metadata();
-        let name = match (&topic.name, image.topics_by_id.get(&topic.topic_id)) {
-            (Some(name), _) => name.as_str(),
-            (None, Some(info)) => &info.name,
-            (None, None) if self.is_checked() && !topic.topic_id.is_nil() => {
-                return Err(ErrorCode::UnknownTopicId);
-            }
-            (None, None) => return Ok(()),
-        };
-        self.needs_or(Describe, (Topic, name), Delete)?;
-        match (self.needs_or(Delete, (Topic, name), Delete), self.partitions_of(name)) {
-            (Err(_), None) => Err(ErrorCode::UnknownTopicOrPartition),
-            (allowed, partitions) => allowed.and_then(|()| self.charge_mutations(partitions, 5)),
-        }
-    }
-
     pub fn partitions_of(&self, topic: &str) -> Option<i64> {
         self.broker.node.metadata().topics.get(topic).map(|topic| topic.partitions.len() as i64)
-    }
-
-    /// Charges created or deleted partitions to the mutation quota. From API version `refused_from`, a client already
-    /// over quota gets THROTTLING_QUOTA_EXCEEDED instead.
-    pub fn charge_mutations(&self, partitions: Option<i64>, refused_from: i16) -> Result<(), ErrorCode> {
-        if let Some(partitions @ 1..=MOST_PARTITIONS) = partitions
-            && let Some(account) = TokenBucket::of(self.broker, self.context, Quota::Mutation)
-        {
-            if self.context.version >= refused_from && account.take(0.0) > Duration::ZERO {
-                return Err(ErrorCode::ThrottlingQuotaExceeded);
-            }
-            account.take(partitions as f64);
-        }
-        Ok(())
     }
 
     /// The client's current throttle time under the mutation quota, in milliseconds.

@@ -1,7 +1,7 @@
 //! The tables of server and client settings: name, type, default and description.
 
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
-use replication::placement::NODE_SETTINGS;
+use replication::cluster::placement::NODE_SETTINGS;
 
 /// The type and valid range of a setting.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use replication::placement::NODE_SETTINGS;
+use replication::cluster::placement::NODE_SETTINGS;
 
 use super::{CLIENT_SETTINGS, Kind, SETTINGS, find};
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Refusal;
 use crate::{
     broker::{Broker, Context},
-    queues::lock,
+    lock,
 };
 
 /// How often the state size is measured. In between, the estimates of admitted requests are added to the last

@@ -3,7 +3,7 @@
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{GroupError, transactions::TransactionError};
 use log_store::batch::BatchError;
-use replication::{ReplicationError, access::acl::ResourceType, metadata::MetadataError};
+use replication::{ReplicationError, metadata::access::acl::ResourceType, metadata::MetadataError};
 
 pub trait HasErrorCode {
     fn code(&self) -> ErrorCode;

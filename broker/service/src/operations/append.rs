@@ -24,7 +24,7 @@ pub use error::AppendError;
 use log_store::RecordBatch;
 pub use pending::PendingAppend;
 pub use records::{MAX_RECORDS, RecordResults, append, single_use_producer_id};
-use replication::{Acks, access::Quota, metadata::TopicInfo};
+use replication::{Acks, metadata::access::Quota, metadata::TopicInfo};
 pub use submission::{AppendOptions, Submission};
 pub use transactions::Transaction;
 use uuid::Uuid;
@@ -50,7 +50,7 @@ pub async fn wait_for_quota(caller: &Caller) {
 
 impl Caller {
     /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch. Charges no quota.
-    pub async fn produce(
+    pub(crate) async fn produce(
         &self,
         topic: &TopicInfo,
         index: i32,

@@ -15,8 +15,8 @@ pub use changes::{ChangeKind, ConfigChange};
 pub use describe::{DescribeOptions, describe, describe_configs};
 pub(super) use entries::topic_entries;
 pub use entries::{ConfigEntry, Source};
-pub use overrides::set_node_state;
-use replication::access::acl::{Operation::DescribeConfigs, ResourceType};
+pub(crate) use overrides::set_node_state;
+use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
 
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},

@@ -5,6 +5,7 @@
 
 mod acknowledge;
 mod receive;
+pub mod redrive;
 mod session;
 mod sessionless;
 
@@ -14,4 +15,7 @@ pub use session::{
     FetchLimits, LeaderEndpoint, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch,
 };
 
-pub use crate::queues::{AckRanges, CATCH_UP_TIMEOUT, Reader, Taken};
+pub use crate::{
+    groups::settings::{DEAD_LETTERS, RESET},
+    queues::{AckRanges, CATCH_UP_TIMEOUT, Reader, Taken},
+};

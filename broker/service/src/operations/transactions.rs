@@ -11,9 +11,12 @@ pub use lifecycle::{EndOptions, end, init_producer, write_markers};
 pub use offsets::{PartitionOffset, TransactionalCommit, add_offsets, commit_offsets};
 pub use partitions::{LeaderCheck, add_or_verify_partitions, add_partitions};
 
-pub use crate::transactions::{
-    Joins,
-    markers::{End, Targets},
+pub use crate::{
+    topics::TRANSACTION_STATE,
+    transactions::{
+        Joins,
+        markers::{End, Targets},
+    },
 };
 
 /// Results by topic name and partition index.

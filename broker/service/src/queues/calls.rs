@@ -23,7 +23,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, join_all},
 };
-use replication::features::QUEUES;
+use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 

@@ -1,4 +1,4 @@
-//! Selects the dead-letter records to redrive, and tracks which ones have been redriven.
+//! Redrive: sends dead-letter records back to their source partitions.
 //!
 //! For each partition of the dead-letter topic, the group `GROUP.redrive` commits the offset below which everything has
 //! been redriven. The commit metadata lists any later offsets that were redriven selectively, such as `7,10-12`.
@@ -8,10 +8,90 @@ use std::{
     ops::Range,
 };
 
-use alluvium_formats::records::json::ConsumedRecord;
+use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
+
+use super::dead_letters::{Return, redrive_action};
 
 /// The default of `offset.metadata.max.bytes`.
 const METADATA_BYTES: usize = 4096;
+
+/// How a redrive reaches the cluster: through the service in a broker, or through a Kafka client on the command line.
+pub trait Transport {
+    type Error;
+
+    fn invalid(&self, reason: String) -> Self::Error;
+
+    /// Whether the group consumes this topic and it is not compacted.
+    fn accepts(&self, topic: &str) -> bool;
+
+    /// Begins a partition of the dead-letter topic, and returns its committed progress.
+    fn begin(&mut self, partition: i32) -> impl Future<Output = Result<Sent, Self::Error>>;
+
+    /// Reads dead-letter records, and returns them with the offset for the next call.
+    fn read(
+        &mut self,
+        partition: i32,
+        offset: i64,
+    ) -> impl Future<Output = Result<(Vec<ConsumedRecord>, i64), Self::Error>>;
+
+    /// Appends the records that are valid for the topic, and returns their number.
+    fn append(
+        &self,
+        topic: &str,
+        records: Vec<ProducedRecord>,
+    ) -> impl Future<Output = Result<usize, Self::Error>>;
+
+    fn commit(&self, partition: i32, progress: &Sent) -> impl Future<Output = Result<(), Self::Error>>;
+}
+
+/// Counts of dead-letter records.
+#[derive(Default)]
+pub struct Totals {
+    pub sent: usize,
+    /// Skipped because they do not contain the original record.
+    pub omitted: usize,
+    /// Skipped because their source topic does not accept them.
+    pub rejected: usize,
+}
+
+/// Redrives the selected records below `ends`, the end offsets of the dead-letter topic. Progress is committed only
+/// after records are appended, so an interruption loses none.
+pub async fn run<T: Transport>(
+    mut transport: T,
+    group: &str,
+    selection: &Selection,
+    ends: BTreeMap<i32, i64>,
+) -> Result<Totals, T::Error> {
+    selection.check(&ends).map_err(|reason| transport.invalid(reason))?;
+    let mut totals = Totals::default();
+    for (partition, end) in ends {
+        let mut progress = transport.begin(partition).await?;
+        let mut unread = selection.within(partition, progress.below..end);
+        while !unread.is_empty() {
+            let (mut records, next) = transport.read(partition, unread.start).await?;
+            unread.start = next.min(unread.end);
+            progress.choose(selection, &mut records, unread.start).map_err(|reason| {
+                transport.invalid(format!("after {} were sent back: {reason}", totals.sent))
+            })?;
+            let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for record in records {
+                match redrive_action(group, record, |topic| transport.accepts(topic)) {
+                    Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
+                    Return::Omitted => totals.omitted += 1,
+                    Return::Rejected => totals.rejected += 1,
+                    Return::Foreign => {}
+                }
+            }
+            for (topic, records) in by_topic {
+                let (count, appended) = (records.len(), transport.append(&topic, records).await?);
+                totals.sent += appended;
+                totals.rejected += count - appended;
+            }
+            transport.commit(partition, &progress).await?;
+        }
+    }
+    Ok(totals)
+}
 
 /// The dead-letter records to redrive. An empty selection means all of them.
 #[derive(Debug, Default)]
@@ -44,7 +124,7 @@ impl Selection {
     }
 
     /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
-    pub fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
+    fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
         match self.letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end)) {
             Some((index, offset)) => Err(format!("there is no dead-letter record at {index}:{offset}")),
             None => Ok(()),
@@ -52,7 +132,7 @@ impl Selection {
     }
 
     /// Narrows `unsent` to the offset range that must be read for this selection.
-    pub fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
+    fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.letters.is_empty() {
             return unsent;
         }
@@ -100,7 +180,7 @@ impl Sent {
     ///
     /// # Errors
     /// The redriven ranges no longer fit in the commit metadata.
-    pub fn choose(
+    fn choose(
         &mut self,
         selection: &Selection,
         letters: &mut Vec<ConsumedRecord>,

@@ -9,7 +9,7 @@ use alluvium_client::{
 };
 use alluvium_protocol::messages::alter_partition_reassignments::PIN;
 use clap::{Args, ValueEnum};
-use replication::features::FEATURES;
+use replication::metadata::features::FEATURES;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -23,7 +23,7 @@ use alluvium_protocol::{
         share_group_heartbeat::ShareGroupHeartbeatRequest,
     },
 };
-use alluvium_service::{groups::settings::RESET, queues::CATCH_UP_TIMEOUT};
+use alluvium_service::operations::queues::{CATCH_UP_TIMEOUT, RESET};
 use tokio::time::Instant;
 use uuid::Uuid;
 

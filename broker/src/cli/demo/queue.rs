@@ -16,7 +16,7 @@ use alluvium_client::{
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_service::{
     clock::Clock,
-    groups::settings::{DEAD_LETTERS, RESET},
+    operations::queues::{DEAD_LETTERS, RESET},
 };
 use bytes::Bytes;
 use serde_json::{Value, json};

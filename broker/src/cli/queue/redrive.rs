@@ -12,14 +12,11 @@ use alluvium_client::{
     group_member::commit_topics,
     producer::{Producer, ProducerOptions},
 };
-use alluvium_formats::records::json::ProducedRecord;
+use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest};
-use alluvium_service::{
-    groups::settings::DEAD_LETTERS,
-    queues::{
-        dead_letters::{Return, redrive_action, redrive_group},
-        redrive::{Selection, Sent},
-    },
+use alluvium_service::operations::queues::{
+    DEAD_LETTERS, redrive,
+    redrive::{Selection, Sent, Totals, Transport, redrive_group},
 };
 use serde_json::json;
 
@@ -31,8 +28,7 @@ use super::super::{
 };
 use crate::cli::error::CommandError;
 
-/// `read` is the set of topics that the group consumes. Progress is committed only after records are resent, so an
-/// interruption loses none.
+/// `read` is the set of topics that the group consumes.
 pub(super) async fn run(
     context: &Context,
     client: &Arc<Client>,
@@ -59,44 +55,25 @@ pub(super) async fn run(
         Failure::usage(group, format!("group '{group}' has no dead-letter topic"))
             .hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC"))
     })?;
-    let (progress, mut sent, mut omitted, mut refused) = (redrive_group(group), 0, 0, 0);
-    let before = client.commits(&progress).await?;
+    let committed = client.commits(&redrive_group(group)).await?;
     let watermarks = client.watermarks(&client.partitions(&[(*topic).into()]).await?).await?;
     let ends = watermarks.iter().map(|(partition, (_, end))| (partition.partition, *end)).collect();
-    selection.check(&ends).map_err(|why| Failure::usage(group, why))?;
-    for (partition, (start, end)) in watermarks {
-        let mut done =
-            before.get(&partition).map(|(below, metadata)| Sent::of(*below, metadata)).unwrap_or_default();
-        done.below = done.below.max(start);
-        // Commit first, so that a user without commit permission fails before anything is sent.
-        commit(client, &progress, &partition, &done).await?;
-        let std::ops::Range { start: mut next, end } = selection.within(partition.partition, done.below..end);
-        if next >= end {
-            continue;
-        }
-        let mut fetcher =
-            Fetcher::start(Arc::clone(client), [(partition.clone(), next)].into(), FetchOptions::default());
-        while next < end
-            && let Some(mut fetched) = fetcher.next().await.transpose()?
-        {
-            let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            next = fetched.next_offset.min(end);
-            done.choose(selection, &mut fetched.records, next).map_err(|why| Failure::usage(group, why))?;
-            for letter in fetched.records {
-                match redrive_action(group, letter, |topic| read.contains(topic)) {
-                    Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
-                    Return::Omitted => omitted += 1,
-                    Return::Rejected => refused += 1,
-                    Return::Foreign => {}
-                }
-            }
-            for (topic, records) in by_topic {
-                let (all, taken) = (records.len(), send(context, client, &topic, records).await?);
-                (sent, refused) = (sent + taken, refused + all - taken);
-            }
-            commit(client, &progress, &partition, &done).await?;
-        }
-    }
+    let progress = watermarks.iter().map(|(partition, (start, _))| {
+        let mut sent =
+            committed.get(partition).map(|(below, metadata)| Sent::of(*below, metadata)).unwrap_or_default();
+        sent.below = sent.below.max(*start);
+        (partition.partition, sent)
+    });
+    let transport = OverKafka {
+        context,
+        client,
+        group,
+        topic: (*topic).into(),
+        sources: read,
+        progress: progress.collect(),
+        fetcher: None,
+    };
+    let Totals { sent, omitted, rejected } = redrive::run(transport, group, selection, ends).await?;
     let mut report = Report::new(
         "queue redrive",
         &[
@@ -106,50 +83,87 @@ pub(super) async fn run(
             Column::right("REFUSED", "refused"),
         ],
     );
-    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": refused}));
-    report.print(&context.terminal).map(|exit| if refused > 0 { Exit::Failed } else { exit })
+    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": rejected}));
+    report.print(&context.terminal).map(|exit| if rejected > 0 { Exit::Failed } else { exit })
 }
 
-/// Produces `records` and returns how many were accepted. A record that is too large or invalid is skipped with a
-/// warning.
-async fn send(
-    context: &Context,
-    client: &Arc<Client>,
-    topic: &str,
-    records: Vec<ProducedRecord>,
-) -> Result<usize, Failure> {
-    let (mut producer, mut deliveries) =
-        Producer::new(Arc::clone(client), topic, ProducerOptions::default(), context.clock.timestamps())
-            .await?;
-    for record in records {
-        producer.send(record, 0).await.unwrap_or_else(|failure| warn(failure.message));
+struct OverKafka<'a> {
+    context: &'a Context,
+    client: &'a Arc<Client>,
+    group: &'a str,
+    /// The dead-letter topic.
+    topic: Arc<str>,
+    sources: BTreeSet<Arc<str>>,
+    progress: BTreeMap<i32, Sent>,
+    /// Reads the current partition.
+    fetcher: Option<Fetcher>,
+}
+
+impl Transport for OverKafka<'_> {
+    type Error = Failure;
+
+    fn invalid(&self, reason: String) -> Failure {
+        Failure::usage(self.group, reason)
     }
-    drop(producer);
-    let (mut taken, lasting) =
-        (0, [ErrorCode::MessageTooLarge, ErrorCode::InvalidRecord].map(|it| Some(it.number())));
-    while let Some(delivery) = deliveries.recv().await {
-        match delivery.result {
-            Ok(_) => taken += 1,
-            Err(failure) if lasting.contains(&failure.code) => warn(failure.message),
-            Err(failure) => return Err(failure),
+
+    fn accepts(&self, topic: &str) -> bool {
+        self.sources.contains(topic)
+    }
+
+    async fn begin(&mut self, partition: i32) -> Result<Sent, Failure> {
+        self.fetcher = None;
+        let progress = self.progress.remove(&partition).unwrap_or_default();
+        // Commit first, so that a user without commit permission fails before anything is sent.
+        self.commit(partition, &progress).await?;
+        Ok(progress)
+    }
+
+    async fn read(&mut self, partition: i32, offset: i64) -> Result<(Vec<ConsumedRecord>, i64), Failure> {
+        let fetcher = self.fetcher.get_or_insert_with(|| {
+            let partition = TopicPartition { topic: Arc::clone(&self.topic), partition };
+            Fetcher::start(Arc::clone(self.client), [(partition, offset)].into(), FetchOptions::default())
+        });
+        let stopped =
+            || Failure::local(Exit::Failed, "FETCH_STOPPED", &*self.topic, "the fetch task stopped");
+        let fetched = fetcher.next().await.ok_or_else(stopped)??;
+        Ok((fetched.records, fetched.next_offset))
+    }
+
+    async fn append(&self, topic: &str, records: Vec<ProducedRecord>) -> Result<usize, Failure> {
+        let (mut producer, mut deliveries) = Producer::new(
+            Arc::clone(self.client),
+            topic,
+            ProducerOptions::default(),
+            self.context.clock.timestamps(),
+        )
+        .await?;
+        for record in records {
+            producer.send(record, 0).await.unwrap_or_else(|failure| warn(failure.message));
         }
+        drop(producer);
+        let (mut appended, permanent) =
+            (0, [ErrorCode::MessageTooLarge, ErrorCode::InvalidRecord].map(|it| Some(it.number())));
+        while let Some(delivery) = deliveries.recv().await {
+            match delivery.result {
+                Ok(_) => appended += 1,
+                Err(failure) if permanent.contains(&failure.code) => warn(failure.message),
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(appended)
     }
-    Ok(taken)
-}
 
-async fn commit(
-    client: &Client,
-    group: &str,
-    partition: &TopicPartition,
-    sent: &Sent,
-) -> Result<(), Failure> {
-    let mut topics = commit_topics(&[(partition.clone(), sent.below)].into());
-    topics[0].partitions[0].committed_metadata = Some(sent.metadata().into());
-    let request = OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() };
-    client
-        .request_coordinator(group, &request, |it| {
-            it.topics.iter().flat_map(|it| &it.partitions).next().map_or(0, |it| it.error_code)
-        })
-        .await
-        .map(drop)
+    async fn commit(&self, partition: i32, sent: &Sent) -> Result<(), Failure> {
+        let (group, partition) =
+            (&*redrive_group(self.group), TopicPartition { topic: Arc::clone(&self.topic), partition });
+        let mut topics = commit_topics(&[(partition, sent.below)].into());
+        topics[0].partitions[0].committed_metadata = Some(sent.metadata().into());
+        let request = OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() };
+        self.client
+            .request_coordinator(group, &request, |it| {
+                it.topics.iter().flat_map(|it| &it.partitions).next().map_or(0, |it| it.error_code)
+            })
+            .await
+            .map(drop)
+    }
 }

@@ -19,7 +19,7 @@ use alluvium_protocol::{
         write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
     },
 };
-use alluvium_service::topics::TRANSACTION_STATE;
+use alluvium_service::operations::transactions::TRANSACTION_STATE;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

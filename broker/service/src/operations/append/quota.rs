@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 
 use crate::{access::quotas::TokenBucket, caller::Caller};
 

@@ -11,9 +11,9 @@ use aws_lc_rs::digest::{self, SHA256};
 use bytes::Buf;
 use futures_util::future::join_all;
 use log_store::producer_state::{FIRST_SINGLE_USE, REMEMBERED_BATCHES};
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 
-use super::{authorize_append, quota::charge, validation::validate};
+use super::{authorize_append, quota::charge, validation::validate_record};
 use crate::{caller::Caller, clock::entropy, error::ServiceError, partitions::Topic};
 
 /// Limits for one call of `append`.
@@ -37,7 +37,7 @@ pub async fn append(
         (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
     let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
     let mut bytes = 0;
-    for (at, (record, validated)) in records.iter().zip(validate(topic, records, now_ms)).enumerate() {
+    for (at, record) in records.iter().enumerate() {
         bytes += record.batch_bytes();
         if at == MAX_RECORDS || bytes > MAX_BYTES {
             return Err(ServiceError::new(
@@ -48,7 +48,7 @@ pub async fn append(
         let index = record.partition.unwrap_or_else(|| {
             record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
         });
-        validated.map_err(|it| it.of(format_args!("records[{at}]")))?;
+        validate_record(topic, record, now_ms).map_err(|it| it.of(format_args!("records[{at}]")))?;
         by_partition.entry(index).or_default().push(at);
     }
     let batches: Vec<_> = by_partition

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use log_store::batch::{self, BatchHeader, ProduceRules, Validated};
 use replication::{
     Acks, Completion, CompletionQueue, Partition,
-    access::{
+    metadata::access::{
         Quota,
         acl::{Operation::Write, ResourceType::TransactionalId},
     },

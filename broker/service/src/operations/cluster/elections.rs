@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
-use replication::{Loss, NotElected, NotMoved, UncleanElection, access::acl::Operation, metadata::TopicInfo};
+use replication::{Loss, NotElected, NotMoved, UncleanElection, metadata::access::acl::Operation, metadata::TopicInfo};
 
 use super::{ByTopic, remote};
 use crate::{

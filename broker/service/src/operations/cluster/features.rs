@@ -1,13 +1,14 @@
 //! Updates feature levels (KIP-584, KIP-1022).
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::{access::acl::Operation, features::FeatureChange};
+use replication::{metadata::access::acl::Operation, metadata::features::FeatureChange};
 
 use super::remote;
 use crate::{
     access::{AccessCheck, CLUSTER},
     broker::{Broker, Context},
     error::ServiceError,
+    features::error_for_broker,
 };
 
 /// Applies all updates or none. Requires ALTER on the cluster.
@@ -18,7 +19,7 @@ pub async fn update_features(
     validate_only: bool,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
-    let local = async { Ok(commit(broker, updates, validate_only).await) };
+    let local = async { Ok(commit(broker, context, updates, validate_only).await) };
     remote::update_features(broker, context, updates, validate_only, local).await
 }
 
@@ -47,10 +48,16 @@ impl FeatureUpdate {
     }
 }
 
-async fn commit(broker: &Broker, updates: &[FeatureUpdate], validate_only: bool) -> Result<(), ServiceError> {
+async fn commit(
+    broker: &Broker,
+    context: &Context,
+    updates: &[FeatureUpdate],
+    validate_only: bool,
+) -> Result<(), ServiceError> {
     if updates.is_empty() {
         return Err(ServiceError::invalid("the request contains no feature updates"));
     }
     let changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<_, _>>()?;
-    Ok(broker.node.change_features(changes, validate_only).await?)
+    let convert = if context.is_broker_request { error_for_broker } else { ServiceError::from };
+    broker.node.change_features(changes, validate_only).await.map_err(convert)
 }

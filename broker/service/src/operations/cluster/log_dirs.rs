@@ -8,7 +8,7 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use log_store::log::Compacted;
-use replication::access::acl::Operation;
+use replication::metadata::access::acl::Operation;
 
 use super::ByTopic;
 use crate::{

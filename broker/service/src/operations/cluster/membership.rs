@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use replication::access::acl::Operation;
+use replication::metadata::access::acl::Operation;
 use uuid::Uuid;
 
 use super::remote;

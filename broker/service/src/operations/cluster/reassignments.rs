@@ -2,9 +2,9 @@
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
-    access::acl::Operation,
+    metadata::access::acl::Operation,
     metadata::{MetadataError, TopicInfo},
-    placement::{Move, Pinning},
+    cluster::placement::{Move, Pinning},
 };
 
 use super::{ByTopic, remote};

@@ -17,7 +17,7 @@ use alluvium_protocol::{
         update_features::{self, UpdateFeaturesRequest, UpdateFeaturesResponse},
     },
 };
-use replication::{Loss, UncleanElection, metadata::METADATA_TOPIC, placement::Pinning};
+use replication::{Loss, UncleanElection, metadata::METADATA_TOPIC, cluster::placement::Pinning};
 
 use super::{
     ByTopic, ElectionResult, FeatureUpdate, QuorumDescription, QuorumMember, Reassignment,

@@ -9,7 +9,7 @@ use log_store::{
     disk::RealDisk,
     recovery::{self, UNCLAIMED},
 };
-use replication::{Assessment, Event, features::FeatureLevels, metadata::TopicInfo};
+use replication::{Assessment, Event, metadata::features::FeatureLevels, metadata::TopicInfo};
 
 pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
 use crate::{
@@ -150,4 +150,19 @@ fn unclaimed(broker: &Broker) -> Option<HealthCheck> {
 
 fn check(name: &'static str, ok: bool, reason: &str) -> HealthCheck {
     HealthCheck { name, ok, reason: reason.to_owned() }
+}
+
+/// Connections stop reading produce requests while too many bytes wait for the disk.
+pub fn flusher_stats(broker: &Broker) -> replication::FlusherStats {
+    broker.node.flusher_stats()
+}
+
+/// Whether this node has given up all leadership because of a local fault.
+pub fn has_withdrawn(broker: &Broker) -> bool {
+    broker.node.has_withdrawn()
+}
+
+/// Whether this node's view of the cluster may be stale, so that clients should look up leaders on another one.
+pub fn is_out_of_touch(broker: &Broker) -> bool {
+    broker.node.is_out_of_touch()
 }

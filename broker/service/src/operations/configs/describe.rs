@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::access::acl::Operation::DescribeConfigs;
+use replication::metadata::access::acl::Operation::DescribeConfigs;
 
 use super::{
     BROKER, CLIENT_METRICS, ConfigEntry, ConfigResource, GROUP, ResourceKind, TOPIC,

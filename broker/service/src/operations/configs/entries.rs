@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use alluvium_protocol::Str;
 use log_store::config::{QUEUE_SETTINGS, SettingKind, TOPIC_SETTINGS, TopicSetting};
-use replication::placement::NODE_SETTINGS;
+use replication::cluster::placement::NODE_SETTINGS;
 
 use crate::{
     broker::Broker,

@@ -6,7 +6,7 @@ use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
     metadata::{Configs, MetadataImage},
-    placement::NODE_SETTINGS,
+    cluster::placement::NODE_SETTINGS,
 };
 
 use super::{BROKER, GROUP, ResourceKind, TOPIC};

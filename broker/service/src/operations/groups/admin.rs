@@ -12,7 +12,7 @@ use consumer_groups::{
     request::{GroupDescription, ListGroups, ListedGroup},
 };
 use replication::{
-    access::acl::{
+    metadata::access::acl::{
         Operation::{Delete, Describe},
         ResourceType::Group,
     },

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::assigned::{Assignor, Beat, COMES_BACK, Kind, MemberHeartbeat};
 use regex::Regex;
-use replication::features::{GROUPS, QUEUES};
+use replication::metadata::features::{GROUPS, QUEUES};
 use uuid::Uuid;
 
 use super::{

@@ -8,7 +8,7 @@ use consumer_groups::{
     request::{OffsetCommit, OffsetDelete, PartitionCommit},
 };
 use replication::{
-    access::acl::{
+    metadata::access::acl::{
         Operation::{Delete, Read},
         ResourceType::{Group, Topic},
     },

@@ -3,7 +3,7 @@
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::partition_for;
 use replication::{
-    access::acl::{
+    metadata::access::acl::{
         Operation::Describe,
         ResourceType::{Group, TransactionalId},
     },

@@ -10,7 +10,7 @@ use consumer_groups::{
     GroupError, Request, Response,
     request::{CommittedOffset, OffsetFetch, OffsetsByTopic},
 };
-use replication::access::acl::{Operation::Describe, ResourceType::Group};
+use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
 
 use super::{ByTopic, PartitionOffset, authorize_each};
 use crate::{

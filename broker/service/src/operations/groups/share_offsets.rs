@@ -8,11 +8,11 @@ use std::{
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::assigned::Kind;
 use replication::{
-    access::acl::{
+    metadata::access::acl::{
         Operation::{Delete, Describe, Read},
         ResourceType::{Group, Topic},
     },
-    features::QUEUES,
+    metadata::features::QUEUES,
 };
 use uuid::Uuid;
 

@@ -105,11 +105,7 @@ pub(super) async fn acknowledge_partition(
 ) -> Result<Vec<i64>, ServiceError> {
     authorize(caller, &reader.group, partition.0).await?;
     let topic = caller.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-    let (index, count) = (partition.1, topic.info.partitions.len() as i32);
-    if !(0..count).contains(&index) {
-        let reason = format!("topic '{}' has partitions 0 to {}, not {index}", topic.info.name, count - 1);
-        return Err(ServiceError::new(ErrorCode::UnknownTopicOrPartition, reason));
-    }
+    let index = topic.check_partition(partition.1)?;
     let leader = RouteTarget::Leader(&topic.info, index);
     let settle = Call::Settle {
         reader: reader.clone(),

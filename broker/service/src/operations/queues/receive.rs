@@ -9,7 +9,7 @@ use alluvium_formats::records::{
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{Room, Verdict, receipts::Settlement};
 use futures_util::{FutureExt, future::select_all};
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 use tokio::time::{Duration, Instant, sleep};
 use uuid::Uuid;
 
@@ -23,6 +23,7 @@ use crate::{
     caller::{Caller, RetryBackoff, by_leader},
     clock::entropy,
     error::ServiceError,
+    operations::{append::quota, read::rotate_randomly, topics},
     partitions::Topic,
     queues::{Reader, Taken, calls::Call, reading::damaged},
 };
@@ -63,22 +64,16 @@ pub async fn receive(
         (Reader { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
     let (mut records, mut bytes_left) = (Vec::new(), options.max_bytes);
     let (budget, mut memory) = (caller.budget(), Vec::new());
-    let delay = charge_quota(caller, 0);
-    if !delay.is_zero() {
-        caller.broker.metrics.throttle("HTTP", delay);
-        sleep(delay).await;
-    }
+    quota::throttle(caller, Quota::Fetch).await;
     while may_continue() {
-        let topic = find_topic(caller, topic)?;
+        let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &reader.group, topic.info.id).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
-        let mut leaders = Vec::from_iter(
+        let leaders = Vec::from_iter(
             by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
         );
         // Start at a random leader, so that none is starved.
-        let first = entropy() as usize % leaders.len().max(1);
-        leaders.rotate_left(first);
-        for (node, indexes) in leaders {
+        for (node, indexes) in rotate_randomly(leaders) {
             // Send leaderless partitions to the local node, which returns the appropriate error.
             let node = node.unwrap_or(caller.broker.config.node_id);
             let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
@@ -157,7 +152,7 @@ async fn deliveries(
     (bytes_left, memory): (&mut usize, &mut Vec<Share>),
 ) -> Result<Vec<Delivery>, ServiceError> {
     // Charge the quota but throttle only the next request, because these records' locks are already counting down.
-    charge_quota(caller, taken.batches.len());
+    quota::charge(caller, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
     let picked = pick(taken.batches.into(), (&topic.info.name, index), bytes_left, |offset| {
@@ -194,18 +189,4 @@ async fn deliveries(
         }
     }
     Ok(deliveries)
-}
-
-/// Requires DESCRIBE on the topic.
-fn find_topic(caller: &Caller, name: &str) -> Result<Arc<Topic>, ServiceError> {
-    let about = |error: ServiceError| error.of(format_args!("topic '{name:.250}'"));
-    AccessCheck::new(&caller.broker, &caller.context).describes(name).map_err(|code| about(code.into()))?;
-    let unknown = || about(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic"));
-    caller.broker.partitions.topic(name).ok_or_else(unknown)
-}
-
-/// Charges the fetch quota and returns the throttle time.
-fn charge_quota(caller: &Caller, bytes: usize) -> Duration {
-    TokenBucket::of(&caller.broker, &caller.context, Quota::Fetch)
-        .map_or(Duration::ZERO, |it| it.take(bytes as f64))
 }

@@ -9,7 +9,7 @@ use std::{
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{assigned::PartitionId, share::queue::Room};
 use futures_util::future::join_all;
-use replication::{access::Quota, features::QUEUES};
+use replication::{metadata::access::Quota, metadata::features::QUEUES};
 use uuid::Uuid;
 
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
     error::ServiceError,
     features,
     groups::settings::{GroupSettings, Reset},
+    operations::groups::check_share_member_id,
     queues::{
         AckRanges, Consumer, Reader, Taken,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},
@@ -148,8 +149,8 @@ fn validate<A>(request: &SessionRequest<A>) -> Result<(), ServiceError> {
     let Reader { group, member } = &request.member;
     let FetchLimits { max_records, min_bytes, max_bytes, max_wait_ms, .. } =
         request.fetch.unwrap_or_default();
+    check_share_member_id(member)?;
     let reason = match request.epoch {
-        _ if !(1..=36).contains(&member.len()) => "a member ID must be 1 to 36 characters long",
         _ if group.is_empty() || group.len() > i16::MAX as usize => {
             "a group name must be 1 to 32767 bytes long"
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
-use replication::features::QUEUES;
+use replication::metadata::features::QUEUES;
 use tokio::time::{Duration, Instant, timeout};
 use uuid::Uuid;
 
@@ -11,8 +11,8 @@ use crate::{
     access::AccessCheck,
     caller::{Caller, RouteTarget},
     error::ServiceError,
-    features,
-    queues::{calls::Call, lock},
+    features, lock,
+    queues::calls::Call,
 };
 
 /// How often this node tells a group's coordinator that the group has active sessionless consumers.

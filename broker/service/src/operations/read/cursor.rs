@@ -12,7 +12,7 @@ use futures_util::{
     FutureExt,
     future::{join_all, select_all},
 };
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
 use super::{

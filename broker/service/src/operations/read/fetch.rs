@@ -16,7 +16,7 @@ use alluvium_protocol::ErrorCode;
 use log_store::{LogSlice, log::Waiting};
 use replication::{
     FetchWaiter, Isolation, Partition,
-    access::{
+    metadata::access::{
         Quota,
         acl::{Operation, ResourceType},
     },

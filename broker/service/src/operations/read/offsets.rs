@@ -13,7 +13,7 @@ use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
 use replication::{
     Isolation, Partition, ReplicationError,
-    access::acl::{
+    metadata::access::acl::{
         Operation::{ClusterAction, Describe},
         ResourceType,
     },

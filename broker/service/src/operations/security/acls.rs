@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::authorizer;
-use replication::access::{
+use replication::metadata::access::{
     AccessChange,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };

@@ -8,7 +8,7 @@ use alluvium_security::{
     sasl::{scram, scram::ITERATIONS},
 };
 use bytes::Bytes;
-use replication::access::{AccessChange, Credential, Scram, Secret, acl::Operation};
+use replication::metadata::access::{AccessChange, Credential, Scram, Secret, acl::Operation};
 
 use super::remote;
 use crate::{

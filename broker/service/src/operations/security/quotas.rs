@@ -3,7 +3,7 @@
 use std::{collections::HashSet, net::IpAddr};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::access::{Access, AccessChange, Entity, Part, Quota, Rate, acl::Operation};
+use replication::metadata::access::{Access, AccessChange, Entity, Part, Quota, Rate, acl::Operation};
 
 use super::remote;
 use crate::{

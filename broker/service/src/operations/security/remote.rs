@@ -14,7 +14,7 @@ use alluvium_protocol::{
         describe_client_quotas::EntityData,
     },
 };
-use replication::access::acl::Acl;
+use replication::metadata::access::acl::Acl;
 
 use super::{
     AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, EntityComponent, QuotaAlteration,

@@ -8,7 +8,7 @@ use std::{
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::normalized;
 use replication::{
-    access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
+    metadata::access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
     metadata::{MetadataError, NewTopic},
 };
 use uuid::Uuid;

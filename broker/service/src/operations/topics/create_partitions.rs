@@ -4,7 +4,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
-    access::acl::{Operation::Alter, ResourceType::Topic},
+    metadata::access::acl::{Operation::Alter, ResourceType::Topic},
     metadata::TopicInfo,
 };
 use tokio::time::Instant;

@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
-    access::acl::{
+    metadata::access::acl::{
         Operation::{Delete, Describe},
         ResourceType::Topic,
     },

@@ -3,7 +3,7 @@
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::future::join_all;
 use log_store::config::CleanupPolicy;
-use replication::access::acl::{Operation::Delete, ResourceType};
+use replication::metadata::access::acl::{Operation::Delete, ResourceType};
 use tokio::time::Instant;
 
 use super::batch::deadline_after;

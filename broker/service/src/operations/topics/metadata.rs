@@ -4,7 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
-    access::acl::ResourceType,
+    metadata::access::acl::ResourceType,
     metadata::{MetadataImage, TopicInfo},
 };
 use tokio::time::Instant;

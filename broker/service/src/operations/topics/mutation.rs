@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use alluvium_protocol::ErrorCode;
-use replication::access::Quota;
+use replication::metadata::access::Quota;
 
 use super::Results;
 use crate::{

@@ -6,7 +6,7 @@ use alluvium_formats::patterns;
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::transactions::{Request, Response, Transaction, TransactionState};
 use log_store::producer_state::Producer;
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{Describe, Read},
     ResourceType::{self, TransactionalId},
 };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::transactions::{Producer, Request, Response, TransactionError};
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{Alter, ClusterAction, IdempotentWrite, Write},
     ResourceType::TransactionalId,
 };

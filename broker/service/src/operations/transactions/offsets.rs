@@ -8,7 +8,7 @@ use consumer_groups::{
     request::{OffsetCommit, PartitionCommit},
     transactions::{Partitions, Producer},
 };
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{Read, Write},
     ResourceType::{Topic, TransactionalId},
 };

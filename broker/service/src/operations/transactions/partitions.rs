@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::transactions::{Partitions, Producer};
-use replication::access::acl::{
+use replication::metadata::access::acl::{
     Operation::{ClusterAction, Write},
     ResourceType::TransactionalId,
 };

@@ -1,0 +1,29 @@
+//! Builds the response that fails a whole request. Its error messages are null, which forwarding nodes rely on.
+
+/// Builds a list with one response entry per request item. Unlisted fields take their defaults.
+macro_rules! each {
+    ($item:pat in $items:expr => $answer:ident { $($field:ident $(: $value:expr)?),* }) => {
+        $items.iter().map(|$item| answer!($answer { $($field $(: $value)?),* })).collect()
+    };
+}
+
+/// Builds a message whose unlisted fields take their defaults.
+macro_rules! answer {
+    ($answer:ident { $($field:ident $(: $value:expr)?),* }) => {{
+        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
+        $answer { $($field $(: $value)?,)* ..Default::default() }
+    }};
+}
+
+mod assigned_groups;
+mod cluster;
+mod groups;
+mod topics;
+mod transactions;
+
+use alluvium_protocol::Request;
+
+pub(super) trait ErrorResponse: Request {
+    /// Builds a response that fails every item of this request with `error_code`.
+    fn error_response(&self, error_code: i16) -> Self::Response;
+}

@@ -1,0 +1,147 @@
+//! Error responses of the cluster, config and security APIs.
+
+use alluvium_protocol::messages::{
+    alter_client_quotas::{AlterClientQuotasRequest, AlterClientQuotasResponse, QuotaAlterationResult},
+    alter_configs::{AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse},
+    alter_partition_reassignments::{
+        AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
+    },
+    alter_user_scram_credentials::{
+        AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
+    },
+    api_versions::{ApiVersionsRequest, ApiVersionsResponse},
+    create_acls::{AclCreationResult, CreateAclsRequest, CreateAclsResponse},
+    delete_acls::{DeleteAclsFilterResult, DeleteAclsRequest, DeleteAclsResponse},
+    describe_acls::{DescribeAclsRequest, DescribeAclsResponse},
+    describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse},
+    describe_cluster::{DescribeClusterRequest, DescribeClusterResponse},
+    describe_configs::{DescribeConfigsRequest, DescribeConfigsResponse, DescribeConfigsResult},
+    describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse},
+    describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse},
+    describe_user_scram_credentials::{
+        DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
+    },
+    elect_leaders::{ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult},
+    incremental_alter_configs::{
+        AlterConfigsResourceResponse as Altered, IncrementalAlterConfigsRequest,
+        IncrementalAlterConfigsResponse,
+    },
+    list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse},
+    list_partition_reassignments::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse},
+    sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse},
+    sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse},
+    unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse},
+    update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse},
+};
+
+use super::ErrorResponse;
+
+macro_rules! top_level_error {
+    ($($request:ident, $response:ident;)*) => {$(
+        impl ErrorResponse for $request {
+            fn error_response(&self, error_code: i16) -> Self::Response {
+                answer!($response { error_code })
+            }
+        }
+    )*};
+}
+
+top_level_error! {
+    ApiVersionsRequest, ApiVersionsResponse;
+    SaslHandshakeRequest, SaslHandshakeResponse;
+    SaslAuthenticateRequest, SaslAuthenticateResponse;
+    DescribeLogDirsRequest, DescribeLogDirsResponse;
+    DescribeQuorumRequest, DescribeQuorumResponse;
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse;
+    DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse;
+    DescribeClientQuotasRequest, DescribeClientQuotasResponse;
+    ListConfigResourcesRequest, ListConfigResourcesResponse;
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse;
+    UnregisterBrokerRequest, UnregisterBrokerResponse;
+    UpdateFeaturesRequest, UpdateFeaturesResponse;
+}
+
+impl ErrorResponse for DescribeClusterRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(DescribeClusterResponse { error_code })
+    }
+}
+
+impl ErrorResponse for ElectLeadersRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let results = each!(topic in self.topic_partitions.as_deref().unwrap_or_default() => ReplicaElectionResult {
+            topic: topic.topic.clone(),
+            partition_result: each!(it in topic.partitions => PartitionResult {
+                partition_id: *it, error_code
+            })
+        });
+        answer!(ElectLeadersResponse { replica_election_results: results, error_code })
+    }
+}
+
+impl ErrorResponse for DescribeConfigsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let results = each!(it in self.resources => DescribeConfigsResult {
+            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        });
+        answer!(DescribeConfigsResponse { results })
+    }
+}
+
+impl ErrorResponse for AlterConfigsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let responses = each!(it in self.resources => AlterConfigsResourceResponse {
+            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        });
+        answer!(AlterConfigsResponse { responses })
+    }
+}
+
+impl ErrorResponse for IncrementalAlterConfigsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let responses = each!(it in self.resources => Altered {
+            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        });
+        answer!(IncrementalAlterConfigsResponse { responses })
+    }
+}
+
+impl ErrorResponse for DescribeAclsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(DescribeAclsResponse { error_code })
+    }
+}
+
+impl ErrorResponse for CreateAclsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let results = each!(_ in self.creations => AclCreationResult { error_code });
+        answer!(CreateAclsResponse { results })
+    }
+}
+
+impl ErrorResponse for DeleteAclsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let filter_results = each!(_ in self.filters => DeleteAclsFilterResult { error_code });
+        answer!(DeleteAclsResponse { filter_results })
+    }
+}
+
+impl ErrorResponse for AlterUserScramCredentialsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let users = self.deletions.iter().map(|it| &it.name).chain(self.upsertions.iter().map(|it| &it.name));
+        let users: Vec<_> = users.cloned().collect();
+        let results = each!(it in users => AlterUserScramCredentialsResult {
+            user: it.clone(), error_code
+        });
+        answer!(AlterUserScramCredentialsResponse { results })
+    }
+}
+
+impl ErrorResponse for AlterClientQuotasRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let entries = each!(it in self.entries => QuotaAlterationResult {
+            entity: it.entity.clone(), error_code
+        });
+        answer!(AlterClientQuotasResponse { entries })
+    }
+}

@@ -1,0 +1,127 @@
+//! Error responses of the classic group and offset APIs.
+
+use std::collections::HashSet;
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse},
+        describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup},
+        find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse},
+        heartbeat::{HeartbeatRequest, HeartbeatResponse},
+        join_group::{JoinGroupRequest, JoinGroupResponse},
+        leave_group::{LeaveGroupRequest, LeaveGroupResponse},
+        list_groups::{ListGroupsRequest, ListGroupsResponse},
+        offset_commit::{
+            OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition,
+            OffsetCommitResponseTopic,
+        },
+        offset_delete::{
+            OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition,
+            OffsetDeleteResponseTopic,
+        },
+        offset_fetch::{
+            OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
+            OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+        },
+        sync_group::{SyncGroupRequest, SyncGroupResponse},
+    },
+};
+
+use super::ErrorResponse;
+
+impl ErrorResponse for FindCoordinatorRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let coordinators = each!(it in self.coordinator_keys => Coordinator {
+            key: it.clone(), node_id: -1, port: -1, error_code
+        });
+        answer!(FindCoordinatorResponse { coordinators, node_id: -1, port: -1, error_code })
+    }
+}
+
+impl ErrorResponse for JoinGroupRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(JoinGroupResponse { error_code })
+    }
+}
+
+impl ErrorResponse for SyncGroupRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(SyncGroupResponse { error_code })
+    }
+}
+
+impl ErrorResponse for HeartbeatRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(HeartbeatResponse { error_code })
+    }
+}
+
+impl ErrorResponse for LeaveGroupRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(LeaveGroupResponse { error_code })
+    }
+}
+
+impl ErrorResponse for OffsetCommitRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => OffsetCommitResponseTopic {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partitions => OffsetCommitResponsePartition {
+                partition_index: it.partition_index, error_code
+            })
+        });
+        answer!(OffsetCommitResponse { topics })
+    }
+}
+
+impl ErrorResponse for OffsetDeleteRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => OffsetDeleteResponseTopic {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partitions => OffsetDeleteResponsePartition {
+                partition_index: it.partition_index, error_code
+            })
+        });
+        answer!(OffsetDeleteResponse { topics, error_code })
+    }
+}
+
+impl ErrorResponse for OffsetFetchRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let groups = each!(it in self.groups => OffsetFetchResponseGroup {
+            group_id: it.group_id.clone(), error_code
+        });
+        let topics = each!(topic in self.topics.as_deref().unwrap_or_default() => OffsetFetchResponseTopic {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partition_indexes => OffsetFetchResponsePartition {
+                partition_index: *it, error_code, committed_offset: -1, metadata: Some(Str::default())
+            })
+        });
+        answer!(OffsetFetchResponse { topics, groups, error_code })
+    }
+}
+
+impl ErrorResponse for DescribeGroupsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let groups = each!(it in self.groups => DescribedGroup {
+            group_id: it.clone(), error_code
+        });
+        answer!(DescribeGroupsResponse { groups })
+    }
+}
+
+impl ErrorResponse for ListGroupsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        answer!(ListGroupsResponse { error_code })
+    }
+}
+
+impl ErrorResponse for DeleteGroupsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let results = each!(it in self.groups_names => DeletableGroupResult {
+            group_id: it.clone(), error_code
+        });
+        answer!(DeleteGroupsResponse { results })
+    }
+}

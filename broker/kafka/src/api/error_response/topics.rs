@@ -1,0 +1,156 @@
+//! Error responses of the topic and record APIs.
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        create_partitions::{CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult},
+        create_topics::{CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse},
+        delete_records::{
+            DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
+            DeleteRecordsTopicResult,
+        },
+        delete_topics::{DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
+        describe_producers::{
+            DescribeProducersRequest, DescribeProducersResponse, PartitionResponse as Producers,
+            TopicResponse as TopicProducers,
+        },
+        describe_topic_partitions::{
+            DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse,
+            DescribeTopicPartitionsResponseTopic,
+        },
+        fetch::{FetchRequest, FetchResponse, PartitionRecords, TopicRecords},
+        list_offsets::{
+            ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
+        },
+        metadata::{MetadataRequest, MetadataResponse, MetadataTopic},
+        offset_for_leader_epoch::{
+            EpochEndOffset, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
+            OffsetForLeaderTopicResult,
+        },
+        produce::{PartitionResponse, ProduceRequest, ProduceResponse, TopicResponse},
+    },
+};
+
+use super::ErrorResponse;
+
+impl ErrorResponse for ProduceRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let responses = each!(topic in self.topics => TopicResponse {
+            name: topic.name.clone(), topic_id: topic.topic_id,
+            partitions: each!(it in topic.partitions => PartitionResponse {
+                index: it.index, error_code
+            })
+        });
+        answer!(ProduceResponse { responses })
+    }
+}
+
+impl ErrorResponse for FetchRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let responses = each!(topic in self.topics => TopicRecords {
+            name: topic.name.clone(), topic_id: topic.topic_id,
+            partitions: each!(it in topic.partitions => PartitionRecords {
+                partition_index: it.partition, error_code
+            })
+        });
+        answer!(FetchResponse { responses, error_code })
+    }
+}
+
+impl ErrorResponse for MetadataRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(it in self.topics.as_deref().unwrap_or_default() => MetadataTopic {
+            name: it.name.clone(), topic_id: it.topic_id, error_code
+        });
+        answer!(MetadataResponse { topics, error_code })
+    }
+}
+
+impl ErrorResponse for DescribeTopicPartitionsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(it in self.topics => DescribeTopicPartitionsResponseTopic {
+            name: Some(it.name.clone()), error_code
+        });
+        answer!(DescribeTopicPartitionsResponse { topics })
+    }
+}
+
+impl ErrorResponse for ListOffsetsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => ListOffsetsTopicResponse {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partitions => ListOffsetsPartitionResponse {
+                partition_index: it.partition_index, error_code
+            })
+        });
+        answer!(ListOffsetsResponse { topics })
+    }
+}
+
+impl ErrorResponse for OffsetForLeaderEpochRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => OffsetForLeaderTopicResult {
+            topic: topic.topic.clone(),
+            partitions: each!(it in topic.partitions => EpochEndOffset {
+                partition: it.partition, error_code
+            })
+        });
+        answer!(OffsetForLeaderEpochResponse { topics })
+    }
+}
+
+impl ErrorResponse for DeleteRecordsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => DeleteRecordsTopicResult {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partitions => DeleteRecordsPartitionResult {
+                partition_index: it.partition_index, error_code, low_watermark: -1
+            })
+        });
+        answer!(DeleteRecordsResponse { topics })
+    }
+}
+
+impl ErrorResponse for DescribeProducersRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(topic in self.topics => TopicProducers {
+            name: topic.name.clone(),
+            partitions: each!(it in topic.partition_indexes => Producers {
+                partition_index: *it, error_code
+            })
+        });
+        answer!(DescribeProducersResponse { topics })
+    }
+}
+
+impl ErrorResponse for CreateTopicsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics = each!(it in self.topics => CreatableTopicResult {
+            name: it.name.clone(), error_code, configs: Some(Vec::new())
+        });
+        answer!(CreateTopicsResponse { topics })
+    }
+}
+
+impl ErrorResponse for CreatePartitionsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let results = each!(it in self.topics => CreatePartitionsTopicResult {
+            name: it.name.clone(), error_code
+        });
+        answer!(CreatePartitionsResponse { results })
+    }
+}
+
+impl ErrorResponse for DeleteTopicsRequest {
+    fn error_response(&self, error_code: i16) -> Self::Response {
+        let topics: Vec<_> = self.topic_names.iter().map(by_name).chain(self.topics.clone()).collect();
+        let responses = each!(it in topics => DeletableTopicResult {
+            name: it.name.clone(), topic_id: it.topic_id, error_code
+        });
+        answer!(DeleteTopicsResponse { responses })
+    }
+}
+
+fn by_name(name: &Str) -> DeleteTopicState {
+    answer!(DeleteTopicState { name: Some(name.clone()) })
+}

@@ -1,0 +1,60 @@
+//! Derives the options of the replication layer from the broker's settings.
+
+use std::sync::Arc;
+
+use log_store::disk::Disk;
+use prometheus::Histogram;
+use replication::{NodeOptions, metadata::BrokerInfo};
+use tokio::runtime;
+
+use super::Endpoint;
+use crate::{
+    clock::{Clock, entropy},
+    config::Config,
+    limits::Limits,
+    topics,
+};
+
+pub fn node_options(
+    config: &Config,
+    disk: Arc<dyn Disk>,
+    clock: &Clock,
+    endpoints: &[Endpoint],
+    progress: impl Fn(log_store::recovery::Progress) + Send + Sync + 'static,
+    limits: &Limits,
+    fsync_seconds: Histogram,
+) -> NodeOptions {
+    let clock = clock.clone();
+    let monotonic = {
+        let (clock, begun) = (clock.clone(), clock.instant());
+        Arc::new(move || clock.instant() - begun)
+    };
+    NodeOptions {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.wal_dir.clone(),
+        wal_file_bytes: config.wal_file_bytes,
+        disk,
+        runtimes: vec![runtime::Handle::current()],
+        now: Arc::new(move || clock.now_ms()),
+        monotonic,
+        entropy: Arc::new(entropy),
+        progress: Arc::new(progress),
+        synced: Arc::new(move |took| fsync_seconds.observe(took.as_secs_f64())),
+        broker: BrokerInfo {
+            id: config.node_id,
+            endpoints: endpoints
+                .iter()
+                .map(|endpoint| (endpoint.listener.clone(), endpoint.host.clone(), endpoint.port))
+                .collect(),
+            rack: config.rack.clone(),
+            peer: None,
+        },
+        log_defaults: config.log_defaults.clone(),
+        internal_topics: &topics::INTERNAL,
+        open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
+        tuning: Default::default(),
+        settings: config.node_settings(),
+        cluster_id: config.cluster_id(),
+        cluster: None,
+    }
+}

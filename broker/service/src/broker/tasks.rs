@@ -1,0 +1,31 @@
+//! The broker's background tasks.
+
+use std::sync::{Arc, Weak};
+
+use replication::supervise;
+
+use super::Broker;
+use crate::{groups, producer_memory, transactions};
+
+impl Broker {
+    /// Loads the coordinators and starts the background tasks, which end when the broker is dropped.
+    pub fn start(self: &Arc<Self>) {
+        self.groups.load(self);
+        self.transactions.load(self);
+        spawn_loop(self, "transaction markers", transactions::watch);
+        spawn_loop(self, "producer memory", producer_memory::watch);
+        if self.config.peers.is_some() {
+            spawn_loop(self, "coordinator loading", groups::follow_cluster);
+            spawn_loop(self, "offsets of deleted topics", groups::forget_deleted_topics);
+        }
+    }
+}
+
+/// Spawns a background loop that is restarted if it panics.
+fn spawn_loop<F>(broker: &Arc<Broker>, name: &'static str, run: fn(Weak<Broker>) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let broker = Arc::downgrade(broker);
+    tokio::spawn(supervise(name, move || run(Weak::clone(&broker))));
+}

@@ -1,0 +1,114 @@
+//! Runs a redrive in the broker. Each step is an operation with the caller's permissions and quotas.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
+use alluvium_protocol::ErrorCode;
+
+pub use crate::queues::{
+    dead_letters::redrive_group,
+    redrive::{Selection, Sent, Totals, Transport, run},
+};
+use crate::{
+    caller::Caller,
+    error::ServiceError,
+    lock,
+    operations::{
+        append::{append, validate_record, wait_for_quota},
+        groups::{
+            authorize_join, dead_letter_topic,
+            routed::{self, Commits},
+        },
+        read::{Cursor, Positions, locate},
+        topics::find,
+    },
+};
+
+/// Requires READ on the group that holds the progress. A node runs one redrive of a queue at a time.
+pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
+    authorize_join(caller, &redrive_group(&group))?;
+    let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());
+    if !lock(&broker.queues.redrives).insert(group.clone()) {
+        let reason = "a redrive of this queue is already in progress";
+        return Err(ServiceError::new(ErrorCode::DuplicateResource, reason));
+    }
+    // Spawn a task so that the redrive finishes even if the client disconnects. Stopping between sending records and
+    // committing the progress would cause duplicates later.
+    let task = tokio::spawn(async move {
+        let totals = tokio::spawn(run_in_broker(caller, group.clone(), selection)).await;
+        lock(&broker.queues.redrives).remove(&group);
+        totals
+    });
+    task.await.flatten().map_err(|_| ErrorCode::UnknownServerError)?
+}
+
+async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
+    let topics = routed::share_offsets(&caller, &group).await?.into_iter();
+    let sources: BTreeSet<_> =
+        topics.filter(|it| !it.partitions.is_empty()).map(|it| it.name.to_string()).collect();
+    let name = dead_letter_topic(&caller, &group).filter(|_| !sources.is_empty()).ok_or_else(|| {
+        ServiceError::new(
+            ErrorCode::GroupIdNotFound,
+            format!("there is no queue '{group:.200}' with dead letters"),
+        )
+    })?;
+    let (topic, progress_group) = (find(&caller, &name, false).await?, redrive_group(&group));
+    let committed = routed::committed(&caller, &progress_group).await?.remove(&name).unwrap_or_default();
+    let ends = locate(&caller, &topic, None, "end").await?;
+    let cursor = Cursor::new(topic, Positions::new());
+    run(InBroker { caller, sources, progress_group, committed, cursor }, &group, &selection, ends).await
+}
+
+struct InBroker {
+    caller: Caller,
+    sources: BTreeSet<String>,
+    progress_group: String,
+    committed: Commits,
+    cursor: Cursor,
+}
+
+impl Transport for InBroker {
+    type Error = ServiceError;
+
+    fn invalid(&self, reason: String) -> ServiceError {
+        ServiceError::invalid(reason)
+    }
+
+    fn accepts(&self, topic: &str) -> bool {
+        self.sources.contains(topic)
+            && !self.caller.broker.partitions.topic(topic).is_some_and(|it| it.config.cleanup_policy.compact)
+    }
+
+    async fn begin(&mut self, partition: i32) -> Result<Sent, ServiceError> {
+        Ok(self
+            .committed
+            .get(&partition)
+            .map(|(below, metadata)| Sent::of(*below, metadata))
+            .unwrap_or_default())
+    }
+
+    async fn read(
+        &mut self,
+        partition: i32,
+        offset: i64,
+    ) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
+        self.cursor.positions = [(partition, offset)].into();
+        Ok((self.cursor.next(&self.caller, 1000, Duration::ZERO).await?, self.cursor.positions[&partition]))
+    }
+
+    async fn append(&self, topic: &str, mut records: Vec<ProducedRecord>) -> Result<usize, ServiceError> {
+        let (topic, now_ms) = (find(&self.caller, topic, false).await?, self.caller.broker.clock.now_ms());
+        records.retain(|it| validate_record(&topic, it, now_ms).is_ok());
+        let results = append(&self.caller, &topic, &records, None).await?;
+        results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
+        Ok(records.len())
+    }
+
+    async fn commit(&self, partition: i32, progress: &Sent) -> Result<(), ServiceError> {
+        let commits = [(partition, (progress.below, progress.metadata().into()))].into();
+        routed::commit(&self.caller, &self.progress_group, None, &self.cursor.topic.info.name, commits)
+            .await?;
+        wait_for_quota(&self.caller).await;
+        Ok(())
+    }
+}

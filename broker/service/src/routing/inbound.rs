@@ -1,0 +1,79 @@
+//! Serves the requests that other nodes forward to this one.
+
+use std::sync::Arc;
+
+use alluvium_protocol::{
+    Request, RequestHeader,
+    header::key_and_version,
+    messages::{
+        alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
+        alter_partition_reassignments::AlterPartitionReassignmentsRequest,
+        alter_user_scram_credentials::AlterUserScramCredentialsRequest, create_acls::CreateAclsRequest,
+        create_partitions::CreatePartitionsRequest, create_topics::CreateTopicsRequest,
+        delete_acls::DeleteAclsRequest, delete_topics::DeleteTopicsRequest,
+        describe_quorum::DescribeQuorumRequest, elect_leaders::ElectLeadersRequest,
+        incremental_alter_configs::IncrementalAlterConfigsRequest,
+        unregister_broker::UnregisterBrokerRequest, update_features::UpdateFeaturesRequest,
+    },
+};
+use bytes::Bytes;
+
+use super::context_of;
+use crate::{
+    broker::{Broker, Context},
+    queues::calls::Call,
+};
+
+impl Broker {
+    /// Installs the handler of forwarded Kafka requests. It gets the identity of the original client, and returns the
+    /// response frame, or `None` if its front end has stopped.
+    pub fn serve_peers<F: Future<Output = Bytes> + Send>(
+        self: &Arc<Self>,
+        handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,
+    ) {
+        if self.config.peers.is_none() {
+            return;
+        }
+        let broker = Arc::downgrade(self);
+        self.node.answer_clients(Arc::new(move |frame| {
+            let (broker, handler) = (broker.upgrade(), handler.clone());
+            Box::pin(async move {
+                let broker = broker?;
+                if let Some((call, user)) = Call::in_frame(&frame) {
+                    return Some(call.answer(broker, user).await);
+                }
+                let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
+                let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+                    return Some(Bytes::new());
+                };
+                // ElectLeaders is forwarded only for unclean elections, which need the controller.
+                let needs_controller = |(key, _)| is_controller_api(key) || key == ElectLeadersRequest::KEY;
+                let _guard = match key_and_version(&frame).is_some_and(needs_controller) {
+                    true => Some(broker.node.deciding().await?),
+                    false => None,
+                };
+                Some(handler(context, frame)?.await)
+            })
+        }));
+    }
+}
+
+/// Whether an API must be forwarded to the controller: those that change cluster metadata, and DescribeQuorum.
+const fn is_controller_api(key: i16) -> bool {
+    matches!(
+        key,
+        AlterClientQuotasRequest::KEY
+            | AlterConfigsRequest::KEY
+            | AlterPartitionReassignmentsRequest::KEY
+            | AlterUserScramCredentialsRequest::KEY
+            | CreateAclsRequest::KEY
+            | CreatePartitionsRequest::KEY
+            | CreateTopicsRequest::KEY
+            | DeleteAclsRequest::KEY
+            | DeleteTopicsRequest::KEY
+            | DescribeQuorumRequest::KEY
+            | IncrementalAlterConfigsRequest::KEY
+            | UnregisterBrokerRequest::KEY
+            | UpdateFeaturesRequest::KEY
+    )
+}
