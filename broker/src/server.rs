@@ -38,7 +38,7 @@ use alluvium_service::{
         listener::Entrance,
     },
     broker::{Broker, Endpoint, node_options},
-    clock::{CORRECTION_INTERVAL, Clock, entropy},
+    clock::{CORRECTION_INTERVAL, Clock},
     config::{Config, Origin, Peers, log_filter},
     limits::Limits,
     metrics,
@@ -47,9 +47,8 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
-use prometheus::Histogram;
 use replication::{
-    ClusterOptions, Node, NodeOptions, ReplicationError, Sealing, metadata::BrokerInfo, supervise,
+    ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, metadata::BrokerInfo, supervise,
 };
 use serde_json::json;
 use tokio::{
@@ -274,7 +273,7 @@ async fn serve(
     };
     let node = started.map_err(|error| {
         let what = match error {
-            ReplicationError::Refused(_) | ReplicationError::Suspect(_) => {
+            ReplicationError::Rejected(_) | ReplicationError::Suspect(_) => {
                 format!("node {} cannot start", config.node_id)
             }
             _ => format!("could not open the data directory {}", config.data_dir.display()),
@@ -344,7 +343,7 @@ async fn serve(
             broker.stopping.set();
             disowned = Some(reason);
         }
-        () = node.taken_out() => {
+        () = node.wait_until_decommissioned() => {
             match node.partition_count() {
                 0 => tracing::info!("this node was decommissioned and is stopping; its data directory can be removed"),
                 replicas => tracing::warn!(
@@ -424,7 +423,7 @@ fn bind_peers(
     config: &Config,
     peers: &Peers,
     given: Option<&Sockets>,
-    sealing: Option<Arc<dyn Sealing>>,
+    sealing: Option<Arc<dyn PeerEncryption>>,
 ) -> anyhow::Result<ClusterOptions> {
     let what = || format!("could not listen for other nodes on {}", peers.listen);
     let listener = listen(given.map(|given| &given.peer), &peers.listen).with_context(what)?;
@@ -434,7 +433,7 @@ fn bind_peers(
     };
     let topics_grow = config.default_replication_factor.is_none();
     let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing);
-    Ok(options.founding_with_all(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
+    Ok(options.require_all_seeds(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
 }
 
 fn bind_listeners(
@@ -538,7 +537,7 @@ async fn watch_signals(stopping: &Stopping) {
     // SIGXFSZ (25) is caught so that a write beyond the file size limit fails with EFBIG instead of killing the
     // process.
     let mut file_size = signal(SignalKind::from_raw(25)).ok();
-    sys::name_file_on_sigbus();
+    sys::install_sigbus_handler();
     loop {
         tokio::select! {
             _ = terminate.recv() => {}

@@ -108,7 +108,7 @@ pub struct RecoveryOptions<'a> {
     pub config: &'a dyn Fn(&GroupState) -> LogConfig,
     pub progress: &'a mut dyn FnMut(Progress),
     /// The replica that the node cannot run without: its possible IDs, and a description for error messages.
-    pub vital: Option<(Range<u64>, &'a str)>,
+    pub required: Option<(Range<u64>, &'a str)>,
     /// For tests.
     #[doc(hidden)]
     pub mutation: Mutation,
@@ -158,8 +158,8 @@ pub fn recover(
     let data = directory.path().to_owned();
     let recorded_round = recorded_round(disk, directory)?;
     let before = load(disk, directory, recorded_round)?;
-    if let (Some(checkpoint), Some(vital)) = (&before, &options.vital) {
-        check_required_replica(&data, checkpoint, vital)?;
+    if let (Some(checkpoint), Some(required)) = (&before, &options.required) {
+        check_required_replica(&data, checkpoint, required)?;
     }
     let mut rounds = match &before {
         Some(Checkpoint { salt, position, .. }) => {
@@ -188,8 +188,8 @@ pub fn recover(
     if let Some(rounds) = &mut rounds {
         redo.rebuild(pool, rounds, &mut groups, different, &mut options)?;
     }
-    if let Some(vital) = &options.vital {
-        check_required_log(&data, &groups, vital)?;
+    if let Some(required) = &options.required {
+        check_required_log(&data, &groups, required)?;
     }
 
     let free_bytes = disk
@@ -380,8 +380,8 @@ fn check_required_log(
     groups: &[RecoveredGroup],
     (replicas, what): &(Range<u64>, &str),
 ) -> Result<(), LogStoreError> {
-    let vital = groups.iter().find(|group| replicas.contains(&group.state.replica.0));
-    let Some(Err(error)) = vital.map(|group| &group.log) else { return Ok(()) };
+    let required = groups.iter().find(|group| replicas.contains(&group.state.replica.0));
+    let Some(Err(error)) = required.map(|group| &group.log) else { return Ok(()) };
     Err(LogStoreError::Rejected(format!(
         "{what} cannot be read, and without it nothing can be served: {error}. Nothing was removed: restore the file from a \
          backup. {}",

@@ -37,7 +37,7 @@ pub(crate) struct NodeContext {
     pub(crate) store: MetadataStore,
     pub(crate) replicas: Arc<Replicas>,
     /// The connections to the other nodes; `None` on a standalone node.
-    pub(crate) wire: Option<Arc<PeerTransport>>,
+    pub(crate) peer_transport: Option<Arc<PeerTransport>>,
     pub(crate) events: Events,
 }
 
@@ -128,8 +128,11 @@ impl NodeContext {
 
     /// Allocates a metadata replica ID: the reserved one for an initial voter that joins late, otherwise a new one.
     pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
-        let initial_voters =
-            self.wire.as_ref().map(|wire| wire.book.own().initial_voters).unwrap_or_default();
+        let initial_voters = self
+            .peer_transport
+            .as_ref()
+            .map(|peer_transport| peer_transport.registry.own().initial_voters)
+            .unwrap_or_default();
         let taken: Vec<u64> =
             image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0)).collect();
         let members = self.metadata.members();

@@ -36,7 +36,10 @@ pub(crate) struct Membership {
 
 impl Membership {
     pub(crate) fn new(context: &Arc<NodeContext>) -> Arc<Self> {
-        Arc::new(Self { context: Arc::clone(context), cluster: context.wire.clone().map(ClusterView::new) })
+        Arc::new(Self {
+            context: Arc::clone(context),
+            cluster: context.peer_transport.clone().map(ClusterView::new),
+        })
     }
 
     /// How many restarts of other nodes were seen. `None` on a standalone node.
@@ -59,7 +62,7 @@ impl Membership {
 
 /// This node's view of the other nodes.
 struct ClusterView {
-    wire: Arc<PeerTransport>,
+    peer_transport: Arc<PeerTransport>,
     peer_status: Mutex<HashMap<i32, PeerStatus>>,
     liveness: Liveness,
     /// Number of leadership updates received from other nodes.
@@ -74,14 +77,14 @@ struct ClusterView {
 
 impl fmt::Debug for ClusterView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster").field("wire", &self.wire).finish_non_exhaustive()
+        f.debug_struct("Cluster").field("wire", &self.peer_transport).finish_non_exhaustive()
     }
 }
 
 impl ClusterView {
-    fn new(wire: Arc<PeerTransport>) -> Self {
+    fn new(peer_transport: Arc<PeerTransport>) -> Self {
         Self {
-            wire,
+            peer_transport,
             peer_status: Mutex::default(),
             liveness: Liveness::default(),
             leader_updates: AtomicU64::new(0),

@@ -93,8 +93,8 @@ impl Node {
 
     /// Waits until this node is decommissioned, after which it must shut down.
     pub async fn wait_until_decommissioned(&self) {
-        match &self.context.wire {
-            Some(wire) => wire.book.wait_until_decommissioned().await,
+        match &self.context.peer_transport {
+            Some(peer_transport) => peer_transport.registry.wait_until_decommissioned().await,
             None => std::future::pending().await,
         }
     }
@@ -102,8 +102,8 @@ impl Node {
     /// Waits until a peer reports that this node lost acknowledged writes. The node must then stop, and restart if the
     /// error is `ReplicationError::Suspect`.
     pub async fn disowned(&self) -> ReplicationError {
-        let Some(wire) = &self.context.wire else { return std::future::pending().await };
-        let reason = wire.book.disowned().await;
+        let Some(peer_transport) = &self.context.peer_transport else { return std::future::pending().await };
+        let reason = peer_transport.registry.disowned().await;
         self.remember_loss(&reason);
         reason
     }
@@ -132,8 +132,8 @@ impl Node {
     pub async fn shutdown(&self) {
         let _change_lock = self.context.store.change_lock().await;
         self.context.replicas.stop(&self.context.metadata).await;
-        if let Some(wire) = &self.context.wire {
-            wire.stop();
+        if let Some(peer_transport) = &self.context.peer_transport {
+            peer_transport.stop();
         }
         let flusher = Arc::clone(&self.context.flusher);
         // Use a blocking thread, because stopping waits for fsyncs.
@@ -243,8 +243,8 @@ impl Node {
         self.membership.has_withdrawn()
     }
 
-    pub fn is_out_of_touch(&self) -> bool {
-        self.membership.is_out_of_touch()
+    pub fn has_stale_view(&self) -> bool {
+        self.membership.has_stale_view()
     }
 
     pub fn assess(&self) -> Assessment {

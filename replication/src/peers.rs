@@ -217,7 +217,7 @@ pub(crate) trait RequestHandler: Send + Sync {
 
 /// The transport over TCP.
 pub(crate) struct PeerTransport {
-    pub(crate) book: Arc<PeerRegistry>,
+    pub(crate) registry: Arc<PeerRegistry>,
     /// Identifies this run of the node's process.
     run: u64,
     net: Arc<dyn Net>,
@@ -237,7 +237,7 @@ pub(crate) struct PeerTransport {
 
 impl fmt::Debug for PeerTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Wire").field("book", &self.book).finish_non_exhaustive()
+        f.debug_struct("PeerTransport").field("registry", &self.registry).finish_non_exhaustive()
     }
 }
 
@@ -252,7 +252,7 @@ impl PeerTransport {
     ) -> Arc<Self> {
         Arc::new(Self {
             run: own.run.map_or(0, |run| run.id),
-            book: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
+            registry: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
             net,
             links: Mutex::default(),
             runtime,
@@ -269,8 +269,8 @@ impl PeerTransport {
 
     /// Records the initial voters' addresses. Their metadata replica IDs follow the order of the list.
     pub(crate) fn register_initial_voters(&self) {
-        for (replica, address) in (1..).map(ReplicaId).zip(self.book.own().initial_voters) {
-            self.book.expect(replica, &address);
+        for (replica, address) in (1..).map(ReplicaId).zip(self.registry.own().initial_voters) {
+            self.registry.expect(replica, &address);
         }
     }
 
@@ -308,7 +308,7 @@ impl PeerTransport {
 
     /// Updates this node's handshake message and reconnects, so that peers validate it again.
     pub(crate) fn update_hello_and_reconnect(&self, change: impl FnOnce(&mut Hello)) {
-        self.book.reset_hello(change);
+        self.registry.reset_hello(change);
         lock(&self.links).clear();
     }
 
@@ -330,10 +330,10 @@ impl PeerTransport {
                             oldest.abort();
                             tokio::task::yield_now().await;
                         }
-                        let (wire, handshake_guard) = (Arc::clone(&self), Arc::new(()));
+                        let (peer_transport, handshake_guard) = (Arc::clone(&self), Arc::new(()));
                         let watched = Arc::downgrade(&handshake_guard);
                         let connection = connections.spawn(async move {
-                            if let Err(error) = wire.serve(stream, handshake_guard).await {
+                            if let Err(error) = peer_transport.serve(stream, handshake_guard).await {
                                 tracing::info!("peer connection closed: {error}");
                             }
                         });
@@ -357,19 +357,22 @@ impl PeerTransport {
         let handshake = async {
             let other = read_hello(&mut stream).await?;
             if other.node == probe::PROBE_NODE_ID {
-                write_hello(&mut stream, &self.book.own()).await?;
+                write_hello(&mut stream, &self.registry.own()).await?;
                 return Err(io::Error::other("the connection was only an identity probe"));
             }
-            let loss = self.book.loss(&other).filter(|_| other.is_suspect != Some(true));
-            let is_gone = self.book.is_gone(&other) && !self.book.is_foreign(&other);
-            let identity_error = match self.book.check(&other) {
+            let loss = self.registry.loss(&other).filter(|_| other.is_suspect != Some(true));
+            let is_gone = self.registry.is_gone(&other) && !self.registry.is_foreign(&other);
+            let identity_error = match self.registry.check(&other) {
                 Ok(()) => self.check_duplicate_id(&other).await,
                 Err(rejection) => Some(rejection),
             };
             let lost = u64::from(loss.is_some() && identity_error.is_none());
-            let relay_to = other.relay_to.clone().filter(|to| self.book.node_at(to).is_some());
-            write_hello(&mut stream, &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.book.own() })
-                .await?;
+            let relay_to = other.relay_to.clone().filter(|to| self.registry.node_at(to).is_some());
+            write_hello(
+                &mut stream,
+                &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.registry.own() },
+            )
+            .await?;
             let rejection = identity_error.or(loss).unwrap_or_default();
             write_rejection(&mut stream, &rejection).await?;
             match rejection.is_empty() {
@@ -382,9 +385,9 @@ impl PeerTransport {
         if let Some(address) = &other.relay_to {
             return self.relay(stream, address).await;
         }
-        let (is_suspect, is_claimant) = (other.is_suspect == Some(true), self.book.is_claimant(&other));
+        let (is_suspect, is_claimant) = (other.is_suspect == Some(true), self.registry.is_claimant(&other));
         if !is_suspect && !is_claimant {
-            self.book.met(other.clone());
+            self.registry.met(other.clone());
         }
         let is_allowed = move |kind| match NodeRequest::of(kind) {
             Some(NodeRequest::Rejoin) => true,
@@ -397,19 +400,19 @@ impl PeerTransport {
             let mut messages = Messages::default();
             while let Some(message) = messages.next(&mut from).await? {
                 // Close the connection, so that the peer reconnects and is validated again.
-                if self.book.is_gone(&other) || self.book.is_claimant(&other) != is_claimant {
+                if self.registry.is_gone(&other) || self.registry.is_claimant(&other) != is_claimant {
                     return Err(io::Error::other(format!(
                         "the registration of node {} has changed",
                         other.node
                     )));
                 }
                 let request = Request::decode(message)?;
-                let (wire, responded) = (Arc::clone(&self), responded.clone());
+                let (peer_transport, responded) = (Arc::clone(&self), responded.clone());
                 // Spawn, so that the request completes even if the connection closes.
                 tokio::spawn(async move {
                     let number = request.number;
                     let response = match is_allowed(request.kind) {
-                        true => wire.respond(request).await,
+                        true => peer_transport.respond(request).await,
                         false => Err(Failure::Unreachable(
                             "the controller has not admitted this node yet".to_owned(),
                         )),
@@ -447,16 +450,16 @@ impl PeerTransport {
     async fn check_duplicate_id(&self, other: &Hello) -> Option<String> {
         let is_alive = self.node.get()?.upgrade()?.is_alive(other.node);
         let address = self
-            .book
+            .registry
             .address_of_node(other.node)
-            .filter(|_| is_alive && !self.book.lost_writes.is_last_run(other))?;
+            .filter(|_| is_alive && !self.registry.lost_writes.is_last_run(other))?;
         let heartbeat = self
             .send_request(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
             .await
             .ok()?;
         // After an ordinary restart, the probe reaches the connecting process itself, which is no duplicate.
         let is_duplicate =
-            other.run.is_some() && !heartbeat.is_empty() && !self.book.lost_writes.is_last_run(other);
+            other.run.is_some() && !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
         is_duplicate.then(|| id_in_use(other.node, &address))
     }
 
@@ -480,7 +483,8 @@ impl PeerTransport {
         let unreachable = |error: Unreachable<TypeConfig>| Failure::Unreachable(error.to_string());
         let check_sender = |vote: &VoteOf<TypeConfig>| {
             let sender = ReplicaId(vote.leader_id.voted_for);
-            match replicas.by_replica(replica).is_some_and(|own| self.book.is_former_member(&own, sender)) {
+            match replicas.by_replica(replica).is_some_and(|own| self.registry.is_former_member(&own, sender))
+            {
                 true => Err(Failure::Unreachable(format!("replica {sender} is no longer assigned"))),
                 false => Ok(()),
             }
@@ -547,7 +551,7 @@ impl PeerTransport {
     fn record_durable_position(&self, bytes: &mut Bytes) {
         // Older versions omit these fields.
         if let (Ok(run), Ok(round)) = (bytes.try_get_u64(), bytes.try_get_u64()) {
-            self.book.lost_writes.record_durable_round(run, round);
+            self.registry.lost_writes.record_durable_round(run, round);
         }
     }
 
@@ -556,7 +560,7 @@ impl PeerTransport {
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
-        if self.book.is_address_blocked(address) {
+        if self.registry.is_address_blocked(address) {
             return Err(Failure::Unreachable(
                 "the address predates the cluster's move to new addresses".to_owned(),
             ));
@@ -575,7 +579,7 @@ impl PeerTransport {
 
     /// The addresses to which the last connection attempt failed, sorted.
     pub(crate) fn unreachable_addresses(&self) -> Vec<String> {
-        let others = self.book.others();
+        let others = self.registry.others();
         let links = lock(&self.links);
         let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.priority.is_down());
         others.iter().filter(is_down).map(ToString::to_string).collect()
@@ -583,12 +587,16 @@ impl PeerTransport {
 
     /// Whether replication to a node is limited by bandwidth.
     pub(crate) fn is_congested(&self, node: i32) -> bool {
-        let Some(address) = self.book.address_of_node(node) else { return false };
+        let Some(address) = self.registry.address_of_node(node) else { return false };
         lock(&self.links).get(&address).is_some_and(|links| links.bulk.is_congested())
     }
 
     fn dialer(&self, address: &Arc<str>) -> Dialer {
-        Dialer { address: Arc::clone(address), book: Arc::clone(&self.book), net: Arc::clone(&self.net) }
+        Dialer {
+            address: Arc::clone(address),
+            registry: Arc::clone(&self.registry),
+            net: Arc::clone(&self.net),
+        }
     }
 
     /// Sends a request to the node at `address`.
@@ -615,7 +623,7 @@ impl PeerTransport {
     ) -> Result<T, Unreachable<TypeConfig>> {
         let unreachable = |error: String| Unreachable::new(&AnyError::error(error));
         let body = body.map_err(|error| unreachable(error.to_string()))?;
-        let address = self.book.address_of(target);
+        let address = self.registry.address_of(target);
         let address = address
             .ok_or_else(|| unreachable(format!("the address of replica {} is unknown", target.replica)))?;
         let links = self.links(&address).map_err(|failure| unreachable(failure.to_string()))?;
@@ -630,11 +638,11 @@ impl PeerTransport {
 
 impl Transport for PeerTransport {
     fn learn(&self, image: &Arc<MetadataImage>) {
-        self.book.learn(image);
+        self.registry.learn(image);
     }
 
     fn absence(&self, peer: Target) -> Option<BoxFuture<'static, ()>> {
-        match self.book.address_of(peer).and_then(|address| self.links(&address).ok()) {
+        match self.registry.address_of(peer).and_then(|address| self.links(&address).ok()) {
             Some(links) => links.priority.is_down().then(|| links.priority.reached().boxed()),
             None => Some(tokio::time::sleep(UNKNOWN_REPLICA_BACKOFF).boxed()),
         }

@@ -80,7 +80,7 @@ impl Retention {
         }
         let run = tokio::spawn(log_results(trims));
         // a panic was logged where it happened
-        match self.context.wire {
+        match self.context.peer_transport {
             Some(_) => drop(tokio::time::timeout(TRIM_TIMEOUT, run).await),
             None => drop(run.await),
         }

@@ -40,9 +40,9 @@ fn e2e_reads_what_it_writes() {
     let row = rows(&ran).remove(0);
     assert_eq!((&row["records"], &row["acknowledged"]), (&300.into(), &300.into()), "{row}");
     assert_eq!(row["failed"], 0, "{row}");
-    let [median, tail, most] =
+    let [median, tail, max] =
         ["p50_ms", "p99_ms", "max_ms"].map(|field| row[field].as_f64().expect("a figure"));
-    assert!(0.0 < median && median <= tail && tail <= most, "{row}");
+    assert!(0.0 < median && median <= tail && tail <= max, "{row}");
     let left = run_with(&broker.bootstrap, "topic list -O json", "");
     assert!(rows(&left).is_empty(), "{left:?}");
 }
@@ -61,8 +61,8 @@ fn json_flag_applies_to_errors() {
 /// process exits.
 fn delay_admin_requests(broker: String, hold: Duration) -> String {
     fn pass(mut client: TcpStream, mut broker: TcpStream, hold: Duration) -> io::Result<()> {
-        let (mut answers, mut back) = (broker.try_clone()?, client.try_clone()?);
-        thread::spawn(move || io::copy(&mut answers, &mut back));
+        let (mut responses, mut back) = (broker.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut responses, &mut back));
         loop {
             let mut length = [0; 4];
             client.read_exact(&mut length)?;

@@ -59,8 +59,11 @@ fn out_of_range_commit_falls_back_to_the_offset_option() {
             }],
             ..OffsetCommitRequest::default()
         };
-        let answer = Wire::open(shared()).call(&request, 8);
-        assert!(answer.topics[0].partitions.iter().all(|partition| partition.error_code == 0), "{answer:?}");
+        let response = Wire::open(shared()).call(&request, 8);
+        assert!(
+            response.topics[0].partitions.iter().all(|partition| partition.error_code == 0),
+            "{response:?}"
+        );
     };
     run_ok("group seek outsiders --to start --topics outside");
     commit();
@@ -129,7 +132,7 @@ fn a_failed_read_commits_what_it_printed() {
 
 /// An offset beyond the end of every partition is rejected, even with `-e`.
 #[test]
-fn an_offset_beyond_every_end_is_refused() {
+fn an_offset_beyond_every_end_is_rejected() {
     run_ok("topic create ahead --partitions 2");
     assert_eq!(run_with(shared(), "produce ahead", "a\n").code, 0);
     let ran = run("consume ahead -o 500 -e");

@@ -94,9 +94,9 @@ fn group_delete_offsets_removes_unsubscribed_topics() {
     }
     run_ok("group seek forgetful --topics forget.a,forget.b,kept --to 1");
     let committed = || rows(&run_ok("group export forgetful -O json")).len();
-    let refused = run("group delete-offsets forgetful --topics forget.*");
-    assert_eq!(refused.code, 2, "{refused:?}");
-    assert!(refused.stderr.contains("Delete 4 committed offsets of group 'forgetful'?"), "{refused:?}");
+    let rejected = run("group delete-offsets forgetful --topics forget.*");
+    assert_eq!(rejected.code, 2, "{rejected:?}");
+    assert!(rejected.stderr.contains("Delete 4 committed offsets of group 'forgetful'?"), "{rejected:?}");
     let planned = rows(&run_ok("group delete-offsets forgetful --topics forget.a --dry-run -O json"));
     let row = |partition: i64, result: &str| serde_json::json!({"topic": "forget.a", "partition": partition, "committed": 1, "result": result});
     assert_eq!(planned, [row(0, "would be deleted"), row(1, "would be deleted")]);

@@ -9,8 +9,8 @@ use crate::support::wait::eventually;
 pub(crate) fn document(ran: &CliOutput) -> Value {
     let document = serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
     let schema = serde_json::from_str(include_str!("cli.schema.json")).expect("the schema");
-    if let Err(why) = check(&document, &schema) {
-        panic!("{why}: {document}");
+    if let Err(reason) = check(&document, &schema) {
+        panic!("{reason}: {document}");
     }
     document
 }
@@ -44,7 +44,7 @@ fn check(value: &Value, schema: &Value) -> Result<(), String> {
             "properties" => {
                 for (name, schema) in rule.as_object().expect("properties") {
                     if let Some(value) = value.get(name) {
-                        check(value, schema).map_err(|why| format!("{name}: {why}"))?;
+                        check(value, schema).map_err(|reason| format!("{name}: {reason}"))?;
                     }
                 }
             }
@@ -86,8 +86,8 @@ fn schema_check_rejects_invalid_documents() {
         r#"{"v":1,"command":"c","data":[],"errors":[{"item":"t"}]}"#.to_owned(),
         format!(r#"{{"v":1,"command":"c","data":[],"errors":[{}]}}"#, error.replace('3', "\"3\"")),
     ] {
-        let refused = std::panic::catch_unwind(|| document(&ran(wrong.clone())));
-        assert!(refused.is_err(), "{wrong}");
+        let rejected = std::panic::catch_unwind(|| document(&ran(wrong.clone())));
+        assert!(rejected.is_err(), "{wrong}");
     }
 }
 

@@ -473,7 +473,7 @@ fn server_rejects_invalid_settings_before_writing() {
 fn an_unresponsive_broker_is_not_retried() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("its address").to_string();
-    let asked = std::thread::spawn(move || {
+    let requested = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a client");
         let mut bytes = Vec::new();
         drop(stream.read_to_end(&mut bytes));
@@ -482,9 +482,9 @@ fn an_unresponsive_broker_is_not_retried() {
     let ran = run_with(&address, "topic list --timeout 300ms", "");
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(ran.stderr.contains("did not respond to ApiVersions within 300 ms"), "{ran:?}");
-    let asked = asked.join().expect("what it was asked");
-    let length = asked.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)).expect("a frame");
-    assert_eq!(asked.len(), 4 + length as usize, "one frame");
+    let requested = requested.join().expect("what it was asked");
+    let length = requested.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)).expect("a frame");
+    assert_eq!(requested.len(), 4 + length as usize, "one frame");
 }
 
 /// Seeking to offsets from a file never moves a group beyond the log end, and changes nothing if any line is invalid.

@@ -42,7 +42,7 @@ fn a_wrong_partition_stops_like_a_bad_line() {
 
 /// A record larger than the producer's buffer is sent, the broker rejects it, and the command fails.
 #[test]
-fn a_record_beyond_the_buffer_is_refused() {
+fn a_record_beyond_the_buffer_is_rejected() {
     run_ok("topic create huge --partitions 1");
     let ran = run_with(shared(), "produce huge", &"x".repeat((32 << 20) + 1));
     assert_eq!(ran.code, 1, "{}", ran.stderr);

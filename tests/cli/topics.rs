@@ -72,19 +72,19 @@ fn a_pattern_deletes_what_it_showed() {
     for name in ["gone.a", "gone.b", "gone-not"] {
         topic(name, 4);
     }
-    let refused = run("topic delete gone.*");
-    assert_eq!(refused.code, 2, "{refused:?}");
-    assert!(refused.stderr.contains("Delete 2 topics with 8 records?"), "{refused:?}");
+    let rejected = run("topic delete gone.*");
+    assert_eq!(rejected.code, 2, "{rejected:?}");
+    assert!(rejected.stderr.contains("Delete 2 topics with 8 records?"), "{rejected:?}");
 
     // On a terminal, the command lists the topics and prompts for confirmation.
-    let answer = |answer: &str| on_terminal("topic delete gone.*", answer);
-    let (code, shown) = answer("n\n");
+    let response = |response: &str| on_terminal("topic delete gone.*", response);
+    let (code, shown) = response("n\n");
     assert_eq!(code, Some(1), "{shown}");
     for line in ["gone.a: 4 records", "gone.b: 4 records", "Delete 2 topics with 8 records?"] {
         assert!(shown.contains(line), "{line}: {shown}");
     }
     assert_eq!(names("topic list gone*"), ["gone-not", "gone.a", "gone.b"]);
-    let (code, shown) = answer("yes\n");
+    let (code, shown) = response("yes\n");
     assert_eq!(code, Some(0), "{shown}");
     assert_eq!(names("topic list gone*"), ["gone-not"]);
 }
@@ -180,9 +180,9 @@ fn topic_add_partitions_adds() {
 #[test]
 fn topic_trim_deletes_the_oldest_records() {
     topic("trimmed", 20);
-    let refused = run("topic trim trimmed --before 4");
-    assert_eq!(refused.code, 2, "{refused:?}");
-    assert!(refused.stderr.contains("Delete 8 records from the start of 2 partitions?"), "{refused:?}");
+    let rejected = run("topic trim trimmed --before 4");
+    assert_eq!(rejected.code, 2, "{rejected:?}");
+    assert!(rejected.stderr.contains("Delete 8 records from the start of 2 partitions?"), "{rejected:?}");
     let row = |partition: i64, start: i64, then: i64, result: &str| json!({"topic": "trimmed", "partition": partition, "log_start": start, "then": then, "records": then - start, "result": result});
     let planned = rows(&run_ok("topic trim trimmed --before 4 --dry-run -O json"));
     assert_eq!(planned, [row(0, 0, 4, "would be deleted"), row(1, 0, 4, "would be deleted")]);

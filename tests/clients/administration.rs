@@ -68,8 +68,8 @@ fn kafka_configs() {
     assert!(!describe(&of_broker).contains("log.retention.ms"));
 
     let fixed = [&["--alter"], &of_broker[..], &["--add-config", "num.partitions=7"]].concat();
-    let refused = run_tool(&target, CONFIGS, &fixed);
-    assert!(!refused.success && refused.stderr.contains("num.partitions"), "{}", refused.stderr);
+    let rejected = run_tool(&target, CONFIGS, &fixed);
+    assert!(!rejected.success && rejected.stderr.contains("num.partitions"), "{}", rejected.stderr);
     for kind in ["topics", "brokers", "users", "clients", "client-metrics", "groups"] {
         describe(&["--entity-type", kind]);
     }
@@ -92,8 +92,8 @@ fn kafka_topics_adds_partitions() {
     let placed = target.placed("Partition: 2\tLeader: 1\tReplicas: 1\tIsr: 1", "Partition: 2\tLeader: ");
     assert!(described.contains(placed), "{described}");
     for count in ["3", "2"] {
-        let refused = run_tool(&target, TOPICS, &to(count));
-        assert!(!refused.success && refused.stdout.contains("3 partition"), "{}", refused.stdout);
+        let rejected = run_tool(&target, TOPICS, &to(count));
+        assert!(!rejected.success && rejected.stdout.contains("3 partition"), "{}", rejected.stdout);
     }
 }
 
@@ -120,9 +120,9 @@ fn kafka_delete_records_and_log_dirs() {
     assert_eq!(start, format!("{topic}:0:3\n"));
     let printed =
         run_ok(&target, "org.apache.kafka.tools.LogDirsCommand", &["--describe", "--topic-list", &topic]);
-    let answer: serde_json::Value =
+    let response: serde_json::Value =
         printed.lines().find_map(|line| serde_json::from_str(line).ok()).expect("a line of JSON");
-    let partition = &answer["brokers"][0]["logDirs"][0]["partitions"][0];
+    let partition = &response["brokers"][0]["logDirs"][0]["partitions"][0];
     assert_eq!((&partition["partition"], &partition["offsetLag"]), (&format!("{topic}-0").into(), &0.into()));
     assert!(partition["size"].as_u64().is_some_and(|size| size > 0), "{printed}");
 }

@@ -22,9 +22,9 @@ fn http_request(worker: &str, method: &str, path: &str, body: &str) -> io::Resul
     let mut stream = TcpStream::connect(worker)?;
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: {worker}\r\nConnection: close\r\n")?;
     write!(stream, "Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Starts a worker, and waits until it accepts connectors.
@@ -34,7 +34,7 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
     let worker = BackgroundProgram::spawn("the worker", command);
     eventually("the worker takes connectors", || {
         http_request(address, "GET", "/connectors", "")
-            .is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
+            .is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
     });
     worker
 }
@@ -86,8 +86,8 @@ fn file_connectors_survive_a_worker_kill() {
     ];
     for (connector, settings) in connectors {
         let path = format!("/connectors/{connector}/config");
-        let answer = http_request(&address, "PUT", &path, &settings.to_string()).expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
+        let response = http_request(&address, "PUT", &path, &settings.to_string()).expect("an answer");
+        assert!(response.starts_with("HTTP/1.1 201 "), "{response}");
     }
     let written = || fs::read_to_string(&sink).unwrap_or_default();
     eventually("lines arrive", || !written().is_empty());

@@ -53,8 +53,8 @@ fn kafka_consumer_groups_deletes_offsets() {
         };
         [of(&read), of(&other)]
     };
-    let refused = delete(&read);
-    assert!(refused.contains("The group id does not exist"), "{refused}");
+    let rejected = delete(&read);
+    assert!(rejected.contains("The group id does not exist"), "{rejected}");
     let reset = groups(&["--reset-offsets", "--to-latest", "--execute", "--topic", &read, "--topic", &other]);
     assert!(reset.success, "{}{}", reset.stdout, reset.stderr);
     assert_eq!(committed(), [Some(3), Some(3)]);
@@ -66,8 +66,8 @@ fn kafka_consumer_groups_deletes_offsets() {
     while !groups(&["--describe", "--state"]).stdout.contains("Stable") {
         assert!(Instant::now() < deadline, "the consumer never joined");
     }
-    let refused = delete(&read);
-    assert!(refused.contains("GroupSubscribedToTopicException"), "{refused}");
+    let rejected = delete(&read);
+    assert!(rejected.contains("GroupSubscribedToTopicException"), "{rejected}");
     let deleted = delete(&other);
     assert!(deleted.contains("Successful"), "{deleted}");
     assert_eq!(committed(), [Some(3), None]);

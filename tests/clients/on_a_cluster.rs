@@ -97,9 +97,9 @@ impl Topic {
         let options = RecordEncodeOptions { version: 2, compression };
         RecordBatchEncoder::encode(&mut batch, &[record], &options).expect("encoding a batch");
         for (partition, leader) in (0..).zip(&mut self.leaders) {
-            let answer =
+            let response =
                 peer::produce(leader, self.name, partition, batch.clone().freeze()).expect("an answer");
-            assert_eq!(answer.0, 0, "producing to {}-{partition}", self.name);
+            assert_eq!(response.0, 0, "producing to {}-{partition}", self.name);
         }
     }
 

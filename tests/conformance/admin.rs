@@ -102,8 +102,8 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
         timeout_ms: 0,
         ..CreateTopicsRequest::default()
     };
-    let answer = wire.call(&request, 7).topics.remove(0);
-    assert_eq!(answer.error_code, 7, "{:?}", answer.error_message);
+    let response = wire.call(&request, 7).topics.remove(0);
+    assert_eq!(response.error_code, 7, "{:?}", response.error_message);
     let deadline = Instant::now() + Duration::from_secs(60);
     let has_leaders = |topic: &MetadataTopic| {
         topic.error_code == 0 && topic.partitions.iter().all(|partition| partition.leader_id == 1)
@@ -325,9 +325,9 @@ fn existence_is_checked_before_the_partition_limit() {
         timeout_ms: 30_000,
         ..CreateTopicsRequest::default()
     };
-    let answer = wire.call(&request, 7);
+    let response = wire.call(&request, 7);
     let mut codes: Vec<_> =
-        answer.topics.iter().map(|topic| (topic.name.to_string(), topic.error_code)).collect();
+        response.topics.iter().map(|topic| (topic.name.to_string(), topic.error_code)).collect();
     codes.sort();
     assert_eq!(codes, [("a/b".to_owned(), 17), ("large".to_owned(), 44), ("there".to_owned(), 36)]);
 }

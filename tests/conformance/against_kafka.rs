@@ -87,9 +87,9 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
 pub(crate) struct Answers(BTreeMap<String, String>);
 
 impl Answers {
-    pub(crate) fn note(&mut self, question: impl Into<String>, answer: impl Debug) {
+    pub(crate) fn note(&mut self, question: impl Into<String>, response: impl Debug) {
         let question = question.into();
-        assert!(self.0.insert(question.clone(), format!("{answer:?}")).is_none(), "{question} twice");
+        assert!(self.0.insert(question.clone(), format!("{response:?}")).is_none(), "{question} twice");
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct Prober {
     bootstrap: String,
     pub(crate) wire: Wire,
     prefix: String,
-    pub(crate) answers: Answers,
+    pub(crate) responses: Answers,
 }
 
 impl Prober {
@@ -149,7 +149,8 @@ impl Prober {
             for version in [0, 3, 4] {
                 let response = self.wire.call(&ask(name), version);
                 let keys = response.api_keys.is_empty();
-                self.answers.note(format!("ApiVersions v{version} of {name:?}"), (response.error_code, keys));
+                self.responses
+                    .note(format!("ApiVersions v{version} of {name:?}"), (response.error_code, keys));
             }
         }
     }
@@ -239,7 +240,7 @@ impl Prober {
             };
             let result = self.wire.call(&request, 7).topics.remove(0);
             let configs = result.configs.as_ref().map(|configs| !configs.is_empty());
-            self.answers.note(
+            self.responses.note(
                 format!("CreateTopics: {what}"),
                 (
                     result.error_code,
@@ -266,13 +267,13 @@ impl Prober {
             .map(|topic| (topic.error_code, topic.name.len()))
             .collect();
         codes.sort();
-        self.answers.note("CreateTopics: twice in a request", codes);
+        self.responses.note("CreateTopics: twice in a request", codes);
         let topics = vec![new_topic(&self.name("huge"), 10_001, &[]), new_topic(&self.name("small"), 1, &[])];
         let request = CreateTopicsRequest { topics, timeout_ms: 30_000, ..CreateTopicsRequest::default() };
         let mut codes: Vec<_> =
             self.wire.call(&request, 7).topics.iter().map(|topic| topic.error_code).collect();
         codes.sort();
-        self.answers.note("CreateTopics: too many partitions", codes);
+        self.responses.note("CreateTopics: too many partitions", codes);
         let validated = self.name("validated");
         let request = CreateTopicsRequest {
             topics: vec![new_topic(&validated, 3, &[("retention.ms", "5")])],
@@ -280,7 +281,7 @@ impl Prober {
             validate_only: true,
         };
         let result = self.wire.call(&request, 7).topics.remove(0);
-        self.answers.note(
+        self.responses.note(
             "CreateTopics: validate only",
             (
                 result.error_code,
@@ -295,7 +296,7 @@ impl Prober {
         }];
         let null = CreatableTopic { configs, ..new_topic(&self.name("null"), 1, &[]) };
         let code = self.create(null, 7).0;
-        self.answers.note("CreateTopics: a null value", code);
+        self.responses.note("CreateTopics: a null value", code);
     }
 
     fn metadata(&mut self) {
@@ -332,7 +333,7 @@ impl Prober {
                     .collect::<Vec<_>>();
                 let mut partitions = partitions;
                 partitions.sort();
-                self.answers.note(
+                self.responses.note(
                     format!("Metadata v{version} of a topic that is {what}"),
                     (
                         topic.error_code,
@@ -344,7 +345,7 @@ impl Prober {
                         response.topics.len(),
                     ),
                 );
-                self.answers.note(
+                self.responses.note(
                     format!("Metadata v{version} beside a topic that is {what}"),
                     (
                         response.error_code,
@@ -385,17 +386,17 @@ impl Prober {
                         )
                     })
                     .collect();
-                self.answers.note(format!("Metadata v{version} by {what}"), topics);
+                self.responses.note(format!("Metadata v{version} by {what}"), topics);
             }
         }
         let response =
             self.wire.call(&MetadataRequest { include_cluster_authorized_operations: true, ..named(&[]) }, 8);
-        self.answers
+        self.responses
             .note("Metadata of no topics", (response.topics.len(), response.cluster_authorized_operations));
         for version in [0, 13] {
             let twice = MetadataRequest { allow_auto_topic_creation: false, ..named(&[&base, &base]) };
             let response = self.wire.call(&twice, version);
-            self.answers.note(format!("Metadata v{version} of a topic twice"), response.topics.len());
+            self.responses.note(format!("Metadata v{version} of a topic twice"), response.topics.len());
         }
     }
 
@@ -408,7 +409,7 @@ impl Prober {
                     ..DescribeClusterRequest::default()
                 };
                 let response = self.wire.call(&request, version);
-                self.answers.note(
+                self.responses.note(
                     format!("DescribeCluster v{version} of endpoint type {endpoint_type}"),
                     (
                         response.error_code,
@@ -442,7 +443,7 @@ impl Prober {
             for entry in &result.configs {
                 let synonyms: Vec<_> =
                     entry.synonyms.iter().map(|s| (s.name.clone(), s.value.clone(), s.source)).collect();
-                self.answers.note(
+                self.responses.note(
                     format!("DescribeConfigs v{version}: {}", entry.name),
                     (
                         entry.value.clone(),
@@ -474,7 +475,7 @@ impl Prober {
             } else {
                 result.configs.len()
             };
-            self.answers.note(
+            self.responses.note(
                 format!("DescribeConfigs of {what}"),
                 (
                     result.error_code,
@@ -489,7 +490,7 @@ impl Prober {
             ["num.partitions", "log.retention.hours", "message.max.bytes", "auto.create.topics.enable"];
         let result = self.wire.call(&ask(4, "1", Some(&keys)), 4).results.remove(0);
         for entry in &result.configs {
-            self.answers.note(
+            self.responses.note(
                 format!("DescribeConfigs of the broker: {}", entry.name),
                 (entry.value.clone(), entry.is_sensitive, entry.config_type),
             );
@@ -520,7 +521,7 @@ impl Prober {
         ] {
             let request =
                 DeleteTopicsRequest { topics, timeout_ms: 30_000, ..DeleteTopicsRequest::default() };
-            let mut answers: Vec<_> = self
+            let mut responses: Vec<_> = self
                 .wire
                 .call(&request, 6)
                 .responses
@@ -534,8 +535,8 @@ impl Prober {
                     )
                 })
                 .collect();
-            answers.sort();
-            self.answers.note(format!("DeleteTopics by {what}"), answers);
+            responses.sort();
+            self.responses.note(format!("DeleteTopics by {what}"), responses);
         }
     }
 
@@ -595,23 +596,23 @@ impl Prober {
                 let limit = Some(std::time::Duration::from_secs(2));
                 wire.stream.set_read_timeout(limit).expect("a read time-out");
                 match wire.stream.peek(&mut length) {
-                    Ok(0) => self.answers.note(question, "closed"),
-                    Err(_) => self.answers.note(question, "silent"),
+                    Ok(0) => self.responses.note(question, "closed"),
+                    Err(_) => self.responses.note(question, "silent"),
                     Ok(_) => {
-                        let answer = wire
+                        let reply = wire
                             .receive::<ProduceRequest>(version, 1)
                             .responses
                             .remove(0)
                             .partitions
                             .remove(0);
-                        self.answers.note(
+                        self.responses.note(
                             question,
                             (
-                                answer.error_code,
-                                answer.base_offset >= 0,
-                                answer.log_append_time_ms,
-                                answer.log_start_offset,
-                                answer.record_errors.len(),
+                                reply.error_code,
+                                reply.base_offset >= 0,
+                                reply.log_append_time_ms,
+                                reply.log_start_offset,
+                                reply.record_errors.len(),
                             ),
                         );
                     }
@@ -619,7 +620,7 @@ impl Prober {
             }
         }
         let end = super::requests::end_of(&mut self.wire, &name, 0);
-        self.answers.note("the end", end);
+        self.responses.note("the end", end);
 
         for version in [4, 7, 11, 12, 13, 16, 17] {
             for offset in [-1, 0, 1, end, end + 1] {
@@ -633,87 +634,100 @@ impl Prober {
                         continue;
                     }
                     let response = self.wire.call(&request, version);
-                    let answer = &response.responses[0].partitions[0];
-                    self.answers.note(
+                    let reply = &response.responses[0].partitions[0];
+                    self.responses.note(
                         format!("Fetch v{version} at {offset}{what}"),
                         (
                             response.error_code,
                             response.session_id,
-                            answer.error_code,
-                            answer.high_watermark,
-                            answer.last_stable_offset,
-                            answer.log_start_offset,
-                            answer.aborted_transactions.is_none(),
-                            answer.preferred_read_replica,
-                            answer.records.len(),
+                            reply.error_code,
+                            reply.high_watermark,
+                            reply.last_stable_offset,
+                            reply.log_start_offset,
+                            reply.aborted_transactions.is_none(),
+                            reply.preferred_read_replica,
+                            reply.records.len(),
                         ),
                     );
                 }
             }
         }
         let unknown = fetch_from(Uuid::from_u128(6), 0, 0, 0);
-        let answer = self.wire.call(&unknown, 16);
-        self.answers.note(
-            "Fetch of an unknown id",
-            (answer.error_code, answer.responses[0].partitions[0].error_code),
-        );
+        let reply = self.wire.call(&unknown, 16);
+        self.responses
+            .note("Fetch of an unknown id", (reply.error_code, reply.responses[0].partitions[0].error_code));
         for (session_id, session_epoch) in [(0, 0), (0, -1), (0, 5), (99, 1), (99, 0), (99, -1)] {
             let request = FetchRequest { session_id, session_epoch, ..fetch_from(id, 0, 0, 0) };
-            let answer = self.wire.call(&request, 16);
-            self.answers.note(
+            let reply = self.wire.call(&request, 16);
+            self.responses.note(
                 format!("Fetch in session {session_id}, {session_epoch}"),
-                (answer.error_code, answer.session_id != 0, answer.responses.len()),
+                (reply.error_code, reply.session_id != 0, reply.responses.len()),
             );
         }
         let committed = FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) };
-        let answer = self.wire.call(&committed, 16);
-        self.answers
-            .note("Fetch of the committed", answer.responses[0].partitions[0].aborted_transactions.clone());
+        let reply = self.wire.call(&committed, 16);
+        self.responses
+            .note("Fetch of the committed", reply.responses[0].partitions[0].aborted_transactions.clone());
 
-        let asked = |partition_index: i32, timestamp: i64, current_leader_epoch: i32| ListOffsetsRequest {
-            topics: vec![ListOffsetsTopic {
-                name: name.as_str().into(),
-                partitions: vec![ListOffsetsPartition { partition_index, timestamp, current_leader_epoch }],
-            }],
-            ..ListOffsetsRequest::default()
-        };
+        let requested =
+            |partition_index: i32, timestamp: i64, current_leader_epoch: i32| ListOffsetsRequest {
+                topics: vec![ListOffsetsTopic {
+                    name: name.as_str().into(),
+                    partitions: vec![ListOffsetsPartition {
+                        partition_index,
+                        timestamp,
+                        current_leader_epoch,
+                    }],
+                }],
+                ..ListOffsetsRequest::default()
+            };
         for version in 1..=10 {
             for timestamp in [-1, -2, -3, -4, -5, -6, -7, 0, now, now + 1, now + 2, now + 3, i64::MAX] {
-                let answer =
-                    self.wire.call(&asked(0, timestamp, -1), version).topics.remove(0).partitions.remove(0);
-                self.answers.note(
+                let reply = self
+                    .wire
+                    .call(&requested(0, timestamp, -1), version)
+                    .topics
+                    .remove(0)
+                    .partitions
+                    .remove(0);
+                self.responses.note(
                     format!("ListOffsets v{version} at {timestamp}"),
-                    (answer.error_code, answer.timestamp, answer.offset, answer.leader_epoch >= 0),
+                    (reply.error_code, reply.timestamp, reply.offset, reply.leader_epoch >= 0),
                 );
             }
             for (index, epoch) in [(9, -1), (-1, -1), (0, 999)] {
                 if version < 4 && epoch > 0 {
                     continue;
                 }
-                let answer =
-                    self.wire.call(&asked(index, -1, epoch), version).topics.remove(0).partitions.remove(0);
-                self.answers.note(
+                let reply = self
+                    .wire
+                    .call(&requested(index, -1, epoch), version)
+                    .topics
+                    .remove(0)
+                    .partitions
+                    .remove(0);
+                self.responses.note(
                     format!("ListOffsets v{version} of {index} in epoch {epoch}"),
-                    (answer.error_code, answer.timestamp, answer.offset),
+                    (reply.error_code, reply.timestamp, reply.offset),
                 );
             }
-            let answer = self.wire.call(&asked(1, -3, -1), version).topics.remove(0).partitions.remove(0);
-            self.answers.note(
+            let reply = self.wire.call(&requested(1, -3, -1), version).topics.remove(0).partitions.remove(0);
+            self.responses.note(
                 format!("ListOffsets v{version} of the largest timestamp where nothing is"),
-                (answer.error_code, answer.timestamp, answer.offset),
+                (reply.error_code, reply.timestamp, reply.offset),
             );
         }
-        let mut double = asked(0, -1, -1);
+        let mut double = requested(0, -1, -1);
         let again = double.topics[0].partitions[0].clone();
         double.topics[0].partitions.push(again);
-        let answers: Vec<_> = self
+        let responses: Vec<_> = self
             .wire
             .call(&double, 7)
             .topics
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(|p| (p.error_code, p.offset)))
             .collect();
-        self.answers.note("ListOffsets of a partition twice", answers);
+        self.responses.note("ListOffsets of a partition twice", responses);
 
         let epochs = |partition, current_leader_epoch, leader_epoch| OffsetForLeaderEpochRequest {
             topics: vec![OffsetForLeaderTopic {
@@ -724,16 +738,16 @@ impl Prober {
         };
         for version in 2..=4 {
             for (partition, current, epoch) in [(0, -1, 9999), (0, 9999, 0), (9, -1, 0), (0, -1, -1)] {
-                let answer = self
+                let reply = self
                     .wire
                     .call(&epochs(partition, current, epoch), version)
                     .topics
                     .remove(0)
                     .partitions
                     .remove(0);
-                self.answers.note(
+                self.responses.note(
                     format!("OffsetForLeaderEpoch v{version} of {partition}, {current}, {epoch}"),
-                    (answer.error_code, answer.leader_epoch, answer.end_offset),
+                    (reply.error_code, reply.leader_epoch, reply.end_offset),
                 );
             }
         }
@@ -755,23 +769,23 @@ impl Prober {
                     producer_id,
                     producer_epoch,
                 };
-                let mut answer = self.wire.call(&request, version);
+                let mut reply = self.wire.call(&request, version);
                 // Kafka fetches its first block of producer IDs in the background.
-                while answer.error_code == 14 {
+                while reply.error_code == 14 {
                     std::thread::sleep(std::time::Duration::from_millis(20));
-                    answer = self.wire.call(&request, version);
+                    reply = self.wire.call(&request, version);
                 }
-                self.answers.note(
+                self.responses.note(
                     format!("InitProducerId v{version} {what}"),
                     (
-                        answer.error_code,
-                        answer.producer_id >= 0,
-                        answer.producer_id == known,
-                        answer.producer_epoch,
+                        reply.error_code,
+                        reply.producer_id >= 0,
+                        reply.producer_id == known,
+                        reply.producer_epoch,
                     ),
                 );
                 if what == "new" {
-                    known = answer.producer_id;
+                    known = reply.producer_id;
                 }
             }
         }
@@ -796,12 +810,12 @@ impl Prober {
                 if version == 0 && key_type != 0 {
                     continue;
                 }
-                let answer = self.wire.call(&request, version);
+                let response = self.wire.call(&request, version);
                 let many: Vec<_> =
-                    answer.coordinators.iter().map(|c| (c.error_code, c.node_id, c.key.len())).collect();
-                self.answers.note(
+                    response.coordinators.iter().map(|c| (c.error_code, c.node_id, c.key.len())).collect();
+                self.responses.note(
                     format!("FindCoordinator v{version} of type {key_type}"),
-                    (answer.error_code, answer.node_id, many),
+                    (response.error_code, response.node_id, many),
                 );
             }
         }
@@ -812,10 +826,15 @@ impl Prober {
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
         for version in 0..=6 {
-            let answer = self.wire.call(&describe, version).groups.remove(0);
-            self.answers.note(
+            let response = self.wire.call(&describe, version).groups.remove(0);
+            self.responses.note(
                 format!("DescribeGroups v{version} of no group"),
-                (answer.error_code, answer.group_state, answer.protocol_type, answer.error_message.is_some()),
+                (
+                    response.error_code,
+                    response.group_state,
+                    response.protocol_type,
+                    response.error_message.is_some(),
+                ),
             );
         }
         let join = |group_id: &str,
@@ -854,18 +873,18 @@ impl Prober {
                 }
                 let mut wire = Wire::open(&self.bootstrap);
                 match wire.try_call(&request, version) {
-                    Some(answer) => self.answers.note(
+                    Some(response) => self.responses.note(
                         format!("JoinGroup v{version} {what}"),
                         (
-                            answer.error_code,
-                            answer.generation_id,
-                            answer.member_id.is_empty(),
-                            answer.leader.is_empty(),
-                            answer.protocol_name,
-                            answer.protocol_type,
+                            response.error_code,
+                            response.generation_id,
+                            response.member_id.is_empty(),
+                            response.leader.is_empty(),
+                            response.protocol_name,
+                            response.protocol_type,
                         ),
                     ),
-                    None => self.answers.note(format!("JoinGroup v{version} {what}"), "closed"),
+                    None => self.responses.note(format!("JoinGroup v{version} {what}"), "closed"),
                 }
             }
         }
@@ -873,9 +892,9 @@ impl Prober {
         let live = Str::from(self.name("live"));
         let first = self.wire.call(&join(&live, "", 10_000, "consumer", &["range", "sticky"], None), 9);
         let member = first.member_id.clone();
-        self.answers.note("JoinGroup first", (first.error_code, first.generation_id, member.is_empty()));
+        self.responses.note("JoinGroup first", (first.error_code, first.generation_id, member.is_empty()));
         let joined = self.wire.call(&join(&live, &member, 10_000, "consumer", &["range", "sticky"], None), 9);
-        self.answers.note(
+        self.responses.note(
             "JoinGroup second",
             (
                 joined.error_code,
@@ -899,7 +918,7 @@ impl Prober {
             ("wrong member", 1, "x".into()),
         ] {
             let code = self.wire.call(&heartbeat(generation, &member), 4).error_code;
-            self.answers.note(format!("Heartbeat {what}"), code);
+            self.responses.note(format!("Heartbeat {what}"), code);
         }
         let name = self.name("records");
         let commit = |group: &Str, generation, member: &Str, topic: &str, partition_index, metadata: &str| {
@@ -921,7 +940,7 @@ impl Prober {
         };
         let code =
             self.wire.call(&commit(&live, 1, &member, &name, 0, ""), 8).topics[0].partitions[0].error_code;
-        self.answers.note("OffsetCommit while completing", code);
+        self.responses.note("OffsetCommit while completing", code);
         let sync = |generation_id, protocol: &str| SyncGroupRequest {
             group_id: live.clone(),
             generation_id,
@@ -939,16 +958,16 @@ impl Prober {
             ("wrong generation", sync(9, "range")),
             ("right", sync(1, "range")),
         ] {
-            let answer = self.wire.call(&request, 5);
-            self.answers.note(
+            let response = self.wire.call(&request, 5);
+            self.responses.note(
                 format!("SyncGroup {what}"),
-                (answer.error_code, answer.assignment, answer.protocol_name, answer.protocol_type),
+                (response.error_code, response.assignment, response.protocol_name, response.protocol_type),
             );
         }
         let code = self.wire.call(&heartbeat(1, &member), 4).error_code;
-        self.answers.note("Heartbeat stable", code);
+        self.responses.note("Heartbeat stable", code);
         for version in [0, 4, 5, 6] {
-            let answer = self
+            let response = self
                 .wire
                 .call(
                     &DescribeGroupsRequest {
@@ -959,19 +978,19 @@ impl Prober {
                 )
                 .groups
                 .remove(0);
-            let m = &answer.members[0];
-            self.answers.note(
+            let m = &response.members[0];
+            self.responses.note(
                 format!("DescribeGroups v{version} stable"),
                 (
-                    answer.error_code,
-                    answer.group_state,
-                    answer.protocol_type,
-                    answer.protocol_data,
+                    response.error_code,
+                    response.group_state,
+                    response.protocol_type,
+                    response.protocol_data,
                     m.client_id.clone(),
                     m.client_host.clone(),
                     m.member_metadata.clone(),
                     m.member_assignment.clone(),
-                    answer.authorized_operations,
+                    response.authorized_operations,
                 ),
             );
         }
@@ -989,7 +1008,7 @@ impl Prober {
                 ("no group name", commit(&"".into(), 3, &"m".into(), &name, 0, "")),
             ] {
                 let code = self.wire.call(&request, version).topics[0].partitions[0].error_code;
-                self.answers.note(format!("OffsetCommit v{version} {what}"), code);
+                self.responses.note(format!("OffsetCommit v{version} {what}"), code);
             }
         }
         for version in 1..=7 {
@@ -1016,8 +1035,8 @@ impl Prober {
                 }
                 let request =
                     OffsetFetchRequest { group_id: live.clone(), topics, ..OffsetFetchRequest::default() };
-                let answer = self.wire.call(&request, version);
-                let rows: Vec<_> = answer
+                let response = self.wire.call(&request, version);
+                let rows: Vec<_> = response
                     .topics
                     .iter()
                     .flat_map(|t| {
@@ -1033,7 +1052,7 @@ impl Prober {
                         })
                     })
                     .collect();
-                self.answers.note(format!("OffsetFetch v{version} {what}"), (answer.error_code, rows));
+                self.responses.note(format!("OffsetFetch v{version} {what}"), (response.error_code, rows));
             }
         }
         for version in [8, 9] {
@@ -1056,8 +1075,8 @@ impl Prober {
                 ],
                 ..OffsetFetchRequest::default()
             };
-            let answer = self.wire.call(&request, version);
-            let mut rows: Vec<_> = answer
+            let response = self.wire.call(&request, version);
+            let mut rows: Vec<_> = response
                 .groups
                 .iter()
                 .map(|g| {
@@ -1082,11 +1101,14 @@ impl Prober {
                 })
                 .collect();
             rows.sort_by_key(|row| format!("{row:?}"));
-            self.answers.note(format!("OffsetFetch v{version} of groups"), rows);
+            self.responses.note(format!("OffsetFetch v{version} of groups"), rows);
         }
-        let listed = |answer: alluvium::protocol::messages::list_groups::ListGroupsResponse| {
-            let group = answer.groups.iter().find(|group| group.group_id == live).cloned();
-            (answer.error_code, group.map(|group| (group.protocol_type, group.group_state, group.group_type)))
+        let listed = |response: alluvium::protocol::messages::list_groups::ListGroupsResponse| {
+            let group = response.groups.iter().find(|group| group.group_id == live).cloned();
+            (
+                response.error_code,
+                group.map(|group| (group.protocol_type, group.group_state, group.group_type)),
+            )
         };
         for version in 0..=5 {
             for (what, states, types) in [
@@ -1100,24 +1122,24 @@ impl Prober {
                 ("no type", vec![], vec!["nonsense"]),
             ] {
                 let texts = |texts: Vec<&str>| texts.into_iter().map(Str::from).collect();
-                let answer = self.wire.call(
+                let response = self.wire.call(
                     &ListGroupsRequest { states_filter: texts(states), types_filter: texts(types) },
                     version,
                 );
-                self.answers.note(format!("ListGroups v{version} {what}"), listed(answer));
+                self.responses.note(format!("ListGroups v{version} {what}"), listed(response));
             }
         }
         let delete = |name: &Str| DeleteGroupsRequest {
             groups_names: vec![name.clone(), "nobody-here".into(), "".into()],
         };
-        let codes = |answer: alluvium::protocol::messages::delete_groups::DeleteGroupsResponse| {
+        let codes = |response: alluvium::protocol::messages::delete_groups::DeleteGroupsResponse| {
             let mut codes: Vec<_> =
-                answer.results.iter().map(|result| (result.group_id.len(), result.error_code)).collect();
+                response.results.iter().map(|result| (result.group_id.len(), result.error_code)).collect();
             codes.sort();
             codes
         };
-        let answer = codes(self.wire.call(&delete(&live), 2));
-        self.answers.note("DeleteGroups while stable", answer);
+        let response = codes(self.wire.call(&delete(&live), 2));
+        self.responses.note("DeleteGroups while stable", response);
         let leave = |members: Vec<(&str, Option<&str>)>| LeaveGroupRequest {
             group_id: live.clone(),
             member_id: "nobody".into(),
@@ -1131,22 +1153,22 @@ impl Prober {
                 .collect(),
         };
         for version in [0, 2, 3, 5] {
-            let answer = self.wire.call(&leave(vec![("nobody", None), ("", Some("no-instance"))]), version);
-            let members: Vec<_> = answer
+            let response = self.wire.call(&leave(vec![("nobody", None), ("", Some("no-instance"))]), version);
+            let members: Vec<_> = response
                 .members
                 .iter()
                 .map(|m| (m.member_id.clone(), m.group_instance_id.clone(), m.error_code))
                 .collect();
-            self.answers.note(format!("LeaveGroup v{version} of others"), (answer.error_code, members));
+            self.responses.note(format!("LeaveGroup v{version} of others"), (response.error_code, members));
         }
-        let answer = self.wire.call(&leave(vec![(&member, None)]), 5);
-        self.answers.note(
+        let response = self.wire.call(&leave(vec![(&member, None)]), 5);
+        self.responses.note(
             "LeaveGroup",
-            (answer.error_code, answer.members.iter().map(|m| m.error_code).collect::<Vec<_>>()),
+            (response.error_code, response.members.iter().map(|m| m.error_code).collect::<Vec<_>>()),
         );
         let code = self.wire.call(&heartbeat(1, &member), 4).error_code;
-        self.answers.note("Heartbeat after leaving", code);
-        let answer = self
+        self.responses.note("Heartbeat after leaving", code);
+        let response = self
             .wire
             .call(
                 &DescribeGroupsRequest { groups: vec![live.clone()], ..DescribeGroupsRequest::default() },
@@ -1154,22 +1176,22 @@ impl Prober {
             )
             .groups
             .remove(0);
-        self.answers.note(
+        self.responses.note(
             "DescribeGroups empty",
             (
-                answer.error_code,
-                answer.group_state,
-                answer.protocol_type,
-                answer.protocol_data,
-                answer.members.len(),
+                response.error_code,
+                response.group_state,
+                response.protocol_type,
+                response.protocol_data,
+                response.members.len(),
             ),
         );
         let code = self.wire.call(&commit(&live, -1, &"".into(), &name, 1, "simple"), 8).topics[0].partitions
             [0]
         .error_code;
-        self.answers.note("OffsetCommit from outside", code);
-        let answer = codes(self.wire.call(&delete(&live), 2));
-        self.answers.note("DeleteGroups while empty", answer);
+        self.responses.note("OffsetCommit from outside", code);
+        let response = codes(self.wire.call(&delete(&live), 2));
+        self.responses.note("DeleteGroups while empty", response);
     }
 
     fn framing(&mut self) {
@@ -1195,7 +1217,7 @@ impl Prober {
         ] {
             let mut wire = Wire::open(&self.bootstrap);
             wire.raw_frame(&[&header(key, version), body].concat());
-            let answered = wire.frame().map(|frame| {
+            let responded = wire.frame().map(|frame| {
                 let code = frame
                     .get(4..6)
                     .filter(|_| key == 18)
@@ -1203,33 +1225,33 @@ impl Prober {
                 let count = frame.len() > 24;
                 (code, count)
             });
-            self.answers.note(format!("Frame: {what}"), answered);
+            self.responses.note(format!("Frame: {what}"), responded);
         }
     }
 }
 
 fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
-    let mut asked = Prober {
+    let mut requested = Prober {
         bootstrap: bootstrap.to_owned(),
         wire: Wire::open(bootstrap),
         prefix: prefix.to_owned(),
-        answers: Answers::default(),
+        responses: Answers::default(),
     };
-    asked.versions();
-    asked.topics();
-    asked.metadata();
-    asked.cluster();
-    asked.configs();
-    asked.deletion();
-    asked.records();
-    asked.groups();
-    asked.deleted_offsets();
-    asked.deletion_of_records();
-    asked.listings();
-    asked.alterations();
-    asked.transactions();
-    asked.framing();
-    asked.answers.0
+    requested.versions();
+    requested.topics();
+    requested.metadata();
+    requested.cluster();
+    requested.configs();
+    requested.deletion();
+    requested.records();
+    requested.groups();
+    requested.deleted_offsets();
+    requested.deletion_of_records();
+    requested.listings();
+    requested.alterations();
+    requested.transactions();
+    requested.framing();
+    requested.responses.0
 }
 
 /// Compares about 2,000 responses.

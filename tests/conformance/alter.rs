@@ -44,9 +44,9 @@ fn resource(kind: i8, name: &str, changes: &[Change<'_>]) -> AlterConfigsResourc
 pub(crate) fn alter(wire: &mut Wire, kind: i8, name: &str, changes: &[Change<'_>]) -> i16 {
     let resources = vec![resource(kind, name, changes)];
     let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
-    let answer = wire.call(&request, 1).responses.remove(0);
-    assert!(answer.error_code == 0 || answer.error_message.is_some_and(|message| !message.is_empty()));
-    answer.error_code
+    let response = wire.call(&request, 1).responses.remove(0);
+    assert!(response.error_code == 0 || response.error_message.is_some_and(|message| !message.is_empty()));
+    response.error_code
 }
 
 /// Value and source of a setting.
@@ -207,10 +207,10 @@ fn a_running_read_outlives_its_segments() {
         let directory = wire.call(&DescribeLogDirsRequest::default(), 4).results.remove(0);
         left = directory.topics[0].partitions[0].partition_size;
     }
-    let answer = reader.receive::<FetchRequest>(13, correlation).responses.remove(0).partitions.remove(0);
-    let read = batches(&answer);
+    let response = reader.receive::<FetchRequest>(13, correlation).responses.remove(0).partitions.remove(0);
+    let read = batches(&response);
     assert!(
-        read.len() as i64 == BATCHES && read.iter().all(RecordBatch::crc_holds),
+        read.len() as i64 == BATCHES && read.iter().all(RecordBatch::is_crc_valid),
         "{} batches",
         read.len()
     );

@@ -4,8 +4,8 @@ use alluvium::protocol::{Records, messages::fetch::PartitionRecords};
 use bytes::{Bytes, BytesMut};
 use log_store::{
     LogSlice, RecordBatch,
+    batch::compression::{Codec, RecordDecompressor},
     batch::{BatchBuilder, BatchHeader, crc32c},
-    batch::compression::{Codec, Inflater},
 };
 
 /// Byte position of the attributes field, the first field covered by the CRC.
@@ -108,10 +108,10 @@ pub(crate) fn headers(partition: &PartitionRecords) -> Vec<BatchHeader> {
 pub(crate) fn records(partition: &PartitionRecords) -> Vec<Plain> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all = Vec::new();
-    let mut inflater = Inflater::default();
+    let mut decompressor = RecordDecompressor::default();
     for batch in batches(partition) {
-        assert!(batch.crc_holds(), "a stored batch with a wrong CRC");
-        for record in batch.records_in(&mut inflater).expect("a known codec") {
+        assert!(batch.is_crc_valid(), "a stored batch with a wrong CRC");
+        for record in batch.records_in(&mut decompressor).expect("a known codec") {
             let record = record.expect("a well-formed record");
             all.push(Plain {
                 offset: record.offset,

@@ -67,16 +67,16 @@ fn any_broker_accepts_metadata_changes() {
     assert_eq!(create(&brokers[2], "of-4", 4, &[]), ErrorCode::InvalidReplicationFactor.number());
     assert_eq!(create(&brokers[1], "of-3", 3, &[]), ErrorCode::TopicAlreadyExists.number());
     eventually("all brokers name the preferred leaders", || {
-        let answers: Vec<_> = brokers.iter().map(|broker| all_topics(broker)).collect();
-        let mut partitions = answers[0].topics.iter().flat_map(|topic| &topic.partitions);
+        let responses: Vec<_> = brokers.iter().map(|broker| all_topics(broker)).collect();
+        let mut partitions = responses[0].topics.iter().flat_map(|topic| &topic.partitions);
         partitions
             .all(|it| it.leader_id == it.replica_nodes[0] && it.isr_nodes.len() == it.replica_nodes.len())
-            && answers.iter().all(|answer| *answer == answers[0])
+            && responses.iter().all(|response| *response == responses[0])
     });
-    let answer = all_topics(&brokers[0]);
-    assert_eq!(answer.brokers.len(), 3);
-    assert!(answer.brokers.iter().any(|broker| broker.node_id == answer.controller_id));
-    for topic in &answer.topics {
+    let response = all_topics(&brokers[0]);
+    assert_eq!(response.brokers.len(), 3);
+    assert!(response.brokers.iter().any(|broker| broker.node_id == response.controller_id));
+    for topic in &response.topics {
         let name = topic.name.as_deref().unwrap_or_default();
         let replicas: usize = name.trim_start_matches("of-").parse().expect("the number of replicas");
         for partition in &topic.partitions {
@@ -92,9 +92,9 @@ fn any_broker_accepts_metadata_changes() {
                 producer_epoch: -1,
                 ..InitProducerIdRequest::default()
             };
-            let answer = Wire::open(&brokers[turn % 3]).call(&request, 4);
-            assert_eq!(answer.error_code, 0);
-            answer.producer_id
+            let response = Wire::open(&brokers[turn % 3]).call(&request, 4);
+            assert_eq!(response.error_code, 0);
+            response.producer_id
         })
         .collect();
     ids.sort_unstable();
@@ -136,9 +136,9 @@ fn min_isr_and_follower_fetching() {
         let request = FetchRequest { rack_id: Str::from(rack), ..fetch_from(topic.topic_id, 0, 0, 5000) };
         wire.call(&request, 13).responses.remove(0).partitions.remove(0)
     };
-    let answer = from(&mut wire, rack);
-    assert_eq!((answer.error_code, answer.preferred_read_replica), (0, near));
-    assert!(records(&answer).is_empty());
+    let response = from(&mut wire, rack);
+    assert_eq!((response.error_code, response.preferred_read_replica), (0, near));
+    assert!(records(&response).is_empty());
     assert_eq!(records(&from(&mut wire, "elsewhere")).len(), 2);
     let mut follower = Wire::open(at(near));
     assert_eq!(records(&from(&mut follower, rack)).len(), 2);
@@ -155,8 +155,8 @@ fn min_isr_and_follower_fetching() {
     assert!(ready("/readyz") && ready("/readyz?caught-up=1"));
     let mut leads_all = Wire::open(at(all.partitions[0].leader_id));
     eventually("a record that needs three replicas is refused", || {
-        let answer = produce(&mut leads_all, 9, "all", all.topic_id, 0, batch(&["x"]));
-        answer.error_code == ErrorCode::NotEnoughReplicas.number()
+        let response = produce(&mut leads_all, 9, "all", all.topic_id, 0, batch(&["x"]));
+        response.error_code == ErrorCode::NotEnoughReplicas.number()
     });
     assert_eq!(produce(&mut wire, 9, "two", topic.topic_id, 0, batch(&["z"])).error_code, 0);
 }
@@ -174,8 +174,8 @@ fn commits_outlive_their_coordinator() {
     let find = |broker: &str| {
         let request =
             FindCoordinatorRequest { key: Str::from_static("readers"), ..FindCoordinatorRequest::default() };
-        let answer = Wire::open(broker).call(&request, 3);
-        (answer.error_code == 0).then_some(answer.node_id)
+        let response = Wire::open(broker).call(&request, 3);
+        (response.error_code == 0).then_some(response.node_id)
     };
     eventually("there is a coordinator", || find(&brokers[0]).is_some());
     let first = find(&brokers[0]).expect("a coordinator");
@@ -282,9 +282,9 @@ fn a_broker_is_replaced() {
     let mut first = cluster.nodes[0].take().expect("the first broker");
     assert!(first.wait().success(), "{}", first.log());
     run("cluster health --wait");
-    let answer = all_topics(&fourth.bootstrap);
-    assert_eq!(answer.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3, 4]);
-    for partition in &answer.topics[0].partitions {
+    let response = all_topics(&fourth.bootstrap);
+    assert_eq!(response.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3, 4]);
+    for partition in &response.topics[0].partitions {
         let mut nodes = partition.replica_nodes.clone();
         nodes.sort_unstable();
         assert_eq!(nodes, [2, 3, 4]);

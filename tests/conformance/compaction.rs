@@ -49,7 +49,7 @@ fn shorten_cleaner_backoff(wire: &mut Wire) {
 fn records(wire: &mut Wire, id: Uuid) -> (BTreeMap<String, Vec<Kept>>, usize) {
     let (mut records, batches) = (BTreeMap::<String, Vec<Kept>>::new(), batches(&fetch_all(wire, id, 0)));
     for batch in &batches {
-        assert!(batch.crc_holds());
+        assert!(batch.is_crc_valid());
         let mut stream = batch.stream().expect("records");
         while let Some(record) = stream.next_record() {
             let record = record.expect("a record");
@@ -70,7 +70,7 @@ fn keyed(codec: Codec, timestamp: i64, records: &[(String, Option<String>)]) -> 
 }
 
 /// Waits until only the newest record of each key is left before the active segment.
-fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept>, most: usize) {
+fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept>, max: usize) {
     let begun = Instant::now();
     loop {
         let (found, batches) = records(wire, id);
@@ -81,7 +81,7 @@ fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept
             }
         }
         let count: usize = found.values().map(Vec::len).sum();
-        if count <= most {
+        if count <= max {
             return;
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "{count} records in {batches} batches are left");
@@ -110,10 +110,10 @@ fn the_newest_record_of_each_key_stays() {
             })
             .collect();
         let timestamp = first + round * 10;
-        let answer = produce(&mut wire, 9, "state", id, 0, keyed(codec, timestamp, &written));
-        assert_eq!(answer.error_code, 0);
+        let response = produce(&mut wire, 9, "state", id, 0, keyed(codec, timestamp, &written));
+        assert_eq!(response.error_code, 0);
         for (at, (key, value)) in (0..).zip(written) {
-            newest.insert(key, (answer.base_offset + at, timestamp + at, value));
+            newest.insert(key, (response.base_offset + at, timestamp + at, value));
         }
     }
     let end = end_of(&mut wire, "state", 0);
@@ -126,8 +126,8 @@ fn the_newest_record_of_each_key_stays() {
             topics: vec![ListOffsetsTopic { name: "state".into(), partitions }],
             ..ListOffsetsRequest::default()
         };
-        let answer = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
-        (answer.offset, answer.timestamp)
+        let response = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
+        (response.offset, response.timestamp)
     };
     assert_eq!(offset_at(&mut wire, -2).0, 0, "the log begins where it began");
     // A compaction may still be running, and it is counted only when it finishes.
@@ -202,18 +202,18 @@ pub(crate) fn read_committed(wire: &mut Wire, id: Uuid) -> (Vec<(String, String)
 
 fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>, usize) {
     let begun = Instant::now();
-    let answer = loop {
-        let answer = wire.call(request, 13).responses.remove(0).partitions.remove(0);
+    let response = loop {
+        let response = wire.call(request, 13).responses.remove(0).partitions.remove(0);
         // Markers are written after the EndTxn response, so wait for the last stable offset to catch up.
-        if answer.last_stable_offset == answer.high_watermark {
-            break answer;
+        if response.last_stable_offset == response.high_watermark {
+            break response;
         }
         assert!(begun.elapsed() < Duration::from_secs(30), "a transaction is open for ever");
     };
-    let mut to_come = answer.aborted_transactions.clone().unwrap_or_default();
+    let mut to_come = response.aborted_transactions.clone().unwrap_or_default();
     to_come.sort_by_key(|it| it.first_offset);
     let (mut aborted, mut records, mut count) = (HashSet::new(), Vec::new(), 0);
-    for batch in batches(&answer) {
+    for batch in batches(&response) {
         let header = batch.header();
         let begun = to_come.iter().take_while(|it| it.first_offset <= header.last_offset()).count();
         aborted.extend(to_come.drain(..begun).map(|it| it.producer_id));

@@ -25,9 +25,9 @@ fn deleting(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequ
 
 /// Sends DeleteRecords. Returns the new log start offset and the error code.
 pub(crate) fn delete_before(wire: &mut Wire, topic: &str, partition: i32, offset: i64) -> (i64, i16) {
-    let answer = wire.call(&deleting(topic, partition, offset), 2).topics.remove(0).partitions.remove(0);
-    assert_eq!(answer.partition_index, partition);
-    (answer.low_watermark, answer.error_code)
+    let response = wire.call(&deleting(topic, partition, offset), 2).topics.remove(0).partitions.remove(0);
+    assert_eq!(response.partition_index, partition);
+    (response.low_watermark, response.error_code)
 }
 
 fn start_of(wire: &mut Wire, topic: &str) -> i64 {
@@ -94,8 +94,8 @@ fn protected_topics_reject_delete_records() {
     let topics = cases.iter().map(|(name, partition, _)| deleting(name, *partition, -1).topics.remove(0));
     let request = DeleteRecordsRequest { topics: topics.collect(), timeout_ms: 30_000 };
     for version in 0..=2 {
-        let answer = wire.call(&request, version);
-        for ((name, partition, code), topic) in cases.iter().zip(&answer.topics) {
+        let response = wire.call(&request, version);
+        for ((name, partition, code), topic) in cases.iter().zip(&response.topics) {
             let found = &topic.partitions[0];
             assert_eq!((&*topic.name, found.partition_index, found.error_code), (*name, *partition, *code));
         }

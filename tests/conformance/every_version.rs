@@ -122,7 +122,7 @@ const CALLS: &[Calls] = &[
     (ElectLeadersRequest::KEY, 0..=2, elects_leaders),
     (DescribeQuorumRequest::KEY, 0..=2, describes_the_quorum),
     (UnregisterBrokerRequest::KEY, 0..=0, unregisters_brokers),
-    (UpdateFeaturesRequest::KEY, 0..=2, refuses_features),
+    (UpdateFeaturesRequest::KEY, 0..=2, rejects_features),
     (AddPartitionsToTxnRequest::KEY, 0..=5, |wire, version| {
         call_in(wire, AddPartitionsToTxnRequest::KEY, version)
     }),
@@ -369,16 +369,16 @@ fn committed(wire: &mut Wire, live: &Live, topic: &str, version: i16) -> (i64, i
         groups: vec![OffsetFetchRequestGroup { group_id, topics: Some(vec![new]), ..Default::default() }],
         require_stable: true,
     };
-    let mut answer = wire.call(&request, version);
-    assert_eq!(answer.error_code, 0);
+    let mut response = wire.call(&request, version);
+    assert_eq!(response.error_code, 0);
     if version < 8 {
-        let mut found = answer.topics.remove(0);
+        let mut found = response.topics.remove(0);
         assert_eq!((&*found.name, found.partitions.len()), (topic, 1));
         let found = found.partitions.remove(0);
         assert_eq!((found.partition_index, found.error_code), (1, 0));
         (found.committed_offset, found.committed_leader_epoch, found.metadata)
     } else {
-        let mut group = answer.groups.remove(0);
+        let mut group = response.groups.remove(0);
         assert_eq!((&*group.group_id, group.error_code), (live.group.as_str(), 0));
         let mut found = group.topics.remove(0);
         assert_eq!((&*found.name, found.partitions.len()), (topic, 1));
@@ -409,8 +409,8 @@ fn fetches_offsets(wire: &mut Wire, version: i16) {
     match version {
         ..2 => {}
         2..8 => {
-            let answer = wire.call(&all, version);
-            let [found] = &answer.topics[..] else { panic!("{answer:?}") };
+            let response = wire.call(&all, version);
+            let [found] = &response.topics[..] else { panic!("{response:?}") };
             assert_eq!((&*found.name, found.partitions[0].committed_offset), (topic.as_str(), 7));
         }
         8.. => {
@@ -457,16 +457,16 @@ fn endpoint() -> (&'static str, i32) {
 
 fn describes_groups(wire: &mut Wire, version: i16) {
     let live = Live::new(wire);
-    for asked in [false, true] {
+    for requested in [false, true] {
         let request = DescribeGroupsRequest {
             groups: vec![live.group.as_str().into(), "no-such-group".into()],
-            include_authorized_operations: asked,
+            include_authorized_operations: requested,
         };
-        let answer = wire.call(&request, version);
-        let [group, unknown] = &answer.groups[..] else { panic!("{answer:?}") };
+        let response = wire.call(&request, version);
+        let [group, unknown] = &response.groups[..] else { panic!("{response:?}") };
         assert_eq!((group.error_code, &*group.group_id, &*group.group_state), (0, &*live.group, "Stable"));
         assert_eq!((&*group.protocol_type, &*group.protocol_data), ("connect", "p1"));
-        assert_eq!(group.authorized_operations != i32::MIN, asked && version >= 3);
+        assert_eq!(group.authorized_operations != i32::MIN, requested && version >= 3);
         let [member] = &group.members[..] else { panic!("{group:?}") };
         assert_eq!(member.member_id, live.joined.member_id);
         assert_eq!(member.group_instance_id.as_deref(), (version >= 4).then_some(INSTANCE));
@@ -485,9 +485,9 @@ fn lists_groups(wire: &mut Wire, version: i16) {
     let mut listed = |states: &[&str], types: &[&str]| {
         let names = |names: &[&str]| names.iter().map(|name| Str::from(*name)).collect();
         let request = ListGroupsRequest { states_filter: names(states), types_filter: names(types) };
-        let answer = wire.call(&request, version);
-        assert_eq!(answer.error_code, 0);
-        answer.groups.into_iter().find(|group| *group.group_id == *live.group)
+        let response = wire.call(&request, version);
+        assert_eq!(response.error_code, 0);
+        response.groups.into_iter().find(|group| *group.group_id == *live.group)
     };
     let found = listed(&[], &[]).expect("it is there");
     assert_eq!(&*found.protocol_type, "connect");
@@ -502,8 +502,8 @@ fn deletes_groups(wire: &mut Wire, version: i16) {
     let live = Live::new(wire);
     let mut delete = || {
         let names = vec![live.group.as_str().into(), "no-such-group".into()];
-        let answer = wire.call(&DeleteGroupsRequest { groups_names: names }, version);
-        let [group, unknown] = &answer.results[..] else { panic!("{answer:?}") };
+        let response = wire.call(&DeleteGroupsRequest { groups_names: names }, version);
+        let [group, unknown] = &response.results[..] else { panic!("{response:?}") };
         assert_eq!((&*group.group_id, &*unknown.group_id), (&*live.group, "no-such-group"));
         assert_eq!(unknown.error_code, 69);
         group.error_code
@@ -519,19 +519,19 @@ fn produces(wire: &mut Wire, version: i16) {
     let topic = fresh("produced");
     let id = create(wire, &topic, 2, &[]);
     for (offset, pair) in [(0, ["a", "b"]), (2, ["c", "d"])] {
-        let answer = wire.call(&produce_to(&topic, id, 1, batch(&pair)), version).responses.remove(0);
+        let response = wire.call(&produce_to(&topic, id, 1, batch(&pair)), version).responses.remove(0);
         assert_eq!(
-            (&*answer.name, answer.topic_id),
+            (&*response.name, response.topic_id),
             if version < 13 { (&*topic, Uuid::nil()) } else { ("", id) }
         );
-        let [partition] = &answer.partitions[..] else { panic!("{answer:?}") };
+        let [partition] = &response.partitions[..] else { panic!("{response:?}") };
         assert_eq!((partition.index, partition.error_code, partition.base_offset), (1, 0, offset));
         assert_eq!(partition.log_append_time_ms, -1);
         assert_eq!(partition.log_start_offset, if version < 5 { -1 } else { 0 });
     }
     assert_eq!(values(&fetch_all(wire, id, 1)), ["a", "b", "c", "d"]);
-    let refused = produce(wire, version, &topic, id, 7, batch(&["x"]));
-    assert_eq!((refused.error_code, refused.base_offset), (3, -1));
+    let rejected = produce(wire, version, &topic, id, 7, batch(&["x"]));
+    assert_eq!((rejected.error_code, rejected.base_offset), (3, -1));
 }
 
 fn fetches(wire: &mut Wire, version: i16) {
@@ -545,9 +545,9 @@ fn fetches(wire: &mut Wire, version: i16) {
         request
     };
     let begin = FetchRequest { session_epoch: 0, ..request(0, -1) };
-    let answer = wire.call(&begin, version);
-    assert_eq!((answer.error_code, answer.session_id != 0), (0, version >= 7));
-    let [of_topic] = &answer.responses[..] else { panic!("{answer:?}") };
+    let response = wire.call(&begin, version);
+    assert_eq!((response.error_code, response.session_id != 0), (0, version >= 7));
+    let [of_topic] = &response.responses[..] else { panic!("{response:?}") };
     assert_eq!(
         (&*of_topic.name, of_topic.topic_id),
         if version < 13 { (&*topic, Uuid::nil()) } else { ("", id) }
@@ -559,9 +559,10 @@ fn fetches(wire: &mut Wire, version: i16) {
     assert_eq!(partition.preferred_read_replica, -1);
     assert_eq!(values(partition), ["a", "b"]);
     if version >= 7 {
-        let next = FetchRequest { session_id: answer.session_id, session_epoch: 1, topics: vec![], ..begin };
+        let next =
+            FetchRequest { session_id: response.session_id, session_epoch: 1, topics: vec![], ..begin };
         let next = wire.call(&next, version);
-        assert_eq!((next.error_code, next.session_id), (0, answer.session_id));
+        assert_eq!((next.error_code, next.session_id), (0, response.session_id));
     }
     let mut code =
         |offset, epoch| wire.call(&request(offset, epoch), version).responses[0].partitions[0].error_code;
@@ -581,14 +582,14 @@ fn lists_offsets(wire: &mut Wire, version: i16) {
             timeout_ms: 30_000,
             ..ListOffsetsRequest::default()
         };
-        let answer = wire.call(&request, version).topics.remove(0);
-        assert_eq!((&*answer.name, answer.partitions[0].partition_index), (&*topic, 1));
-        answer.partitions[0].clone()
+        let response = wire.call(&request, version).topics.remove(0);
+        assert_eq!((&*response.name, response.partitions[0].partition_index), (&*topic, 1));
+        response.partitions[0].clone()
     };
     for (timestamp, offset, found) in [(-1, 3, -1), (-2, 0, -1), (first + 1, 1, first + 1)] {
-        let answer = list(timestamp, -1);
-        assert_eq!((answer.error_code, answer.offset, answer.timestamp), (0, offset, found));
-        assert_eq!(answer.leader_epoch >= 0, version >= 4);
+        let response = list(timestamp, -1);
+        assert_eq!((response.error_code, response.offset, response.timestamp), (0, offset, found));
+        assert_eq!(response.leader_epoch >= 0, version >= 4);
     }
     assert_eq!(list(-1, FUTURE_EPOCH).error_code, if version < 4 { 0 } else { UNKNOWN_EPOCH });
     let special = [-3, -4, -5].map(|timestamp| list(timestamp, -1).error_code == 0);
@@ -598,23 +599,23 @@ fn lists_offsets(wire: &mut Wire, version: i16) {
 fn returns_metadata(wire: &mut Wire, version: i16) {
     let topic = fresh("told");
     let id = create(wire, &topic, 2, &[]);
-    for asked in [false, true] {
+    for requested in [false, true] {
         let request = MetadataRequest {
-            include_cluster_authorized_operations: asked,
-            include_topic_authorized_operations: asked,
+            include_cluster_authorized_operations: requested,
+            include_topic_authorized_operations: requested,
             ..named(&[&topic])
         };
-        let answer = wire.call(&request, version);
-        let [broker] = &answer.brokers[..] else { panic!("{answer:?}") };
+        let response = wire.call(&request, version);
+        let [broker] = &response.brokers[..] else { panic!("{response:?}") };
         assert_eq!((broker.node_id, (&*broker.host, broker.port)), (1, endpoint()));
-        assert_eq!(answer.controller_id, if version < 1 { -1 } else { 1 });
-        assert_eq!(answer.cluster_id.is_some(), version >= 2);
-        let told = asked && (8..=10).contains(&version);
-        assert_eq!(answer.cluster_authorized_operations != i32::MIN, told);
-        let [of_topic] = &answer.topics[..] else { panic!("{answer:?}") };
+        assert_eq!(response.controller_id, if version < 1 { -1 } else { 1 });
+        assert_eq!(response.cluster_id.is_some(), version >= 2);
+        let told = requested && (8..=10).contains(&version);
+        assert_eq!(response.cluster_authorized_operations != i32::MIN, told);
+        let [of_topic] = &response.topics[..] else { panic!("{response:?}") };
         assert_eq!((of_topic.error_code, of_topic.name.as_deref()), (0, Some(&*topic)));
         assert_eq!(of_topic.topic_id, if version < 10 { Uuid::nil() } else { id });
-        assert_eq!(of_topic.topic_authorized_operations != i32::MIN, asked && version >= 8);
+        assert_eq!(of_topic.topic_authorized_operations != i32::MIN, requested && version >= 8);
         assert_eq!(of_topic.partitions.len(), 2);
         for (index, partition) in (0..).zip(&of_topic.partitions) {
             assert_eq!((partition.error_code, partition.partition_index, partition.leader_id), (0, index, 1));
@@ -639,9 +640,9 @@ fn creates_topics(wire: &mut Wire, version: i16) {
     let topic = fresh("created");
     let mut call = |validate_only| {
         let topics = vec![new_topic(&topic, 3, &[("retention.ms", "77")])];
-        let answer = wire.call(&CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only }, version);
-        assert_eq!(&*answer.topics[0].name, topic);
-        answer.topics[0].clone()
+        let response = wire.call(&CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only }, version);
+        assert_eq!(&*response.topics[0].name, topic);
+        response.topics[0].clone()
     };
     if version >= 1 {
         assert_eq!(call(true).error_code, 0, "nothing is made by it");
@@ -673,12 +674,12 @@ fn deletes_topics(wire: &mut Wire, version: i16) {
         timeout_ms: 30_000,
     };
     for code in [[0, 0], [3, if version < 6 { 3 } else { 100 }]] {
-        let answer = wire.call(&request, version);
-        assert_eq!(answer.responses.iter().map(|one| one.error_code).collect::<Vec<_>>(), code);
-        assert_eq!(answer.responses[0].name.as_deref(), Some(&*by_name));
-        assert_eq!(answer.responses[1].topic_id, if version < 6 { Uuid::nil() } else { id });
+        let response = wire.call(&request, version);
+        assert_eq!(response.responses.iter().map(|one| one.error_code).collect::<Vec<_>>(), code);
+        assert_eq!(response.responses[0].name.as_deref(), Some(&*by_name));
+        assert_eq!(response.responses[1].topic_id, if version < 6 { Uuid::nil() } else { id });
         let explained = version >= 5 && code[0] != 0;
-        assert_eq!(answer.responses[0].error_message.is_some(), explained);
+        assert_eq!(response.responses[0].error_message.is_some(), explained);
         assert_eq!([&by_name, &by_id].map(|topic| describe(wire, topic).error_code), [3, 3]);
     }
 }
@@ -692,8 +693,8 @@ fn gives_producer_ids(wire: &mut Wire, version: i16) {
             producer_epoch,
             ..Default::default()
         };
-        let answer = wire.call(&request, version);
-        (answer.error_code, answer.producer_id, answer.producer_epoch)
+        let response = wire.call(&request, version);
+        (response.error_code, response.producer_id, response.producer_epoch)
     };
     let (first, second) = (ask(-1, -1), ask(-1, -1));
     assert_eq!([(first.0, first.2), (second.0, second.2)], [(0, 0); 2]);
@@ -716,9 +717,9 @@ fn returns_epoch_end_offsets(wire: &mut Wire, version: i16) {
             topics: vec![OffsetForLeaderTopic { topic: topic.as_str().into(), partitions: vec![wanted] }],
             ..OffsetForLeaderEpochRequest::default()
         };
-        let answer = wire.call(&request, version).topics.remove(0);
-        assert_eq!((&*answer.topic, answer.partitions[0].partition), (&*topic, 1));
-        let end = &answer.partitions[0];
+        let response = wire.call(&request, version).topics.remove(0);
+        assert_eq!((&*response.topic, response.partitions[0].partition), (&*topic, 1));
+        let end = &response.partitions[0];
         assert_eq!((end.error_code, end.leader_epoch, end.end_offset), expected);
     }
 }
@@ -726,7 +727,7 @@ fn returns_epoch_end_offsets(wire: &mut Wire, version: i16) {
 fn describes_configs(wire: &mut Wire, version: i16) {
     let topic = fresh("configured");
     create(wire, &topic, 1, &[("retention.ms", "77")]);
-    for asked in [false, true] {
+    for requested in [false, true] {
         let resource = DescribeConfigsResource {
             resource_type: 2,
             resource_name: topic.as_str().into(),
@@ -734,13 +735,13 @@ fn describes_configs(wire: &mut Wire, version: i16) {
         };
         let request = DescribeConfigsRequest {
             resources: vec![resource],
-            include_synonyms: asked,
-            include_documentation: asked,
+            include_synonyms: requested,
+            include_documentation: requested,
         };
-        let answer = wire.call(&request, version).results.remove(0);
-        assert_eq!((answer.error_code, answer.resource_type, &*answer.resource_name), (0, 2, &*topic));
-        assert_eq!(answer.configs.len(), 2);
-        let entry = |name| answer.configs.iter().find(|entry| &*entry.name == name).expect("the setting");
+        let response = wire.call(&request, version).results.remove(0);
+        assert_eq!((response.error_code, response.resource_type, &*response.resource_name), (0, 2, &*topic));
+        assert_eq!(response.configs.len(), 2);
+        let entry = |name| response.configs.iter().find(|entry| &*entry.name == name).expect("the setting");
         let (own, default) = (entry("retention.ms"), entry("segment.bytes"));
         assert_eq!(own.value.as_deref(), Some("77"));
         if version < 1 {
@@ -748,23 +749,23 @@ fn describes_configs(wire: &mut Wire, version: i16) {
         } else {
             assert_eq!((own.config_source, default.config_source), (1, 5));
         }
-        assert_eq!(own.synonyms.is_empty(), !asked || version < 1);
+        assert_eq!(own.synonyms.is_empty(), !requested || version < 1);
         assert_eq!(own.config_type, if version < 3 { 0 } else { 5 });
-        assert_eq!(own.documentation.is_some(), asked && version >= 3);
+        assert_eq!(own.documentation.is_some(), requested && version >= 3);
     }
 }
 
 fn describes_the_cluster(wire: &mut Wire, version: i16) {
-    for asked in [false, true] {
+    for requested in [false, true] {
         let request = DescribeClusterRequest {
-            include_cluster_authorized_operations: asked,
+            include_cluster_authorized_operations: requested,
             ..DescribeClusterRequest::default()
         };
-        let answer = wire.call(&request, version);
-        assert_eq!((answer.error_code, answer.controller_id, answer.endpoint_type), (0, 1, 1));
-        assert!(!answer.cluster_id.is_empty());
-        assert_eq!(answer.cluster_authorized_operations != i32::MIN, asked);
-        let [broker] = &answer.brokers[..] else { panic!("{answer:?}") };
+        let response = wire.call(&request, version);
+        assert_eq!((response.error_code, response.controller_id, response.endpoint_type), (0, 1, 1));
+        assert!(!response.cluster_id.is_empty());
+        assert_eq!(response.cluster_authorized_operations != i32::MIN, requested);
+        let [broker] = &response.brokers[..] else { panic!("{response:?}") };
         assert_eq!((broker.broker_id, (&*broker.host, broker.port)), (1, endpoint()));
         assert!(!broker.is_fenced);
     }
@@ -796,9 +797,9 @@ fn replaces_configs(wire: &mut Wire, version: i16) {
             configs: vec![config],
         };
         let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-        let answer = wire.call(&request, version).responses.remove(0);
-        assert_eq!((answer.error_code, answer.error_message.is_some()), (code, code != 0));
-        assert_eq!((answer.resource_type, &*answer.resource_name), (2, &*topic));
+        let response = wire.call(&request, version).responses.remove(0);
+        assert_eq!((response.error_code, response.error_message.is_some()), (code, code != 0));
+        assert_eq!((response.resource_type, &*response.resource_name), (2, &*topic));
         assert_eq!(retention(wire, &topic).as_deref(), Some("5000"));
     }
 }
@@ -820,8 +821,8 @@ fn alters_configs(wire: &mut Wire, version: i16) {
             configs: vec![config],
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-        let answer = wire.call(&request, version).responses.remove(0);
-        assert_eq!((answer.error_code, answer.error_message.is_some()), (code, code != 0));
+        let response = wire.call(&request, version).responses.remove(0);
+        assert_eq!((response.error_code, response.error_message.is_some()), (code, code != 0));
         assert_eq!(retention(wire, &topic).as_deref(), Some(seen));
     }
 }
@@ -832,9 +833,9 @@ fn adds_partitions(wire: &mut Wire, version: i16) {
     for code in [0, 37] {
         let topics = vec![CreatePartitionsTopic { name: topic.as_str().into(), count: 3, assignments: None }];
         let request = CreatePartitionsRequest { topics, timeout_ms: 30_000, validate_only: false };
-        let answer = wire.call(&request, version).results.remove(0);
-        assert_eq!((&*answer.name, answer.error_code), (&*topic, code));
-        assert_eq!(answer.error_message.is_some(), code != 0);
+        let response = wire.call(&request, version).results.remove(0);
+        assert_eq!((&*response.name, response.error_code), (&*topic, code));
+        assert_eq!(response.error_message.is_some(), code != 0);
         assert_eq!(describe(wire, &topic).partitions.len(), 3);
     }
 }
@@ -845,9 +846,9 @@ fn describes_credentials(wire: &mut Wire, version: i16) {
     {
         let named = |names: Vec<&str>| names.into_iter().map(|name| UserName { name: name.into() }).collect();
         let request = DescribeUserScramCredentialsRequest { users: users.map(named) };
-        let answer = wire.call(&request, version);
-        let found: Vec<_> = answer.results.iter().map(|user| user.error_code).collect();
-        assert_eq!((answer.error_code, found), (0, codes));
+        let response = wire.call(&request, version);
+        let found: Vec<_> = response.results.iter().map(|user| user.error_code).collect();
+        assert_eq!((response.error_code, found), (0, codes));
     }
 }
 
@@ -858,10 +859,10 @@ fn deletes_records(wire: &mut Wire, version: i16) {
     let wanted = [(1, 2), (1, 4), (7, 0)]
         .map(|(partition_index, offset)| DeleteRecordsPartition { partition_index, offset });
     let topics = vec![DeleteRecordsTopic { name: topic.as_str().into(), partitions: wanted.to_vec() }];
-    let answer = wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version).topics.remove(0);
-    assert_eq!(&*answer.name, topic.as_str());
+    let response = wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version).topics.remove(0);
+    assert_eq!(&*response.name, topic.as_str());
     let rows: Vec<_> =
-        answer.partitions.iter().map(|p| (p.partition_index, p.low_watermark, p.error_code)).collect();
+        response.partitions.iter().map(|p| (p.partition_index, p.low_watermark, p.error_code)).collect();
     assert_eq!(rows, [(1, 2, 0), (1, -1, 1), (7, -1, 3)]);
 }
 
@@ -872,11 +873,11 @@ fn describes_log_dirs(wire: &mut Wire, version: i16) {
     let size = records.len() as i64;
     assert_eq!(produce(wire, 9, &topic, id, 1, records).error_code, 0);
     let topics = vec![DescribableLogDirTopic { topic: topic.as_str().into(), partitions: vec![1] }];
-    let answer = wire.call(&DescribeLogDirsRequest { topics: Some(topics) }, version);
-    let [directory] = &answer.results[..] else { panic!("{answer:?}") };
-    assert_eq!((answer.error_code, directory.error_code), (0, 0));
-    let [found] = &directory.topics[..] else { panic!("{answer:?}") };
-    let [partition] = &found.partitions[..] else { panic!("{answer:?}") };
+    let response = wire.call(&DescribeLogDirsRequest { topics: Some(topics) }, version);
+    let [directory] = &response.results[..] else { panic!("{response:?}") };
+    assert_eq!((response.error_code, directory.error_code), (0, 0));
+    let [found] = &directory.topics[..] else { panic!("{response:?}") };
+    let [partition] = &found.partitions[..] else { panic!("{response:?}") };
     assert_eq!((&*found.name, partition.partition_index, partition.partition_size), (&*topic, 1, size));
     assert_eq!(directory.total_bytes > 0, version >= 4);
 }
@@ -884,16 +885,16 @@ fn describes_log_dirs(wire: &mut Wire, version: i16) {
 fn lists_reassignments(wire: &mut Wire, version: i16) {
     let named = ListPartitionReassignmentsTopics { name: "any".into(), partition_indexes: vec![0] };
     let request = ListPartitionReassignmentsRequest { topics: Some(vec![named]), ..Default::default() };
-    let answer = wire.call(&request, version);
-    assert_eq!((answer.error_code, answer.topics.len()), (0, 0));
+    let response = wire.call(&request, version);
+    assert_eq!((response.error_code, response.topics.len()), (0, 0));
 }
 
 fn describes_quotas(wire: &mut Wire, version: i16) {
     for (kind, code) in [("user", 0), ("team", 35)] {
         let part = ComponentData { entity_type: kind.into(), match_type: 2, matched: None };
         let request = DescribeClientQuotasRequest { components: vec![part], strict: true };
-        let answer = wire.call(&request, version);
-        assert_eq!((answer.error_code, answer.entries.is_some()), (code, code == 0));
+        let response = wire.call(&request, version);
+        assert_eq!((response.error_code, response.entries.is_some()), (code, code == 0));
     }
 }
 
@@ -902,18 +903,18 @@ fn describes_producers(wire: &mut Wire, version: i16) {
     let id = create(wire, &topic, 1, &[]);
     assert_eq!(produce(wire, 9, &topic, id, 0, of_producer(5, 1, 0, 3)).error_code, 0);
     let topics = vec![TopicRequest { name: topic.as_str().into(), partition_indexes: vec![0] }];
-    let answer = wire.call(&DescribeProducersRequest { topics }, version).topics.remove(0);
-    let [producer] = &answer.partitions[0].active_producers[..] else { panic!("{answer:?}") };
+    let response = wire.call(&DescribeProducersRequest { topics }, version).topics.remove(0);
+    let [producer] = &response.partitions[0].active_producers[..] else { panic!("{response:?}") };
     assert_eq!((producer.producer_id, producer.producer_epoch, producer.last_sequence), (5, 1, 2));
 }
 
 fn lists_resources(wire: &mut Wire, version: i16) {
     // v1 added `resource_types`. v0 lists only client metrics resources, of which there are none.
     let request = ListConfigResourcesRequest { resource_types: vec![4] };
-    let answer = wire.call(&request, version);
+    let response = wire.call(&request, version);
     let found: Vec<_> =
-        answer.config_resources.iter().map(|r| (r.resource_type, &*r.resource_name)).collect();
-    assert_eq!((answer.error_code, found), (0, if version < 1 { vec![] } else { vec![(4, "1")] }));
+        response.config_resources.iter().map(|r| (r.resource_type, &*r.resource_name)).collect();
+    assert_eq!((response.error_code, found), (0, if version < 1 { vec![] } else { vec![(4, "1")] }));
 }
 
 fn describes_partitions(wire: &mut Wire, version: i16) {
@@ -921,10 +922,10 @@ fn describes_partitions(wire: &mut Wire, version: i16) {
     let id = create(wire, &topic, 3, &[]);
     let topics = vec![DescribedTopic { name: topic.as_str().into() }];
     let request = DescribeTopicPartitionsRequest { topics, response_partition_limit: 2, cursor: None };
-    let answer = wire.call(&request, version);
-    let [found] = &answer.topics[..] else { panic!("{answer:?}") };
+    let response = wire.call(&request, version);
+    let [found] = &response.topics[..] else { panic!("{response:?}") };
     assert_eq!((found.error_code, found.topic_id, found.partitions.len()), (0, id, 2));
-    let next = answer.next_cursor.expect("another page");
+    let next = response.next_cursor.expect("another page");
     assert_eq!((&*next.topic_name, next.partition_index), (&*topic, 2));
 }
 
@@ -933,10 +934,10 @@ fn lists_api_versions(wire: &mut Wire, version: i16) {
         client_software_name: "every-version".into(),
         client_software_version: "1.0".into(),
     };
-    let answer = wire.call(&request, version);
-    assert_eq!(answer.error_code, 0);
+    let response = wire.call(&request, version);
+    assert_eq!(response.error_code, 0);
     let mut told: Vec<_> =
-        answer.api_keys.iter().map(|api| (api.api_key, api.min_version, api.max_version)).collect();
+        response.api_keys.iter().map(|api| (api.api_key, api.min_version, api.max_version)).collect();
     let mut expected: Vec<_> = APIS.iter().map(|api| (api.key, api.min, api.max)).collect();
     told.sort();
     expected.sort();
@@ -959,9 +960,9 @@ fn reassigns(wire: &mut Wire, version: i16) {
             allow_replication_factor_change,
             ..Default::default()
         };
-        let answer = wire.call(&request, version);
-        assert_eq!(answer.error_code, 0);
-        answer.responses[0].partitions[0].error_code
+        let response = wire.call(&request, version);
+        assert_eq!(response.error_code, 0);
+        response.responses[0].partitions[0].error_code
     };
     assert_eq!(ask(Some(vec![1]), true), 0);
     assert_eq!(ask(Some(vec![9]), true), 39);
@@ -976,8 +977,8 @@ fn elects_leaders(wire: &mut Wire, version: i16) {
     create(wire, &topic, 1, &[]);
     let partitions = vec![TopicPartitions { topic: topic.as_str().into(), partitions: vec![0] }];
     let request = ElectLeadersRequest { topic_partitions: Some(partitions), ..Default::default() };
-    let answer = wire.call(&request, version);
-    assert_eq!(answer.replica_election_results[0].partition_result[0].error_code, 84);
+    let response = wire.call(&request, version);
+    assert_eq!(response.replica_election_results[0].partition_result[0].error_code, 84);
     let all = ElectLeadersRequest { topic_partitions: None, ..Default::default() };
     assert!(wire.call(&all, version).replica_election_results.is_empty());
 }
@@ -985,31 +986,31 @@ fn elects_leaders(wire: &mut Wire, version: i16) {
 fn describes_the_quorum(wire: &mut Wire, version: i16) {
     let partitions = vec![PartitionRequest { partition_index: 0 }];
     let topics = vec![QuorumTopicRequest { topic_name: "__cluster_metadata".into(), partitions }];
-    let answer = wire.call(&DescribeQuorumRequest { topics }, version);
-    let partition = &answer.topics[0].partitions[0];
-    assert_eq!((answer.error_code, partition.error_code, partition.leader_id), (0, 0, 1));
+    let response = wire.call(&DescribeQuorumRequest { topics }, version);
+    let partition = &response.topics[0].partitions[0];
+    assert_eq!((response.error_code, partition.error_code, partition.leader_id), (0, 0, 1));
     assert_eq!((partition.current_voters.len(), partition.observers.len()), (1, 0));
     assert_eq!(partition.current_voters[0].log_end_offset, partition.high_watermark);
-    assert_eq!(answer.nodes.len(), usize::from(version >= 2));
+    assert_eq!(response.nodes.len(), usize::from(version >= 2));
 }
 
 fn unregisters_brokers(wire: &mut Wire, version: i16) {
     for (broker_id, code) in [(99, 102), (1, 44)] {
-        let answer = wire.call(&UnregisterBrokerRequest { broker_id }, version);
-        assert_eq!(answer.error_code, code, "{:?}", answer.error_message);
+        let response = wire.call(&UnregisterBrokerRequest { broker_id }, version);
+        assert_eq!(response.error_code, code, "{:?}", response.error_message);
     }
 }
 
-fn refuses_features(wire: &mut Wire, version: i16) {
+fn rejects_features(wire: &mut Wire, version: i16) {
     let mut update = |feature: &str, level: i16, validate_only: bool| {
         let update =
             FeatureUpdate { feature: feature.into(), max_version_level: level, ..Default::default() };
         let request =
             UpdateFeaturesRequest { feature_updates: vec![update], validate_only, ..Default::default() };
-        let answer = wire.call(&request, version);
-        assert_eq!(answer.results.len(), usize::from(version < 2));
-        assert!(answer.results.iter().all(|result| result.error_code == answer.error_code));
-        answer.error_code
+        let response = wire.call(&request, version);
+        assert_eq!(response.results.len(), usize::from(version < 2));
+        assert!(response.results.iter().all(|result| result.error_code == response.error_code));
+        response.error_code
     };
     assert_eq!(update("metadata.version", 7, false), 95);
     assert_eq!(update("alluvium.version", 100, false), 95);

@@ -82,9 +82,9 @@ fn a_deposed_leader_rejects_pending_requests() {
     let mut others = [1, 2].map(|at| Connection::open(&cluster.bootstrap[at]).expect("a connection"));
     eventually("another node names the end", || {
         others.iter_mut().any(|other| {
-            let answer = peer::end_offset(other, "orders").expect("an answer");
-            assert!([(0, 2), (6, -1)].contains(&answer), "{answer:?}");
-            answer.0 == 0
+            let response = peer::end_offset(other, "orders").expect("an answer");
+            assert!([(0, 2), (6, -1)].contains(&response), "{response:?}");
+            response.0 == 0
         })
     });
     let write = writer.send(&produce_to("orders", id, 0, batch(&["late"])), 9);
@@ -110,13 +110,13 @@ fn a_leader_that_stops_names_its_successor() {
     let request = fetch_from(id, 0, 1, ENDLESS_MS);
     let poll = wire.send(&request, 16);
     cluster.nodes[0].as_ref().expect("the leader").terminate();
-    let mut answer = wire.receive::<FetchRequest>(16, poll);
+    let mut response = wire.receive::<FetchRequest>(16, poll);
     let successor = loop {
-        let partition = &answer.responses[0].partitions[0];
+        let partition = &response.responses[0].partitions[0];
         assert_eq!(partition.error_code, 6);
         match partition.current_leader.leader_id {
             node @ 2.. => break node as usize - 1,
-            _ => answer = wire.call(&request, 16),
+            _ => response = wire.call(&request, 16),
         }
     };
     let mut wire = Wire::open(&cluster.bootstrap[successor]);
@@ -170,8 +170,8 @@ fn followers_redirect_clients_to_an_unreachable_leader() {
     let write = cut.send(&produce_to("orders", id, 0, batch(&["second"])), 10);
     for follower in &advertised[1..] {
         assert_eq!(peer::leader(follower, "orders", 0).expect("a leader"), advertised[0]);
-        let answer = produce(&mut Wire::open(follower), 10, "orders", id, 0, batch(&["refused"]));
-        assert_eq!((answer.error_code, answer.current_leader.leader_id), (6, 1));
+        let response = produce(&mut Wire::open(follower), 10, "orders", id, 0, batch(&["refused"]));
+        assert_eq!((response.error_code, response.current_leader.leader_id), (6, 1));
     }
     let near = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 0, ENDLESS_MS) };
     assert_eq!(values(&Wire::open(&advertised[1]).call(&near, 16).responses[0].partitions[0]), ["first"]);
@@ -223,8 +223,8 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
     );
     let open_at = |node: usize| {
         let topics = vec![TopicRequest { name: "orders".into(), partition_indexes: vec![0] }];
-        let answer = Wire::open(&cluster.bootstrap[node]).call(&DescribeProducersRequest { topics }, 0);
-        let partition = &answer.topics[0].partitions[0];
+        let response = Wire::open(&cluster.bootstrap[node]).call(&DescribeProducersRequest { topics }, 0);
+        let partition = &response.topics[0].partitions[0];
         (partition.error_code, partition.active_producers.first().map(|it| it.current_txn_start_offset))
     };
     assert_eq!([open_at(leader), open_at(at)], [(0, Some(1)), (6, None)]);
@@ -393,8 +393,8 @@ fn changes_wait_for_the_next_controller() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let mut staying = vec![0, 1, 2];
     for round in 0..2 {
-        let answer = Wire::open(&cluster.bootstrap[staying[0]]).call(&DescribeClusterRequest::default(), 0);
-        let leads = usize::try_from(answer.controller_id - 1).expect("a controller");
+        let response = Wire::open(&cluster.bootstrap[staying[0]]).call(&DescribeClusterRequest::default(), 0);
+        let leads = usize::try_from(response.controller_id - 1).expect("a controller");
         staying.retain(|at| *at != leads);
         let (other, stopped) = (cluster.bootstrap[staying[0]].clone(), AtomicBool::new(false));
         let change = || {
@@ -415,7 +415,7 @@ fn changes_wait_for_the_next_controller() {
         };
         std::thread::scope(|scope| {
             (0..3).for_each(|_| _ = scope.spawn(change));
-            let request = UnregisterBrokerRequest { broker_id: answer.controller_id };
+            let request = UnregisterBrokerRequest { broker_id: response.controller_id };
             let code = Wire::open(&other).call(&request, 0).error_code;
             let left = code == 0 && cluster.nodes[leads].take().expect("the leader").wait().success();
             stopped.store(true, Ordering::Relaxed);

@@ -161,11 +161,11 @@ fn checked_before_commit() -> bool {
         let began = Instant::now();
         let request =
             ProduceRequest { timeout_ms: 200, ..produce_to("unseen", id, 0, batch(&["a", "b", "c"])) };
-        let answer = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
-        match ErrorCode::from_number(answer.error_code) {
+        let response = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
+        match ErrorCode::from_number(response.error_code) {
             Some(ErrorCode::None) => base += 3,
             Some(ErrorCode::RequestTimedOut) => break began,
-            _ => panic!("{answer:?}"),
+            _ => panic!("{response:?}"),
         }
     };
     let mut seen = Vec::new();

@@ -251,9 +251,9 @@ fn unknown_tags_are_skipped() {
     let tags = [2, 90, 3, 1, 2, 3, 91, 0];
     let frame = [&header(3, 9, 5, None)[..], &tags, &[2], &name, &tags, &[0, 0, 0], &tags].concat();
     wire.raw_frame(&frame);
-    let answer = wire.frame().expect("an answer");
-    assert!(!answer.windows(5).any(|bytes| bytes == [90, 3, 1, 2, 3]), "echoed");
-    let (_, response) = decode_response::<MetadataRequest>(answer, 9).expect("a well-formed answer");
+    let reply = wire.frame().expect("an answer");
+    assert!(!reply.windows(5).any(|bytes| bytes == [90, 3, 1, 2, 3]), "echoed");
+    let (_, response) = decode_response::<MetadataRequest>(reply, 9).expect("a well-formed answer");
     assert_eq!(response.topics[0].error_code, 0);
 }
 
@@ -329,9 +329,9 @@ fn a_large_frame_may_come_in_pieces() {
     }
     let (used, elapsed) = (broker.cpu_time() - before, began.elapsed());
     assert!(4 * used < elapsed, "{used:?} of {elapsed:?}");
-    let answer = wire.receive::<ProduceRequest>(9, 7);
-    let answer = &answer.responses[0].partitions[0];
-    assert_eq!((answer.error_code, answer.base_offset), (0, 0));
+    let response = wire.receive::<ProduceRequest>(9, 7);
+    let response = &response.responses[0].partitions[0];
+    assert_eq!((response.error_code, response.base_offset), (0, 0));
 }
 
 /// Non-Kafka traffic on the plaintext port is disconnected quickly, and the likely protocol is logged. These log lines
@@ -363,9 +363,9 @@ fn other_protocols_are_named_in_the_log() {
     let began = Instant::now();
     (0..200).for_each(|_| stranger());
     // Allow five lines for each wall-clock second that the loop overlapped.
-    let most = 5 * (began.elapsed().as_secs() as usize + 2);
+    let max = 5 * (began.elapsed().as_secs() as usize + 2);
     let counted = || broker.log().lines().filter(|line| line.contains("looks like SSH")).count();
-    assert!(counted() <= most, "{} lines in {:?}", counted(), began.elapsed());
+    assert!(counted() <= max, "{} lines in {:?}", counted(), began.elapsed());
     let kept_back =
         || broker.log().lines().any(|line| line.contains("suppressed=") && !line.contains("suppressed=0"));
     while !kept_back() {
@@ -461,9 +461,9 @@ fn requests_before_a_bad_frame_get_responses() {
         let mut wire = Wire::open(shared());
         let metadata = encode_request(&named(&[&topic]), 1, 1, &Str::default());
         wire.raw(&[&metadata[..], &bad].concat());
-        let (_, answer) =
+        let (_, response) =
             decode_response::<MetadataRequest>(wire.frame().expect("an answer"), 1).expect("its form");
-        assert_eq!(answer.topics.len(), 1);
+        assert_eq!(response.topics.len(), 1);
         wire.assert_closed();
 
         let mut wire = Wire::open(shared());
@@ -480,10 +480,10 @@ fn requests_before_a_bad_frame_get_responses() {
         wire.raw(&sent);
         for number in 1..=3 {
             let frame = wire.frame().expect("an answer");
-            let (correlation, answer) = decode_response::<ProduceRequest>(frame, 9).expect("its form");
-            let answer = &answer.responses[0].partitions[0];
+            let (correlation, response) = decode_response::<ProduceRequest>(frame, 9).expect("its form");
+            let response = &response.responses[0].partitions[0];
             let offset = i64::from(3 * (round - 1) + number - 1);
-            assert_eq!((correlation, answer.error_code, answer.base_offset), (number, 0, offset));
+            assert_eq!((correlation, response.error_code, response.base_offset), (number, 0, offset));
         }
         wire.assert_closed();
     }

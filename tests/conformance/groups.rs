@@ -332,12 +332,12 @@ fn without_the_offsets_topic_there_is_no_coordinator() {
         coordinator_keys: vec!["a".into(), "b".into()],
     };
     for version in 0..=3 {
-        let answer = wire.call(&request(0), version);
-        assert_eq!((answer.error_code, answer.node_id, answer.port), (15, -1, -1), "v{version}");
+        let response = wire.call(&request(0), version);
+        assert_eq!((response.error_code, response.node_id, response.port), (15, -1, -1), "v{version}");
     }
     for version in 4..=5 {
-        let answers = wire.call(&request(0), version).coordinators;
-        let told: Vec<_> = answers.iter().map(|one| (&*one.key, one.error_code, one.node_id)).collect();
+        let responses = wire.call(&request(0), version).coordinators;
+        let told: Vec<_> = responses.iter().map(|one| (&*one.key, one.error_code, one.node_id)).collect();
         assert_eq!(told, [("a", 15, -1), ("b", 15, -1)], "v{version}");
     }
     let reason = "consumer groups are unavailable because __consumer_offsets cannot be created: ";
@@ -424,8 +424,8 @@ fn commits_follow_the_state_of_the_group() {
         ..OffsetFetchRequest::default()
     };
     for version in 1..=7 {
-        let answer = a.call(&fetch, version);
-        let found: Vec<_> = answer.topics[0]
+        let response = a.call(&fetch, version);
+        let found: Vec<_> = response.topics[0]
             .partitions
             .iter()
             .map(|one| {
@@ -483,14 +483,14 @@ fn deleting_offsets(group: &str, topics: &[(&str, &[i32])]) -> OffsetDeleteReque
 
 /// Sends OffsetDelete. Returns the top-level error code and a sorted list of (topic, partition, error code).
 fn deleted_offsets(wire: &mut Wire, request: &OffsetDeleteRequest) -> (i16, Vec<(String, i32, i16)>) {
-    let answer = wire.call(request, 0);
-    let topics = answer.topics.iter().flat_map(|topic| {
+    let response = wire.call(request, 0);
+    let topics = response.topics.iter().flat_map(|topic| {
         let name = topic.name.to_string();
         topic.partitions.iter().map(move |one| (name.clone(), one.partition_index, one.error_code))
     });
     let mut partitions: Vec<_> = topics.collect();
     partitions.sort();
-    (answer.error_code, partitions)
+    (response.error_code, partitions)
 }
 
 /// Commits an offset and deletes it. Called for every advertised OffsetDelete version.
@@ -498,8 +498,8 @@ pub(crate) fn deletes_offsets(wire: &mut Wire, version: i16) {
     let (group, topic) = (fresh("deletes"), fresh("deletes"));
     create(wire, &topic, 1, &[]);
     assert_eq!(commit_offset(wire, &group, &topic, 4), 0);
-    let answer = wire.call(&deleting_offsets(&group, &[(&topic, &[0])]), version);
-    assert_eq!((answer.error_code, answer.topics[0].partitions[0].error_code), (0, 0));
+    let response = wire.call(&deleting_offsets(&group, &[(&topic, &[0])]), version);
+    assert_eq!((response.error_code, response.topics[0].partitions[0].error_code), (0, 0));
     assert_eq!(committed_offset(wire, &group, &topic), -1);
 }
 
@@ -588,7 +588,7 @@ impl Prober {
                 .into_iter()
                 .map(|(topic, partition, code)| (topic.len(), partition, code))
                 .collect();
-            self.answers.note(format!("OffsetDelete {what}"), (code, partitions));
+            self.responses.note(format!("OffsetDelete {what}"), (code, partitions));
         };
         ask(wire, "of members", deleting_offsets(&group, both));
         ask(wire, "of nothing", deleting_offsets(&group, &[]));
@@ -860,9 +860,9 @@ fn committing_offset(group: &str, topic: &str, committed_offset: i64) -> OffsetC
 
 /// The offset that a group has committed for partition 0.
 fn committed_offset(wire: &mut Wire, group: &str, topic: &str) -> i64 {
-    let answer = wire.call(&fetching_offset(group, topic), 7);
-    assert_eq!(answer.error_code, 0);
-    answer.topics[0].partitions[0].committed_offset
+    let response = wire.call(&fetching_offset(group, topic), 7);
+    assert_eq!(response.error_code, 0);
+    response.topics[0].partitions[0].committed_offset
 }
 
 fn fetching_offset(group: &str, topic: &str) -> OffsetFetchRequest {
@@ -929,29 +929,30 @@ fn duplicate_entries_get_one_result() {
         topics: Some(vec![of_topic; 2]),
         ..OffsetFetchRequest::default()
     };
-    let answers = wire.call(&fetch, 7).topics;
-    let answers = answers.iter().flat_map(|topic| &topic.partitions);
-    let answers: Vec<_> = answers.map(|one| (one.partition_index, one.committed_offset)).collect();
-    assert_eq!(answers, [(0, 4), (1, -1)]);
+    let responses = wire.call(&fetch, 7).topics;
+    let responses = responses.iter().flat_map(|topic| &topic.partitions);
+    let responses: Vec<_> = responses.map(|one| (one.partition_index, one.committed_offset)).collect();
+    assert_eq!(responses, [(0, 4), (1, -1)]);
 
     // This also holds when each repetition requests a different set of partitions.
-    let asked = |topics: Option<Vec<i32>>| OffsetFetchRequestGroup {
+    let requested = |topics: Option<Vec<i32>>| OffsetFetchRequestGroup {
         group_id: group.as_str().into(),
         topics: topics.map(|partition_indexes| {
             vec![OffsetFetchRequestTopics { name: topic.as_str().into(), partition_indexes }]
         }),
         ..OffsetFetchRequestGroup::default()
     };
-    let several = [Some(vec![0, 5]), Some(vec![0, 6]), Some(vec![6, 5]), None, Some(vec![]), None].map(asked);
+    let several =
+        [Some(vec![0, 5]), Some(vec![0, 6]), Some(vec![6, 5]), None, Some(vec![]), None].map(requested);
     let fetch = OffsetFetchRequest { groups: several.to_vec(), ..OffsetFetchRequest::default() };
-    let answers = wire.call(&fetch, 8).groups;
-    let answers: Vec<Vec<_>> = answers
+    let responses = wire.call(&fetch, 8).groups;
+    let responses: Vec<Vec<_>> = responses
         .iter()
         .map(|group| {
             group.topics.iter().flat_map(|topic| &topic.partitions).map(|one| one.partition_index).collect()
         })
         .collect();
-    assert_eq!(answers, [vec![0, 5], vec![6], vec![0], vec![]]);
+    assert_eq!(responses, [vec![0, 5], vec![6], vec![0], vec![]]);
 }
 
 /// No acknowledged offset commit is lost while other topics are created and deleted.

@@ -89,9 +89,9 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
     request.topics[0].partitions =
         (0..100_000).map(|index| PartitionData { index, ..PartitionData::default() }).collect();
     for version in [3, 8, 9, 12] {
-        let answer = wire.call(&request, version).responses.remove(0);
-        assert_eq!((&*answer.name, answer.partitions.len()), (&*name, 100_000));
-        assert!(answer.partitions.iter().all(|partition| partition.error_code == 3));
+        let response = wire.call(&request, version).responses.remove(0);
+        assert_eq!((&*response.name, response.partitions.len()), (&*name, 100_000));
+        assert!(response.partitions.iter().all(|partition| partition.error_code == 3));
     }
     for version in [4, 7, 11, 12] {
         // Use a new connection each time. Any fetch session would outlive it.
@@ -102,9 +102,9 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
             request.topics[0].partitions = (0..25_000)
                 .map(|partition| FetchPartition { partition, ..FetchPartition::default() })
                 .collect();
-            let answer = Wire::open(&broker.bootstrap).call(&request, version);
-            assert_eq!(answer.session_id, 0, "not worth a session");
-            assert!(answer.responses[0].partitions.iter().all(|partition| partition.error_code == 3));
+            let response = Wire::open(&broker.bootstrap).call(&request, version);
+            assert_eq!(response.session_id, 0, "not worth a session");
+            assert!(response.responses[0].partitions.iter().all(|partition| partition.error_code == 3));
         }
     }
     let grown = broker.peak_resident_bytes() - before;
@@ -131,9 +131,9 @@ fn a_long_group_id_of_many_commits_costs_little_memory() {
         }],
         ..OffsetCommitRequest::default()
     };
-    let answer = wire.call(&commit, 8).topics.remove(0);
-    assert_eq!(answer.partitions.len(), 50_000);
-    assert!(answer.partitions.iter().all(|partition| partition.error_code == 28));
+    let response = wire.call(&commit, 8).topics.remove(0);
+    assert_eq!(response.partitions.len(), 50_000);
+    assert!(response.partitions.iter().all(|partition| partition.error_code == 28));
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for a commit", grown / MIB);
     assert_eq!(commit_offset(&mut wire, "any", "read", 3), 0);
@@ -280,8 +280,8 @@ fn a_large_frame_buffer_is_freed() {
         .map(|_| {
             let mut wire = Wire::open(&broker.bootstrap);
             wire.raw(&bytes);
-            let answer = wire.receive::<ProduceRequest>(9, 1);
-            assert_eq!(answer.responses[0].partitions[0].error_code, 3);
+            let response = wire.receive::<ProduceRequest>(9, 1);
+            assert_eq!(response.responses[0].partitions[0].error_code, 3);
             wire
         })
         .collect();
@@ -432,8 +432,9 @@ fn beside_bombs_of_good_records() -> Duration {
     let sent: Vec<i32> = attackers.iter_mut().map(send).collect();
     let longest = longest_produce(&broker);
     for (wire, correlation) in attackers.iter_mut().zip(sent) {
-        let answer = wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
-        assert_eq!(answer.error_code, 87, "{answer:?}");
+        let response =
+            wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
+        assert_eq!(response.error_code, 87, "{response:?}");
     }
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for bombs", grown / MIB);

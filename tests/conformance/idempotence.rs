@@ -156,8 +156,9 @@ fn in_flight_duplicates_get_the_same_response() {
         sent.push((i64::from(number), wire.send(&request, 9)));
     }
     for (offset, correlation) in sent {
-        let answer = wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
-        assert_eq!((answer.error_code, answer.base_offset), (0, offset));
+        let response =
+            wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
+        assert_eq!((response.error_code, response.base_offset), (0, offset));
     }
     assert_eq!(end_of(&mut wire, &topic, 0), 20);
 }
@@ -184,8 +185,8 @@ fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
     let topic_id = create(&mut wire, "kept", 1, &[]);
     let id = fresh_id(&mut wire);
     for sequence in 0..6 {
-        let answer = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, sequence, 1));
-        assert_eq!(answer.error_code, 0);
+        let response = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, sequence, 1));
+        assert_eq!(response.error_code, 0);
     }
     for kill in [true, false] {
         if kill {
@@ -240,8 +241,8 @@ fn idle_producer_state_expires() {
     // A sequence gap is rejected until the producer's state expires.
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let answer = produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 17, 1));
-        match code(&answer) {
+        let response = produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 17, 1));
+        match code(&response) {
             ErrorCode::OutOfOrderSequenceNumber => std::thread::sleep(Duration::from_millis(10)),
             other => break assert_eq!(other, ErrorCode::None),
         }

@@ -58,9 +58,9 @@ fn log_dirs_report_partition_sizes() {
         topics: Some(vec![named(&full, &[1, 9]), named(&empty, &[0]), named("no-such-topic", &[0])]),
     };
     for version in 1..=4 {
-        let answer = wire.call(&some, version);
-        let [directory] = &answer.results[..] else { panic!("{answer:?}") };
-        assert_eq!((answer.error_code, directory.error_code), (0, 0), "v{version}");
+        let response = wire.call(&some, version);
+        let [directory] = &response.results[..] else { panic!("{response:?}") };
+        assert_eq!((response.error_code, directory.error_code), (0, 0), "v{version}");
         assert!(Path::new(&*directory.log_dir).is_absolute(), "{}", directory.log_dir);
         assert!(Path::new(&*directory.log_dir).join(format!("{full}-1")).is_dir(), "{}", directory.log_dir);
         let mut expected = [(format!("{full}-1"), size, 0), (format!("{empty}-0"), 0, 0)];
@@ -95,8 +95,8 @@ fn topics_are_described_page_by_page() {
     };
     let at =
         |topic: &str, partition_index: i32| Some(Cursor { topic_name: Str::from(topic), partition_index });
-    let rows = |answer: &DescribeTopicPartitionsResponse| -> Vec<(String, i16, Vec<i32>)> {
-        let topics = answer.topics.iter();
+    let rows = |response: &DescribeTopicPartitionsResponse| -> Vec<(String, i16, Vec<i32>)> {
+        let topics = response.topics.iter();
         let topics = topics.map(|topic| {
             let partitions = topic.partitions.iter().map(|partition| partition.partition_index);
             (topic.name.as_deref().unwrap_or("null").to_owned(), topic.error_code, partitions.collect())
@@ -146,9 +146,10 @@ fn topics_are_described_page_by_page() {
     let named = wire.call(&ask(&["b", "no-such", "bad name", "b"], 9, None), 0);
     assert_eq!(rows(&named), [row("b", 0, &[0, 1]), row("bad name", 17, &[]), row("no-such", 3, &[])]);
     for (names, cursor) in [(&["a", "b"][..], at("c", 0)), (&["a"], at("a", -1))] {
-        let refused = wire.call(&ask(names, 9, cursor), 0);
+        let rejected = wire.call(&ask(names, 9, cursor), 0);
         assert!(
-            refused.topics.len() == names.len() && refused.topics.iter().all(|topic| topic.error_code == 42)
+            rejected.topics.len() == names.len()
+                && rejected.topics.iter().all(|topic| topic.error_code == 42)
         );
     }
     assert_eq!(
@@ -169,8 +170,8 @@ fn no_partition_is_being_moved() {
         |name: &str| ListPartitionReassignmentsTopics { name: name.into(), partition_indexes: vec![0] };
     for topics in [None, Some(vec![]), Some(vec![named(&topic), named("no-such-topic")])] {
         let request = ListPartitionReassignmentsRequest { topics, ..Default::default() };
-        let answer = wire.call(&request, 0);
-        assert_eq!((answer.error_code, answer.topics.len()), (0, 0));
+        let response = wire.call(&request, 0);
+        assert_eq!((response.error_code, response.topics.len()), (0, 0));
     }
 }
 
@@ -184,10 +185,10 @@ fn config_resources_are_listed() {
     create(&mut wire, &topic, 1, &[]);
     let mut list = |types: &[i8], version: i16| {
         let request = ListConfigResourcesRequest { resource_types: types.to_vec() };
-        let answer = wire.call(&request, version);
+        let response = wire.call(&request, version);
         let found: Vec<_> =
-            answer.config_resources.into_iter().map(|r| (r.resource_type, r.resource_name)).collect();
-        (answer.error_code, found)
+            response.config_resources.into_iter().map(|r| (r.resource_type, r.resource_name)).collect();
+        (response.error_code, found)
     };
     assert_eq!(list(&[], 0), (0, vec![]));
     let (code, all) = list(&[], 1);
@@ -217,11 +218,11 @@ fn producers_of_a_partition_are_described() {
     };
     let request =
         DescribeProducersRequest { topics: vec![named(&topic, &[0, 1]), named("no-such-topic", &[0])] };
-    let answer = wire.call(&request, 0);
+    let response = wire.call(&request, 0);
     let codes: Vec<_> =
-        answer.topics.iter().flat_map(|topic| &topic.partitions).map(|p| p.error_code).collect();
+        response.topics.iter().flat_map(|topic| &topic.partitions).map(|p| p.error_code).collect();
     assert_eq!(codes, [0, 3, 3]);
-    let producers = &answer.topics[0].partitions[0].active_producers;
+    let producers = &response.topics[0].partitions[0].active_producers;
     let rows: Vec<_> = producers.iter().map(|p| (p.producer_id, p.producer_epoch, p.last_sequence)).collect();
     assert_eq!(rows, [(800, 0, 5), (900, 2, 3)]);
     for producer in producers {
@@ -253,10 +254,10 @@ fn quotas_are_empty_by_default() {
     ] {
         for version in 0..=1 {
             let request = DescribeClientQuotasRequest { components: components.clone(), strict: true };
-            let answer = wire.call(&request, version);
-            assert_eq!(answer.error_code, code, "{components:?}");
-            assert_eq!(answer.entries, (code == 0).then(Vec::new));
-            assert_eq!(answer.error_message.is_some_and(|words| !words.is_empty()), code != 0);
+            let response = wire.call(&request, version);
+            assert_eq!(response.error_code, code, "{components:?}");
+            assert_eq!(response.entries, (code == 0).then(Vec::new));
+            assert_eq!(response.error_message.is_some_and(|words| !words.is_empty()), code != 0);
         }
     }
 }

@@ -142,8 +142,8 @@ fn metadata_auto_creates_topics() {
         let produced = wire.call(&produce_to(&name, topic.topic_id, 0, batch(&["at once"])), 9);
         assert_eq!(produced.responses[0].partitions[0].error_code, 0);
     }
-    let refusing = Broker::ephemeral_with(&["--set", "auto.create.topics.enable=false"]);
-    let topic = Wire::open(&refusing.bootstrap).call(&named(&["auto"]), 12).topics.remove(0);
+    let rejecting = Broker::ephemeral_with(&["--set", "auto.create.topics.enable=false"]);
+    let topic = Wire::open(&rejecting.bootstrap).call(&named(&["auto"]), 12).topics.remove(0);
     assert_eq!(topic.error_code, 3);
 }
 
@@ -280,8 +280,8 @@ fn clients_get_their_listeners_address() {
         let epoch = describe(&mut wire, "reached").partitions[0].leader_epoch;
         fenced.topics[0].partitions[0].current_leader_epoch = epoch - 1;
         let response = wire.call(&fenced, 16);
-        let answer = &response.responses[0].partitions[0];
-        assert_eq!((answer.error_code, answer.current_leader.leader_id), (74, 1));
+        let reply = &response.responses[0].partitions[0];
+        assert_eq!((reply.error_code, reply.current_leader.leader_id), (74, 1));
         let leader = &response.node_endpoints[0];
         assert_eq!((&*leader.host, leader.port.to_string()), (host, port.clone()));
     }
@@ -381,16 +381,16 @@ fn answers_during_a_creation(broker: &Broker, round: u32) -> u32 {
     let created = std::thread::spawn(move || {
         assert_eq!(creating.receive::<CreateTopicsRequest>(5, correlation).topics[0].error_code, 0);
     });
-    let mut answers = 0;
+    let mut responses = 0;
     while !created.is_finished() {
         describe(&mut wire, &name);
-        answers += 1;
+        responses += 1;
     }
     created.join().expect("the creation");
     let topic = describe(&mut wire, &name);
     assert!(topic.error_code == 0 && topic.partitions.iter().all(|partition| partition.leader_id == 1));
     // Exclude the last response, which may have arrived after creation finished.
-    u32::saturating_sub(answers, 1)
+    u32::saturating_sub(responses, 1)
 }
 
 /// Checks the classification of well-known retriable and non-retriable errors. The differential tests compare all codes
@@ -429,8 +429,8 @@ fn a_created_topic_is_immediately_writable() {
     }
     for (offset, correlation) in sent {
         let response = wire.receive::<ProduceRequest>(13, correlation);
-        let answer = &response.responses[0].partitions[0];
-        assert_eq!((answer.error_code, answer.base_offset), (0, offset));
+        let reply = &response.responses[0].partitions[0];
+        assert_eq!((reply.error_code, reply.base_offset), (0, offset));
     }
 }
 
@@ -465,10 +465,10 @@ fn cached_metadata_is_never_stale() {
                 let mut told = wire.call(&all, version);
                 assert_eq!(told.topics.len(), present, "version {version}");
                 if present > 0 {
-                    let mut asked = wire.call(&named(&names[..present]), version);
+                    let mut requested = wire.call(&named(&names[..present]), version);
                     told.topics.sort_by_key(|topic| topic.name.clone());
-                    asked.topics.sort_by_key(|topic| topic.name.clone());
-                    assert_eq!(told, asked, "version {version}");
+                    requested.topics.sort_by_key(|topic| topic.name.clone());
+                    assert_eq!(told, requested, "version {version}");
                 }
             }
         }

@@ -105,9 +105,9 @@ impl Model {
                     topics: Some(vec![topic]),
                     ..OffsetFetchRequest::default()
                 };
-                let answer = wire.call(&request, rng.version(2..=7));
+                let response = wire.call(&request, rng.version(2..=7));
                 let expected = self.committed.get(&(group, name)).copied().unwrap_or(-1);
-                assert_eq!(answer.topics[0].partitions[0].committed_offset, expected, "{group} of {name}");
+                assert_eq!(response.topics[0].partitions[0].committed_offset, expected, "{group} of {name}");
             }
             96..98 => {
                 let told = describe(wire, name);
@@ -147,23 +147,23 @@ fn produce(
         ..produce_to(name, id, partition, builder.build().to_bytes())
     };
     // zstd requires Produce v7 or later.
-    let answer = wire.call(&request, rng.version(7..=13));
-    let answer = &answer.responses[0].partitions[0];
-    assert_eq!((answer.error_code, answer.base_offset), (0, end), "{name}-{partition}");
+    let response = wire.call(&request, rng.version(7..=13));
+    let response = &response.responses[0].partitions[0];
+    assert_eq!((response.error_code, response.base_offset), (0, end), "{name}-{partition}");
 }
 
 fn fetch(wire: &mut Wire, rng: &mut Lcg, (name, id, partition): (&str, Uuid, i32), log: &Log) {
     let offset = rng.below(log.len() + 2);
     let mut request = fetch_from(id, partition, offset as i64, 0);
     request.topics[0].name = Str::from(name);
-    let answer = wire.call(&request, rng.version(11..=17));
-    let answer = &answer.responses[0].partitions[0];
+    let response = wire.call(&request, rng.version(11..=17));
+    let response = &response.responses[0].partitions[0];
     if offset > log.len() {
-        assert_eq!(ErrorCode::from_number(answer.error_code), Some(ErrorCode::OffsetOutOfRange));
+        assert_eq!(ErrorCode::from_number(response.error_code), Some(ErrorCode::OffsetOutOfRange));
         return;
     }
-    assert_eq!((answer.error_code, answer.high_watermark), (0, log.len() as i64), "{name}-{partition}");
-    let read = batches::records(answer).into_iter().filter(|record| record.offset >= offset as i64);
+    assert_eq!((response.error_code, response.high_watermark), (0, log.len() as i64), "{name}-{partition}");
+    let read = batches::records(response).into_iter().filter(|record| record.offset >= offset as i64);
     let read: Log = read.map(|record| (record.timestamp, record.value.unwrap_or_default())).collect();
     assert_eq!(read, log[offset..], "{name}-{partition} from {offset}");
 }
@@ -176,9 +176,13 @@ fn offsets(wire: &mut Wire, rng: &mut Lcg, (name, partition): (&str, i32), log: 
         let wanted = ListOffsetsPartition { partition_index: partition, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: name.into(), partitions: vec![wanted] }];
         let request = ListOffsetsRequest { topics, ..ListOffsetsRequest::default() };
-        let answer = wire.call(&request, rng.version(1..=10));
-        let answer = &answer.topics[0].partitions[0];
+        let response = wire.call(&request, rng.version(1..=10));
+        let response = &response.topics[0].partitions[0];
         let expected = expected.map_or(-1, |offset| offset as i64);
-        assert_eq!((answer.error_code, answer.offset), (0, expected), "{name}-{partition} at {timestamp}");
+        assert_eq!(
+            (response.error_code, response.offset),
+            (0, expected),
+            "{name}-{partition} at {timestamp}"
+        );
     }
 }

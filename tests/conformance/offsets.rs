@@ -59,8 +59,8 @@ fn special_timestamps_are_resolved() {
     let topic = fresh("meanings");
     let id = create(&mut wire, &topic, 1, &[]);
     let mut ask = |version: i16, timestamp: i64| {
-        let answer = list(&mut wire, version, &topic, wanted(timestamp));
-        (answer.error_code, answer.offset, answer.timestamp)
+        let response = list(&mut wire, version, &topic, wanted(timestamp));
+        (response.error_code, response.offset, response.timestamp)
     };
     for version in 1..=10 {
         assert_eq!(ask(version, -1), (0, 0, -1));
@@ -72,8 +72,8 @@ fn special_timestamps_are_resolved() {
         produce(&mut wire, 9, &topic, id, 0, batch_at(&values, at));
     }
     let mut ask = |version: i16, timestamp: i64| {
-        let answer = list(&mut wire, version, &topic, wanted(timestamp));
-        (answer.error_code, answer.offset, answer.timestamp)
+        let response = list(&mut wire, version, &topic, wanted(timestamp));
+        (response.error_code, response.offset, response.timestamp)
     };
     for version in 1..=10 {
         assert_eq!(ask(version, -1), (0, 6, -1), "v{version}");
@@ -108,9 +108,12 @@ fn a_time_finds_the_first_record_at_or_after_it() {
         produce(&mut wire, 9, &topic, id, 0, batch_at(&vec!["x"; count], first + at));
     }
     let mut find = |at: i64| {
-        let answer = list(&mut wire, 5, &topic, wanted(first + at));
-        assert_eq!(answer.error_code, 0);
-        (answer.offset, if answer.timestamp < 0 { answer.timestamp } else { answer.timestamp - first })
+        let response = list(&mut wire, 5, &topic, wanted(first + at));
+        assert_eq!(response.error_code, 0);
+        (
+            response.offset,
+            if response.timestamp < 0 { response.timestamp } else { response.timestamp - first },
+        )
     };
     assert_eq!(find(-first), (0, 0));
     assert_eq!(find(0), (0, 0));
@@ -148,17 +151,21 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
         );
         for (epoch, end) in &ends {
             for version in 2..=4 {
-                let answer = epoch_end(&mut wire, version, "terms", *epoch, -1);
-                assert_eq!(answer.error_code, 0);
-                assert_eq!(answer.end_offset, *end, "round {round}, epoch {epoch} of {ends:?}");
-                assert!(answer.leader_epoch <= *epoch);
+                let response = epoch_end(&mut wire, version, "terms", *epoch, -1);
+                assert_eq!(response.error_code, 0);
+                assert_eq!(response.end_offset, *end, "round {round}, epoch {epoch} of {ends:?}");
+                assert!(response.leader_epoch <= *epoch);
             }
         }
         for unknown in [epoch + 1, epoch + 100, -1] {
-            let answer = epoch_end(&mut wire, 4, "terms", unknown, -1);
-            assert_eq!((answer.error_code, answer.leader_epoch, answer.end_offset), (0, -1, -1), "{unknown}");
+            let response = epoch_end(&mut wire, 4, "terms", unknown, -1);
+            assert_eq!(
+                (response.error_code, response.leader_epoch, response.end_offset),
+                (0, -1, -1),
+                "{unknown}"
+            );
         }
-        let code = |answer: i16| ErrorCode::from_number(answer).unwrap();
+        let code = |response: i16| ErrorCode::from_number(response).unwrap();
         if epoch > 0 {
             assert_eq!(
                 code(epoch_end(&mut wire, 4, "terms", 0, epoch - 1).error_code),
@@ -196,8 +203,8 @@ fn offsets_have_no_gaps_and_never_go_back() {
         assert_eq!(records(&fetch_all(&mut wire, id, 0)), seen, "round {round}");
         for number in 0..5 {
             let value = format!("{round}-{number}");
-            let answer = produce(&mut wire, 9, "dense", id, 0, batch(&[&value]));
-            assert_eq!((answer.error_code, answer.base_offset), (0, (round * 5 + number) as i64));
+            let response = produce(&mut wire, 9, "dense", id, 0, batch(&[&value]));
+            assert_eq!((response.error_code, response.base_offset), (0, (round * 5 + number) as i64));
         }
         seen = records(&fetch_all(&mut wire, id, 0));
         let offsets: Vec<i64> = seen.iter().map(|record| record.offset).collect();
@@ -220,13 +227,13 @@ fn only_the_duplicate_partition_gets_invalid_request() {
         }],
         ..ListOffsetsRequest::default()
     };
-    let answers: Vec<(i32, i16)> = wire.call(&request, 5).topics[0]
+    let responses: Vec<(i32, i16)> = wire.call(&request, 5).topics[0]
         .partitions
         .iter()
-        .map(|answer| (answer.partition_index, answer.error_code))
+        .map(|response| (response.partition_index, response.error_code))
         .collect();
     let twice = ErrorCode::InvalidRequest.number();
-    let (once, named_twice): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(index, _)| *index == 1);
+    let (once, named_twice): (Vec<_>, Vec<_>) = responses.into_iter().partition(|(index, _)| *index == 1);
     assert_eq!(once, [(1, 0)]);
     assert!(!named_twice.is_empty() && named_twice.iter().all(|(_, code)| *code == twice));
 }

@@ -220,9 +220,9 @@ fn lag_metric_is_never_negative() {
         let reading = threads.spawn(move || {
             let mut wire = Wire::open(bootstrap);
             for _ in 0..300 {
-                let answer = produce(&mut wire, 9, "read", id, 0, batch(&["a", "b"]));
+                let response = produce(&mut wire, 9, "read", id, 0, batch(&["a", "b"]));
                 // The group commits the offset up to which it can read.
-                assert_eq!(commit_offset(&mut wire, "readers", "read", answer.base_offset + 2), 0);
+                assert_eq!(commit_offset(&mut wire, "readers", "read", response.base_offset + 2), 0);
             }
         });
         while !reading.is_finished() {
@@ -402,8 +402,8 @@ fn stopped_in_a_slow_sync() -> bool {
             assert_http_response(path, &text.expect("an answer of the admin port"), code, words);
         }
     }
-    let answer = wire.receive::<ProduceRequest>(9, correlation);
-    assert_eq!(answer.responses[0].partitions[0].error_code, 0);
+    let response = wire.receive::<ProduceRequest>(9, correlation);
+    assert_eq!(response.responses[0].partitions[0].error_code, 0);
     assert!(broker.wait().success());
     broker.wait_for_log(" stopped");
     let again = Broker::on(data.path(), &[]);
@@ -469,7 +469,7 @@ fn ephemeral_data_is_removed() {
 /// As in Kafka, a `default.replication.factor` above the broker count makes both automatic and explicit topic creation
 /// fail. Topics with an explicit factor, and the offsets topic, are unaffected.
 #[test]
-fn default_replication_factor_is_kept_or_refused() {
+fn default_replication_factor_is_kept_or_rejected() {
     let broker = Broker::ephemeral_with(&["--set", "default.replication.factor=2"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let mut topic = new_topic("asked-for", 1, &[]);

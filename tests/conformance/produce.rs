@@ -12,10 +12,10 @@ use alluvium::protocol::{
 };
 use bytes::Bytes;
 use log_store::{
-    batch::{BatchBuilder, CONTROL_BIT, LOG_APPEND_TIME_BIT, TRANSACTIONAL_BIT},
-    batch::compression::{self, Codec, Inflater},
-    disk::overlay::SLOW_SYNC,
+    batch::compression::{self, Codec, RecordDecompressor},
     batch::record::Header,
+    batch::{BatchBuilder, CONTROL_BIT, LOG_APPEND_TIME_BIT, TRANSACTIONAL_BIT},
+    disk::overlay::SLOW_SYNC,
 };
 use uuid::Uuid;
 
@@ -184,10 +184,10 @@ fn too_large_has_two_codes() {
     let mut wire = Wire::open(shared());
     let topic = fresh("large");
     let id = create(&mut wire, &topic, 1, &[("max.message.bytes", "2000000"), ("segment.bytes", "1048576")]);
-    let mut answer = |size| produce(&mut wire, 9, &topic, id, 0, of_size(size));
-    assert_eq!(code(&answer(2_000_000)), ErrorCode::MessageTooLarge);
-    assert_eq!(code(&answer(1_500_000)), ErrorCode::RecordListTooLarge);
-    assert_eq!(code(&answer(1_000_000)), ErrorCode::None);
+    let mut response = |size| produce(&mut wire, 9, &topic, id, 0, of_size(size));
+    assert_eq!(code(&response(2_000_000)), ErrorCode::MessageTooLarge);
+    assert_eq!(code(&response(1_500_000)), ErrorCode::RecordListTooLarge);
+    assert_eq!(code(&response(1_000_000)), ErrorCode::None);
     // The limit applies to the stored size, so a highly compressed batch is accepted.
     let zeros = "0".repeat(3_000_000);
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, in_codec(Codec::Zstd, &[&zeros])).error_code, 0);
@@ -306,7 +306,7 @@ fn invalid_timestamps_are_reported_per_record() {
 
 /// Proves: P10.
 #[test]
-fn a_compacted_topic_refuses_the_batch_with_a_null_key() {
+fn a_compacted_topic_rejects_the_batch_with_a_null_key() {
     let mut wire = Wire::open(shared());
     let topic = fresh("compacted");
     let id = create(&mut wire, &topic, 1, &[("cleanup.policy", "compact")]);
@@ -379,8 +379,8 @@ fn min_isr_is_capped_at_the_replication_factor() {
     let id = create(&mut wire, &topic, 1, &[("min.insync.replicas", "2")]);
     for (offset, acks) in [(0, -1), (1, 1)] {
         let request = ProduceRequest { acks, ..produce_to(&topic, id, 0, batch(&["x"])) };
-        let answer = &wire.call(&request, 9).responses[0].partitions[0];
-        assert_eq!((code(answer), answer.base_offset), (ErrorCode::None, offset), "acks {acks}");
+        let response = &wire.call(&request, 9).responses[0].partitions[0];
+        assert_eq!((code(response), response.base_offset), (ErrorCode::None, offset), "acks {acks}");
     }
 }
 
@@ -417,9 +417,9 @@ fn highly_compressed_batches_are_appended_in_order() {
     let mut offsets = Vec::new();
     for correlation in sent {
         let response = wire.receive::<ProduceRequest>(9, correlation);
-        let answer = &response.responses[0].partitions[0];
-        assert_eq!(code(answer), ErrorCode::None, "{answer:?}");
-        offsets.push(answer.base_offset);
+        let reply = &response.responses[0].partitions[0];
+        assert_eq!(code(reply), ErrorCode::None, "{reply:?}");
+        offsets.push(reply.base_offset);
     }
     let pair = RECORDS + 1;
     assert_eq!(offsets, [0, RECORDS, pair, pair + RECORDS, 2 * pair, 2 * pair + RECORDS]);
@@ -437,7 +437,7 @@ fn highly_compressed_batches_are_appended_in_order() {
 
 /// Proves: P11 (a Java consumer stops where LZ4's end mark is missing).
 #[test]
-fn an_lz4_frame_without_its_end_is_refused() {
+fn an_lz4_frame_without_its_end_is_rejected() {
     let mut wire = Wire::open(shared());
     let topic = fresh("unended");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -496,13 +496,13 @@ fn partitions_fail_independently() {
         ..produce_to(&topic, id, 0, Bytes::new())
     };
     let response = wire.call(&request, 9);
-    let answers: Vec<(i32, i16, i64, i64)> = response
+    let responses: Vec<(i32, i16, i64, i64)> = response
         .responses
         .iter()
         .flat_map(|topic| &topic.partitions)
-        .map(|answer| (answer.index, answer.error_code, answer.base_offset, answer.log_start_offset))
+        .map(|reply| (reply.index, reply.error_code, reply.base_offset, reply.log_start_offset))
         .collect();
-    assert_eq!(answers, [(2, 0, 0, 0), (0, 2, -1, -1), (9, 3, -1, -1), (1, 0, 0, 0), (0, 3, -1, -1)]);
+    assert_eq!(responses, [(2, 0, 0, 0), (0, 2, -1, -1), (9, 3, -1, -1), (1, 0, 0, 0), (0, 3, -1, -1)]);
     assert_eq!([0, 1, 2].map(|partition| end_of(&mut wire, &topic, partition)), [0, 2, 1]);
 }
 
@@ -563,7 +563,7 @@ fn headers_survive_as_they_are() {
 ///
 /// Proves: fault I03.
 #[test]
-fn decompression_bombs_are_refused_within_bounds() {
+fn decompression_bombs_are_rejected_within_bounds() {
     let broker = crate::support::broker::Broker::ephemeral();
     let (mut wire, mut other) = (Wire::open(&broker.bootstrap), Wire::open(&broker.bootstrap));
     let (topic, unharmed) = (fresh("bombs"), fresh("unharmed"));
@@ -614,13 +614,13 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
                 assert_eq!(code(&response), ErrorCode::None, "{response:?}");
             }
         });
-        let refused = cpu_time_during(&broker, || {
+        let rejected = cpu_time_during(&broker, || {
             for _ in 0..4 {
                 let response = produce(&mut wire, 9, "bombs", id, 0, bomb.clone());
                 assert_eq!(code(&response), ErrorCode::InvalidRecord, "{response:?}");
             }
         });
-        assert!(refused < 3 * taken, "{codec:?}: {refused:?} to refuse what takes {taken:?} to store");
+        assert!(rejected < 3 * taken, "{codec:?}: {rejected:?} to refuse what takes {taken:?} to store");
     }
 }
 
@@ -635,7 +635,7 @@ fn nested_bombs_are_not_decompressed() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "nested", 2, &[]);
-    let zip = |bytes: &[u8]| compression::deflate(Codec::Gzip, None, bytes);
+    let zip = |bytes: &[u8]| compression::compress(Codec::Gzip, None, bytes);
     let inner = zip(&vec![0; 200 << 20]);
     let holding = |value: &[u8]| {
         let mut outer = BatchBuilder::new(Codec::Gzip);
@@ -667,11 +667,11 @@ fn nested_bombs_are_not_decompressed() {
     }
     assert_eq!(end_of(&mut wire, "nested", 1), ROUNDS as i64, "only those without a bomb");
     let fetched = fetch_all(&mut wire, id, 0);
-    let (mut inflater, stored) = (Inflater::default(), batches::batches(&fetched));
+    let (mut decompressor, stored) = (RecordDecompressor::default(), batches::batches(&fetched));
     assert_eq!(stored.len(), ROUNDS);
     for batch in &stored {
         let record =
-            batch.records_in(&mut inflater).expect("gzip").next().expect("a record").expect("its form");
+            batch.records_in(&mut decompressor).expect("gzip").next().expect("a record").expect("its form");
         assert_eq!(record.value, Some(&batch_inside[..]));
     }
 }
@@ -691,7 +691,7 @@ fn message_of_version_1(codec: Codec, value: &[u8]) -> Vec<u8> {
             .concat();
     // Legacy messages use the same CRC-32 as gzip. Take it from the gzip trailer, where it is little-endian and
     // precedes the length.
-    let zipped = compression::deflate(Codec::Gzip, None, &body);
+    let zipped = compression::compress(Codec::Gzip, None, &body);
     let mut crc = zipped[zipped.len() - 8..][..4].to_vec();
     crc.reverse();
     let size = i32::try_from(4 + body.len()).expect("a short message");
@@ -714,7 +714,7 @@ fn bomb(codec: Codec, size: usize) -> Bytes {
             compressed.extend([0xfe, 1, 0].repeat(copies));
             compressed
         }
-        codec => compression::deflate(codec, None, &vec![0; size]),
+        codec => compression::compress(codec, None, &vec![0; size]),
     };
     compressed_batch(codec, &compressed)
 }
@@ -750,8 +750,8 @@ fn a_timeout_behind_a_pending_produce_does_not_spin() {
             wire.send(&request, 9)
         });
         let codes = pair.map(|correlation| {
-            let answer = wire.receive::<ProduceRequest>(9, correlation);
-            code(&answer.responses[0].partitions[0])
+            let response = wire.receive::<ProduceRequest>(9, correlation);
+            code(&response.responses[0].partitions[0])
         });
         if begun.elapsed() >= SLOW_SYNC / 2 && codes == [ErrorCode::None, ErrorCode::RequestTimedOut] {
             let busy = broker.cpu_time() - before;
@@ -776,9 +776,9 @@ fn only_acks_all_times_out() {
     for offset in (0..1_000).step_by(2) {
         let begun = Instant::now();
         wire.send(&request(0), 9);
-        let answer = wire.call(&request(1), 9);
-        let answer = &answer.responses[0].partitions[0];
-        assert_eq!((code(answer), answer.base_offset), (ErrorCode::None, offset + 1));
+        let response = wire.call(&request(1), 9);
+        let response = &response.responses[0].partitions[0];
+        assert_eq!((code(response), response.base_offset), (ErrorCode::None, offset + 1));
         if begun.elapsed() >= SLOW_SYNC / 2 {
             return;
         }

@@ -175,7 +175,7 @@ pub(crate) fn end_of(wire: &mut Wire, topic: &str, partition: i32) -> i64 {
         topics: vec![ListOffsetsTopic { name: Str::from(topic), partitions: vec![wanted] }],
         ..ListOffsetsRequest::default()
     };
-    let answer = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
-    assert_eq!(answer.error_code, 0, "the end of {topic}-{partition}");
-    answer.offset
+    let response = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
+    assert_eq!(response.error_code, 0, "the end of {topic}-{partition}");
+    response.offset
 }

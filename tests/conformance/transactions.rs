@@ -41,9 +41,9 @@ use crate::support::{broker::Broker, wait::eventually, wire::Wire};
 pub(crate) fn retry_coordinator_errors<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let (code, answer) = call();
+        let (code, response) = call();
         if ![14, 15, 16, 51].contains(&code) {
-            return (code, answer);
+            return (code, response);
         }
         assert!(Instant::now() < deadline, "error {code} for ever");
         std::thread::sleep(Duration::from_millis(5));
@@ -65,17 +65,22 @@ impl Transactional {
             let find = FindCoordinatorRequest { key: id.into(), key_type: 1, ..Default::default() };
             (wire.call(&find, 3).error_code, ())
         });
-        let (code, answer) = retry_coordinator_errors(|| {
+        let (code, response) = retry_coordinator_errors(|| {
             let request = InitProducerIdRequest {
                 transactional_id: Some(id.into()),
                 transaction_timeout_ms: 600_000,
                 ..InitProducerIdRequest::default()
             };
-            let answer = wire.call(&request, 5);
-            (answer.error_code, answer)
+            let response = wire.call(&request, 5);
+            (response.error_code, response)
         });
         assert_eq!(code, 0);
-        Self { id: id.to_owned(), producer_id: answer.producer_id, epoch: answer.producer_epoch, sequence: 0 }
+        Self {
+            id: id.to_owned(),
+            producer_id: response.producer_id,
+            epoch: response.producer_epoch,
+            sequence: 0,
+        }
     }
 
     pub(crate) fn add_request(&self, topic: &str, partition: i32) -> AddPartitionsToTxnRequest {
@@ -99,17 +104,17 @@ impl Transactional {
     pub(crate) fn verify(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
         let mut request = self.add_request(topic, partition);
         request.transactions[0].verify_only = true;
-        let answer = wire.call(&request, version);
-        answer.results_by_transaction[0].topic_results[0].results_by_partition[0].partition_error_code
+        let response = wire.call(&request, version);
+        response.results_by_transaction[0].topic_results[0].results_by_partition[0].partition_error_code
     }
 
     pub(crate) fn add(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
         let request = self.add_request(topic, partition);
         let add = || {
-            let answer = wire.call(&request, version);
+            let response = wire.call(&request, version);
             let topics = match version {
-                ..=3 => &answer.results_by_topic_v3_and_below,
-                _ => &answer.results_by_transaction[0].topic_results,
+                ..=3 => &response.results_by_topic_v3_and_below,
+                _ => &response.results_by_transaction[0].topic_results,
             };
             (topics[0].results_by_partition[0].partition_error_code, ())
         };
@@ -185,27 +190,27 @@ impl Transactional {
     }
 
     pub(crate) fn end(&mut self, wire: &mut Wire, version: i16, committed: bool) -> i16 {
-        let answer = wire.call(&self.end_request(committed), version);
-        if version >= 5 && answer.error_code == 0 {
-            assert_eq!((answer.producer_id, answer.producer_epoch), (self.producer_id, self.epoch + 1));
-            (self.epoch, self.sequence) = (answer.producer_epoch, 0);
+        let response = wire.call(&self.end_request(committed), version);
+        if version >= 5 && response.error_code == 0 {
+            assert_eq!((response.producer_id, response.producer_epoch), (self.producer_id, self.epoch + 1));
+            (self.epoch, self.sequence) = (response.producer_epoch, 0);
         }
-        answer.error_code
+        response.error_code
     }
 }
 
 /// Fetches with `read_committed`. Returns the non-aborted values, the last stable offset and the high watermark.
 fn committed(wire: &mut Wire, id: Uuid) -> (Vec<String>, i64, i64) {
     let request = FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) };
-    let answer = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
-    let aborted = answer.aborted_transactions.clone().expect("a list");
+    let response = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
+    let aborted = response.aborted_transactions.clone().expect("a list");
     // Drop transaction markers, recognizable by their binary values.
-    let all: Vec<String> = values(&answer).into_iter().filter(|value| !value.contains('\0')).collect();
+    let all: Vec<String> = values(&response).into_iter().filter(|value| !value.contains('\0')).collect();
     // Tests prefix aborted values with "aborted", so filter by prefix instead of by producer ID as a real client would.
     let is_aborted = |value: &String| value.starts_with("aborted");
     assert_eq!(aborted.is_empty(), !all.iter().any(is_aborted), "{aborted:?} {all:?}");
     let kept = all.into_iter().filter(|value| !is_aborted(value)).collect();
-    (kept, answer.last_stable_offset, answer.high_watermark)
+    (kept, response.last_stable_offset, response.high_watermark)
 }
 
 pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
@@ -398,14 +403,14 @@ fn batches_of_one_id_wait_for_its_coordinator_together() {
     let [id, slow] = ["orders", "slow"].map(|topic| create(&mut wire, topic, 1, &[]));
     let [old, mut new] = ["writer"; 2].map(|id| Transactional::begin(&mut wire, id));
     begin_slow_sync(&mut wire, "slow", slow);
-    let asked = [&new, &old, &new].map(|producer| {
+    let requested = [&new, &old, &new].map(|producer| {
         let mut request = produce_to("orders", id, 0, producer.batch(producer.epoch, None, "once"));
         request.transactional_id = Some("writer".into());
         let mut wire = Wire::open(&broker.bootstrap);
         (wire.send(&request, 12), wire)
     });
-    let answers = asked.map(|(sent, mut wire)| wire.receive::<ProduceRequest>(12, sent));
-    assert_eq!(answers.map(|answer| answer.responses[0].partitions[0].error_code), [0, 47, 0]);
+    let responses = requested.map(|(sent, mut wire)| wire.receive::<ProduceRequest>(12, sent));
+    assert_eq!(responses.map(|response| response.responses[0].partitions[0].error_code), [0, 47, 0]);
     assert_eq!(new.end(&mut wire, 5, true), 0);
     assert_eq!(settled(&mut wire, id), ["once"]);
 }
@@ -447,8 +452,8 @@ fn write_marker(
         coordinator_epoch,
         ..Default::default()
     };
-    let answer = wire.call(&WriteTxnMarkersRequest { markers: vec![marker] }, version);
-    answer.markers[0].topics[0].partitions[0].error_code
+    let response = wire.call(&WriteTxnMarkersRequest { markers: vec![marker] }, version);
+    response.markers[0].topics[0].partitions[0].error_code
 }
 
 /// Commits an offset for partition 0 within the transaction. The group ID is the topic name.
@@ -477,12 +482,12 @@ pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) 
         require_stable,
         ..OffsetFetchRequest::default()
     };
-    let (code, answer) = retry_coordinator_errors(|| {
-        let answer = wire.call(&request, 7);
-        (answer.error_code, answer)
+    let (code, response) = retry_coordinator_errors(|| {
+        let response = wire.call(&request, 7);
+        (response.error_code, response)
     });
     assert_eq!(code, 0);
-    let partition = &answer.topics[0].partitions[0];
+    let partition = &response.topics[0].partitions[0];
     (partition.error_code, partition.committed_offset)
 }
 
@@ -567,8 +572,8 @@ pub(crate) fn call_in(wire: &mut Wire, key: i16, version: i16) {
         DescribeTransactionsRequest::KEY => {
             assert_eq!(producer.produce(wire, 12, (&topic, id), "x"), 0);
             let ids = vec![topic.as_str().into(), "no-such-id".into()];
-            let answer = wire.call(&DescribeTransactionsRequest { transactional_ids: ids }, version);
-            let [known, unknown] = &answer.transaction_states[..] else { panic!("{answer:?}") };
+            let response = wire.call(&DescribeTransactionsRequest { transactional_ids: ids }, version);
+            let [known, unknown] = &response.transaction_states[..] else { panic!("{response:?}") };
             assert_eq!((known.error_code, &*known.transaction_state), (0, "Ongoing"));
             assert_eq!((&*known.topics[0].topic, &known.topics[0].partitions[..]), (&*topic, &[0][..]));
             assert_eq!(unknown.error_code, 105);
@@ -579,16 +584,16 @@ pub(crate) fn call_in(wire: &mut Wire, key: i16, version: i16) {
                 producer_id_filters: vec![producer.producer_id],
                 ..ListTransactionsRequest::default()
             };
-            let answer = wire.call(&request, version);
-            assert_eq!(answer.unknown_state_filters, [Str::from("Nonsense")]);
-            let listed: Vec<_> = answer.transaction_states.iter().map(|it| &*it.transactional_id).collect();
+            let response = wire.call(&request, version);
+            assert_eq!(response.unknown_state_filters, [Str::from("Nonsense")]);
+            let listed: Vec<_> = response.transaction_states.iter().map(|it| &*it.transactional_id).collect();
             assert_eq!(listed, [&*topic]);
             let patterns = [(".+", (0, 1)), ("", (0, 1)), (&topic[1..], (0, 0)), ("(", (128, 0))];
             for (pattern, expected) in patterns.into_iter().filter(|_| version >= 2) {
                 let transactional_id_pattern = Some(Str::from(pattern));
-                let answer =
+                let response =
                     wire.call(&ListTransactionsRequest { transactional_id_pattern, ..request.clone() }, 2);
-                assert_eq!((answer.error_code, answer.transaction_states.len()), expected, "{pattern}");
+                assert_eq!((response.error_code, response.transaction_states.len()), expected, "{pattern}");
             }
         }
     }

@@ -181,16 +181,16 @@ fn produce_on_connection(
         }
         let Some(partition) = awaited.pop_front() else { return true };
         let Ok(response) = connection.receive::<ProduceRequest>(VERSION) else { return false };
-        let answer = &response.responses[0].partition_responses[0];
-        assert_eq!(answer.index, queues[partition].partition, "answers out of order");
-        match answer.error_code {
+        let reply = &response.responses[0].partition_responses[0];
+        assert_eq!(reply.index, queues[partition].partition, "answers out of order");
+        match reply.error_code {
             0 => {
                 acks.lock().expect("the acknowledgements").push(Instant::now());
                 let queue = &mut queues[partition];
                 queue.sent -= 1;
                 let batch = queue.in_flight.pop_front().expect("a batch in flight");
                 let mut history = history.lock().expect("the history");
-                for (value, offset) in batch.values.into_iter().zip(answer.base_offset..) {
+                for (value, offset) in batch.values.into_iter().zip(reply.base_offset..) {
                     history.sent(value, Outcome::Acked(offset));
                 }
             }
@@ -211,7 +211,7 @@ fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), ra
     let count = 1 + random.below(8);
     // Occasionally write enough that the broker fsyncs the segments directly instead of also copying the data to the
     // WAL.
-    let most = if random.below(if minutes() > 0 { 100 } else { 6 }) == 0 { 100_000 } else { 300 };
+    let max = if random.below(if minutes() > 0 { 100 } else { 6 }) == 0 { 100_000 } else { 300 };
     let sequence = queue.next as i32;
     let partition = queue.partition;
     let values: Vec<Value> =
@@ -232,7 +232,7 @@ fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), ra
             sequence: sequence + n as i32,
             timestamp: 1_700_000_000_000 + value.number as i64,
             key: None,
-            value: Some(format!("{} {}", value.to_text(), "x".repeat(random.below(most) as usize)).into()),
+            value: Some(format!("{} {}", value.to_text(), "x".repeat(random.below(max) as usize)).into()),
             headers: Default::default(),
         })
         .collect();
@@ -246,8 +246,8 @@ fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), ra
 fn coordinator(brokers: &str, group: &str) -> io::Result<Connection> {
     let mut errors = Vec::new();
     for broker in brokers.split(',') {
-        let Ok(mut asked) = Connection::open(broker) else { continue };
-        match peer::coordinator(&mut asked, group) {
+        let Ok(mut requested) = Connection::open(broker) else { continue };
+        match peer::coordinator(&mut requested, group) {
             Ok(address) => return Connection::open(&address),
             Err(error) => errors.push(format!("{broker}: {error}")),
         }
@@ -266,12 +266,12 @@ pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicB
             stopped.get_or_insert_with(Instant::now);
         }
         let found = coordinator(brokers, group);
-        let mut why = format!("{:?}", found.as_ref().err());
+        let mut reason = format!("{:?}", found.as_ref().err());
         if let Ok(mut connection) = found {
             loop {
-                let answer = peer::committed(&mut connection, group, TOPIC);
-                let Ok((0, committed)) = answer else {
-                    why = format!("it answers {answer:?}");
+                let response = peer::committed(&mut connection, group, TOPIC);
+                let Ok((0, committed)) = response else {
+                    reason = format!("it answers {response:?}");
                     break;
                 };
                 assert!(
@@ -299,7 +299,7 @@ pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicB
         }
         assert!(
             stopped.is_none_or(|at| at.elapsed() < UNREACHABLE),
-            "group {group} has no coordinator: {why}"
+            "group {group} has no coordinator: {reason}"
         );
         thread::sleep(Duration::from_millis(5));
     }

@@ -306,13 +306,13 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         thread::sleep(Duration::from_millis(200));
     }
     cluster.end(0, StopMode::Stopped);
-    let refused = Command::new(earlier)
+    let rejected = Command::new(earlier)
         .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--data-dir"])
         .arg(cluster.folder.path().join("1"))
         .args(cluster.arguments(0))
         .output()
         .expect("the earlier program");
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    assert_eq!(rejected.status.code(), Some(1), "{rejected:?}");
     cluster.start_all(&mut Vec::new);
     assert!(raise().status.success(), "it stays as it is");
 }

@@ -53,10 +53,10 @@ pub(super) fn write(brokers: &str, seed: u64, pause: Duration, stop: &AtomicBool
             connection =
                 peer::leader(brokers, TOPIC, 0).and_then(|leader| peer::Connection::open(&leader)).ok();
         }
-        let answer = connection
+        let response = connection
             .as_mut()
             .map(|connection| peer::produce_within(connection, TOPIC, 0, builder.build().to_bytes(), 2000));
-        match answer {
+        match response {
             Some(Ok((0, base))) => {
                 for (at, key) in (0..).zip(keys) {
                     newest.insert(key, (number, Some(base + at)));

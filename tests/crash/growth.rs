@@ -25,7 +25,7 @@ use crate::support::{
 };
 
 /// The time limit for all replica moves to finish.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Kills, stops, pauses or isolates a random node three times, restoring it shortly after each fault.
 fn inject_faults(
@@ -75,10 +75,7 @@ pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
         if unsettled.is_empty() {
             return;
         }
-        assert!(
-            begun.elapsed() < PATIENCE,
-            "{what}: after {PATIENCE:?} not where they belong: {unsettled:?}"
-        );
+        assert!(begun.elapsed() < TIMEOUT, "{what}: after {TIMEOUT:?} not where they belong: {unsettled:?}");
         thread::sleep(Duration::from_millis(200));
     }
 }
@@ -125,11 +122,7 @@ fn a_cluster_grows_and_shrinks() {
         let begun = Instant::now();
         for mut node in leaving.into_iter().flatten() {
             while node.is_running() {
-                assert!(
-                    begun.elapsed() < PATIENCE,
-                    "a node still leaves after {PATIENCE:?}:\n{}",
-                    node.log()
-                );
+                assert!(begun.elapsed() < TIMEOUT, "a node still leaves after {TIMEOUT:?}:\n{}", node.log());
                 thread::sleep(Duration::from_millis(200));
             }
         }

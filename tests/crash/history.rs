@@ -2,7 +2,7 @@
 //!
 //! A history records every value sent, with its outcome, and every poll. Each value encodes its producer and partition,
 //! so that misrouted records can be detected. The outcome is `Outcome::Acked` only for success with acks=all, and
-//! `Outcome::Refused` for a definite rejection before the append. After anything else, such as a disconnect or timeout,
+//! `Outcome::Rejected` for a definite rejection before the append. After anything else, such as a disconnect or timeout,
 //! the write may or may not have happened.
 //!
 //! `History::check` detects lost, duplicated, moved, reordered and misrouted values, conflicting values at one offset,
@@ -45,7 +45,7 @@ pub(crate) enum Outcome {
     /// Acknowledged with acks=all, at this offset.
     Acked(i64),
     /// The only attempt was rejected before the append.
-    Refused,
+    Rejected,
     /// There was no response, or an indeterminate error.
     Unknown,
 }
@@ -78,7 +78,7 @@ pub(crate) enum Anomaly {
     /// A producer sent the second value after the first, but it appears earlier in the log.
     Reordered(Value, Value),
     /// The value was rejected, but a consumer read it.
-    RefusedRead(Value),
+    RejectedRead(Value),
     /// The value was read from this partition, but was sent to another or never sent.
     Misrouted(Value, i32),
     /// A consumer's offsets repeated or went backwards: (consumer, partition, offset).
@@ -127,7 +127,7 @@ impl History {
                 logs.entry(poll.partition).or_default().entry(*offset).or_default().insert(*value);
                 read.entry(poll.partition).or_default().entry(*value).or_default().insert(*offset);
                 match outcomes.get(value) {
-                    Some(Outcome::Refused) => drop(found.insert(Anomaly::RefusedRead(*value))),
+                    Some(Outcome::Rejected) => drop(found.insert(Anomaly::RejectedRead(*value))),
                     Some(_) if value.partition == poll.partition => {}
                     _ => drop(found.insert(Anomaly::Misrouted(*value, poll.partition))),
                 }
@@ -279,10 +279,10 @@ mod tests {
         reordered.polled(poll(9, &[(3, value(2, 1)), (4, value(2, 0))]));
         assert_eq!(reordered.check(), [Anomaly::Reordered(value(2, 0), value(2, 1))]);
 
-        let mut refused = clean();
-        refused.sent(value(2, 0), Outcome::Refused);
-        refused.polled(poll(9, &[(3, value(2, 0))]));
-        assert_eq!(refused.check(), [Anomaly::RefusedRead(value(2, 0))]);
+        let mut rejected = clean();
+        rejected.sent(value(2, 0), Outcome::Rejected);
+        rejected.polled(poll(9, &[(3, value(2, 0))]));
+        assert_eq!(rejected.check(), [Anomaly::RejectedRead(value(2, 0))]);
 
         let mut stray = clean();
         stray.polled(poll(9, &[(3, value(7, 0))]));
@@ -324,9 +324,9 @@ mod tests {
         );
         finds(&read(&[&[(2, c), (0, a)]]), Anomaly::NonMonotonicPoll(9, 0, 0));
         let mut failed = read(&[]);
-        failed.sent(value(2, 0), Outcome::Refused);
+        failed.sent(value(2, 0), Outcome::Rejected);
         failed.polled(poll(9, &[(5, value(2, 0))]));
-        finds(&failed, Anomaly::RefusedRead(value(2, 0)));
+        finds(&failed, Anomaly::RejectedRead(value(2, 0)));
         let mut two = read(&[&[(0, a)]]);
         two.sent(value(2, 0), Outcome::Acked(0));
         finds(&two, Anomaly::InconsistentOffset(0, 0));

@@ -48,7 +48,7 @@ fn is_delayed(value: u64) -> bool {
 /// One delivery of a record to a consumer.
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
-    asked: Instant,
+    requested: Instant,
     got: Instant,
     /// The consumer held the record at least until this time.
     had_until: Instant,
@@ -104,12 +104,15 @@ impl History {
                 {
                     "came early"
                 }
-                () if pairs.clone().any(|(one, later)| one.accepted.is_some_and(|at| at < later.asked)) => {
+                () if pairs
+                    .clone()
+                    .any(|(one, later)| one.accepted.is_some_and(|at| at < later.requested)) =>
+                {
                     "came after it was accepted"
                 }
                 () if pairs.any(|(one, later)| {
                     later.got < one.had_until.min(later.had_until)
-                        && self.is_one_leader(value, one.asked.min(later.asked), later.got)
+                        && self.is_one_leader(value, one.requested.min(later.requested), later.got)
                 }) =>
                 {
                     "had two owners"
@@ -281,8 +284,8 @@ impl Queue {
     fn read(&self, mut random: Random) {
         let mut silent = None;
         while !self.is_over.load(Relaxed) {
-            let (base, asked) = (&self.bases[random.below(3) as usize], Instant::now());
-            if silent.is_some_and(|(node, until)| node == base && asked < until) {
+            let (base, requested) = (&self.bases[random.below(3) as usize], Instant::now());
+            if silent.is_some_and(|(node, until)| node == base && requested < until) {
                 continue;
             }
             let (status, response) =
@@ -294,9 +297,9 @@ impl Queue {
             let (got, values) = (Instant::now(), values(records));
             sleep(Duration::from_millis(random.below(20)));
             let mut delivery = Delivery {
-                asked,
+                requested,
                 got,
-                had_until: asked + LOCK.mul_f32(0.99),
+                had_until: requested + LOCK.mul_f32(0.99),
                 accepted: None,
                 is_handled: false,
             };
@@ -330,14 +333,14 @@ impl Queue {
         };
         let all = (0..3).map(|partition_index| FetchPartition { partition_index, ..Default::default() });
         for epoch in (0..20).step_by(2).take_while(|_| !self.is_over.load(Relaxed)) {
-            let asked = Instant::now();
-            let answer = wire.try_call(
+            let requested = Instant::now();
+            let response = wire.try_call(
                 &request(epoch, vec![FetchTopic { topic_id, partitions: all.clone().collect() }]),
                 2,
             )?;
             let got = Instant::now();
             let (mut values, mut partitions) = (Vec::new(), Vec::new());
-            for partition in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+            for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
                 values.extend(acquired_values(partition));
                 let accepted = partition.acquired_records.iter().map(|it| AcknowledgementBatch {
                     first_offset: it.first_offset,
@@ -349,19 +352,19 @@ impl Queue {
                 partitions.push(FetchPartition { partition_index, acknowledgement_batches });
             }
             sleep(Duration::from_millis(5 + random.below(20)));
-            let had_until = Instant::now().min(asked + LOCK.mul_f32(0.99));
+            let had_until = Instant::now().min(requested + LOCK.mul_f32(0.99));
             let is_handled = !values.iter().any(|it| is_poison(*it));
             let accepts = ShareFetchRequest {
                 max_records: 0,
                 ..request(epoch + 1, vec![FetchTopic { topic_id, partitions }])
             };
             let is_confirmed = is_handled
-                && wire.try_call(&accepts, 2).is_some_and(|answer| {
-                    let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partitions);
-                    answer.error_code == 0 && partitions.all(|it| it.acknowledge_error_code == 0)
+                && wire.try_call(&accepts, 2).is_some_and(|response| {
+                    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+                    response.error_code == 0 && partitions.all(|it| it.acknowledge_error_code == 0)
                 });
             let delivery =
-                Delivery { asked, got, had_until, accepted: is_confirmed.then(Instant::now), is_handled };
+                Delivery { requested, got, had_until, accepted: is_confirmed.then(Instant::now), is_handled };
             self.note(|history| history.in_sessions += values.len());
             self.delivered(&values, delivery);
             is_confirmed.then_some(())?;
@@ -460,7 +463,7 @@ fn the_checker_of_queues_finds_faults() {
     let begun = Instant::now();
     let at = |seconds: u32| begun + LOCK * seconds;
     let delivery = |from, is_handled: bool| Delivery {
-        asked: at(from),
+        requested: at(from),
         got: at(from),
         had_until: at(from + 2),
         accepted: is_handled.then(|| at(from + 2)),

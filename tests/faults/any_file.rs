@@ -18,7 +18,8 @@ use std::{
 };
 
 use log_store::{
-    LogSlice, RecordBatch, batch::BatchBuilder, batch::compression::Inflater, config::LogConfig, disk::RealDisk,
+    LogSlice, RecordBatch, batch::BatchBuilder, batch::compression::RecordDecompressor, config::LogConfig,
+    disk::RealDisk,
 };
 use replication::{
     Isolation, Node, NodeOptions, Partition, ReplicationError, Waiting,
@@ -287,11 +288,11 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
             while let Some(batch) =
                 RecordBatch::take_first(&mut bytes).map_err(|error| format!("sent: {error}"))?
             {
-                if !batch.crc_holds() {
+                if !batch.is_crc_valid() {
                     return Err("sent: a batch whose checksum does not match".to_owned());
                 }
-                let mut inflater = Inflater::default();
-                for record in batch.records_in(&mut inflater).expect("records") {
+                let mut decompressor = RecordDecompressor::default();
+                for record in batch.records_in(&mut decompressor).expect("records") {
                     let record = record.expect("a record");
                     if record.offset == values.len() as i64 {
                         values.push(
@@ -307,7 +308,7 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
 /// Checks that every online partition has all values in `acknowledged`, then appends to both. Returns the offline
 /// partitions.
 async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec<String>, String> {
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for ((topic, index), values) in acknowledged {
         let name = format!("{topic}-{index}");
         let partition = partition(node, topic, *index).map_err(|error| format!("{name}: {error}"))?;
@@ -317,14 +318,14 @@ async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec
             (Ok(found), Ok(offset)) if found == *values && offset == values.len() as i64 => {
                 values.extend(new);
             }
-            (Err(reason), Err(_)) if !reason.starts_with("sen") => refused.push(format!("{name}: {reason}")),
+            (Err(reason), Err(_)) if !reason.starts_with("sen") => rejected.push(format!("{name}: {reason}")),
             (found, appended) => {
                 let found = found.map(|found| found.len());
                 return Err(format!("{name}: read {found:?} of {}, appended {appended:?}", values.len()));
             }
         }
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 /// Runs a case. Returns its outcome, or a description of the violation.
@@ -360,9 +361,9 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
             ("start refused", vec![error.to_string()])
         }
         Ok(node) => {
-            let refused = verify(&node, &mut acknowledged).await?;
+            let rejected = verify(&node, &mut acknowledged).await?;
             node.shutdown().await;
-            ("partition refused", refused)
+            ("partition refused", rejected)
         }
     };
     if reasons.is_empty() {
@@ -379,12 +380,12 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     // Restore the original file.
     case.image.part(case.path).write(&data);
     let node = start(&data).await.map_err(|error| format!("{outcome}, and for good: {error}"))?;
-    let refused =
+    let rejected =
         verify(&node, &mut acknowledged).await.map_err(|error| format!("{outcome}, then {error}"))?;
     node.shutdown().await;
-    match refused.is_empty() {
+    match rejected.is_empty() {
         true => Ok(outcome),
-        false => Err(format!("{outcome}, and for good: {refused:?}")),
+        false => Err(format!("{outcome}, and for good: {rejected:?}")),
     }
 }
 

@@ -23,13 +23,13 @@ use crate::support::{
 };
 
 /// Starts a node that must be rejected and exit with status 1. Returns its log.
-fn refused(arguments: &[String]) -> String {
+fn rejected(arguments: &[String]) -> String {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match Broker::try_start(&arguments) {
         Ok(broker) => panic!("it was taken:\n{}", broker.log()),
-        Err(refused) => {
-            assert_eq!(refused.code, Some(1), "{}", refused.log);
-            refused.log
+        Err(rejected) => {
+            assert_eq!(rejected.code, Some(1), "{}", rejected.log);
+            rejected.log
         }
     }
 }
@@ -46,16 +46,16 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
 /// Proves: fault D17, fault D18.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_node_on_the_wrong_directory_is_refused() {
+fn a_node_on_the_wrong_directory_is_rejected() {
     let mut cluster = Cluster::start(&mut Vec::new);
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
     cluster.end(2, StopMode::Killed);
 
-    let swapped = refused(&on(&cluster, 2, "1"));
+    let swapped = rejected(&on(&cluster, 2, "1"));
     assert!(swapped.contains("belongs to node 1, this is node 3"), "{swapped}");
     let mut taken = on(&cluster, 2, "taken");
     taken[1] = "2".to_owned();
-    let taken = refused(&taken);
+    let taken = rejected(&taken);
     assert!(taken.contains("node 2 is running at") && taken.contains("--node-id"), "{taken}");
 
     let own = free_addresses(1);
@@ -73,7 +73,7 @@ fn a_node_on_the_wrong_directory_is_refused() {
     drop(Broker::on(&alone, &arguments));
     let mut foreign = on(&cluster, 2, "alone");
     foreign[1] = name("4");
-    let foreign = refused(&foreign);
+    let foreign = rejected(&foreign);
     assert!(foreign.contains("belongs to cluster"), "{foreign}");
 
     cluster.start_all(&mut Vec::new);
@@ -88,7 +88,7 @@ fn a_node_on_the_wrong_directory_is_refused() {
 /// A new node is rejected if it advertises another node's client address, or shares no listener name with the cluster.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_node_that_would_mislead_clients_is_refused() {
+fn a_node_that_would_mislead_clients_is_rejected() {
     let cluster = Cluster::start(&mut Vec::new);
     let taken = format!("--advertise=PLAINTEXT://{}", cluster.bootstrap[0]);
     let named = "--set=listener.security.protocol.map=OWN:PLAINTEXT --set=listeners=OWN://127.0.0.1:0";
@@ -134,11 +134,11 @@ fn settled_leader(brokers: &str) -> String {
     let mut leader = String::new();
     eventually("the preferred replica leads", || {
         leader = peer::leader(brokers, "orders", 0).unwrap_or_default();
-        let asked = peer::Connection::open(&leader)
+        let requested = peer::Connection::open(&leader)
             .and_then(|mut it| it.call(&MetadataRequest::default().with_topics(None), 9));
-        let mut orders = asked
+        let mut orders = requested
             .iter()
-            .flat_map(|answer| &answer.topics)
+            .flat_map(|response| &response.topics)
             .filter(|it| it.name.as_ref().is_some_and(|name| name.as_str() == "orders"));
         orders.any(|it| it.partitions[0].leader_id == it.partitions[0].replica_nodes[0])
             && peer::leader(&leader, "orders", 0).is_ok_and(|named| named == leader)
@@ -542,8 +542,8 @@ fn producers_without_a_quorum_cost_little() {
                 let batch = peer::batch(&["x".repeat(100_000)]);
                 for _ in 0..5 {
                     let begun = Instant::now();
-                    let answer = peer::produce_within(&mut connection, "orders", 0, batch.clone(), 1000);
-                    let (code, _) = answer.expect("an answer");
+                    let response = peer::produce_within(&mut connection, "orders", 0, batch.clone(), 1000);
+                    let (code, _) = response.expect("an answer");
                     assert!([6, 7, 19, 20].contains(&code), "error {code}");
                     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
                 }

@@ -168,9 +168,9 @@ fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>,
     let name = TopicName(StrBytes::from_string(topic.to_owned()));
     let wanted = MetadataRequestTopic::default().with_name(Some(name));
     let request = MetadataRequest::default().with_topics(Some(vec![wanted]));
-    let answer = connect(broker).call(&request, version).expect("an answer");
-    assert_eq!((answer.topics[0].error_code, answer.topics[0].partitions.len()), (0, 1));
-    let partition = &answer.topics[0].partitions[0];
+    let response = connect(broker).call(&request, version).expect("an answer");
+    assert_eq!((response.topics[0].error_code, response.topics[0].partitions.len()), (0, 1));
+    let partition = &response.topics[0].partitions[0];
     let numbers = |ids: &[BrokerId]| ids.iter().map(|id| id.0).collect();
     let replicas: Vec<i32> = numbers(&partition.replica_nodes);
     assert_eq!(replicas, [1], "the preferred leader stays");
@@ -179,7 +179,7 @@ fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>,
 }
 
 /// Starts a broker that must fail with exit status 1. Returns its log.
-fn refused(data: &Path, arguments: &[&str]) -> String {
+fn rejected(data: &Path, arguments: &[&str]) -> String {
     let data = data.to_str().expect("UTF-8");
     match Broker::try_start(&[&["--data-dir", data], arguments, &SMALL_WAL].concat()) {
         Ok(_) => panic!("it started"),
@@ -224,9 +224,9 @@ fn assert_unchanged(folder: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
 fn fetch_both(connection: &mut Connection, topics: [&str; 2]) -> [(i16, usize); 2] {
     let mut request = peer::fetch_request(topics[0], 0, 0, 0);
     request.topics.extend(peer::fetch_request(topics[1], 0, 0, 0).topics);
-    let answer = connection.call(&request, 11).expect("an answer");
+    let response = connection.call(&request, 11).expect("an answer");
     let found = |number: usize| {
-        let data = &answer.responses[number].partitions[0];
+        let data = &response.responses[number].partitions[0];
         let mut bytes = data.records.clone().unwrap_or_default();
         let sets = RecordBatchDecoder::decode_all(&mut bytes).expect("whole batches");
         (data.error_code, sets.iter().map(|set| set.records.len()).sum())
@@ -400,7 +400,7 @@ fn a_partition_without_its_folder_can_be_deleted() {
 /// If the last WAL file is empty or missing after kill -9, startup fails with an error and changes nothing. (The
 /// `any_file` test covers every other file.)
 #[test]
-fn a_lost_file_of_the_write_ahead_log_is_refused() {
+fn a_lost_file_of_the_write_ahead_log_is_rejected() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "acknowledged", 20_000, 1000);
@@ -416,7 +416,7 @@ fn a_lost_file_of_the_write_ahead_log_is_refused() {
             false => fs::remove_file(&last).expect("removing"),
         }
         let before = contents(data.path());
-        let said = refused(data.path(), &[]);
+        let said = rejected(data.path(), &[]);
         assert!(said.contains("write-ahead log") && said.contains("alluvium doctor --data-dir"), "{said}");
         assert_unchanged(data.path(), &before);
     }
@@ -433,17 +433,17 @@ fn foreign_directories_are_not_modified() {
     fs::create_dir(path("pictures")).expect("a folder");
     fs::write(path("pictures/holiday.jpg"), b"sun").expect("writing");
     let before = contents(folder.path());
-    let said = refused(&path("pictures"), &[]);
+    let said = rejected(&path("pictures"), &[]);
     assert!(said.contains("holiday.jpg") && said.contains("empty directory"), "{said}");
     assert_unchanged(folder.path(), &before);
 
     let wal_dir = format!("wal.dir={}", path("wal").display());
     stop(Broker::on(&path("first"), &[&SMALL_WAL[..], &["--set", &wal_dir]].concat()));
     let before = contents(folder.path());
-    let said = refused(&path("second"), &["--set", &wal_dir]);
+    let said = rejected(&path("second"), &["--set", &wal_dir]);
     assert!(said.contains("another data directory"), "{said}");
     assert_unchanged(folder.path(), &before);
-    let said = refused(&path("first"), &[]);
+    let said = rejected(&path("first"), &[]);
     assert!(said.contains("set wal.dir"), "{said}");
     assert_unchanged(folder.path(), &before);
 }
@@ -455,12 +455,12 @@ fn a_data_directory_is_guarded() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "guarded", 10, 10);
-    let said = refused(data.path(), &[]);
+    let said = rejected(data.path(), &[]);
     assert!(said.contains("in use") || said.contains("another process"), "{said}");
     stop(broker);
 
     let before = contents(data.path());
-    let said = refused(data.path(), &["--node-id", "7"]);
+    let said = rejected(data.path(), &["--node-id", "7"]);
     assert!(said.contains('7') && said.contains("node"), "{said}");
     assert_unchanged(data.path(), &before);
 
@@ -481,7 +481,7 @@ fn a_data_directory_is_guarded() {
     ] {
         fs::write(&meta, identity).expect("writing");
         let before = contents(data.path());
-        let said = refused(data.path(), &[]);
+        let said = rejected(data.path(), &[]);
         assert!(words.iter().all(|word| said.contains(word)), "{said}");
         assert_unchanged(data.path(), &before);
     }

@@ -199,7 +199,7 @@ fn only_a_stopped_broker_is_examined() {
     let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
     assert_eq!(code, Some(1));
     assert!(
-        document["errors"][0]["message"].as_str().is_some_and(|why| why.contains("in use")),
+        document["errors"][0]["message"].as_str().is_some_and(|reason| reason.contains("in use")),
         "{document}"
     );
 }
@@ -223,8 +223,12 @@ fn a_topic_survives_corrupt_metadata() {
     bytes[name + 6 + 16 + 7] ^= 2;
     fs::write(&log, bytes).expect("spoiling it");
     let path = data.path().to_str().expect("UTF-8");
-    let refused = Broker::try_start(&["--data-dir", path]).err().expect("it started");
-    assert!(refused.log.contains("metadata") && refused.log.contains("alluvium doctor"), "{}", refused.log);
+    let rejected = Broker::try_start(&["--data-dir", path]).err().expect("it started");
+    assert!(
+        rejected.log.contains("metadata") && rejected.log.contains("alluvium doctor"),
+        "{}",
+        rejected.log
+    );
     let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
     assert_eq!(code, Some(0), "{document}");
     let broker = Broker::on(data.path(), &SMALL);

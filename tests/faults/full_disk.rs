@@ -75,7 +75,7 @@ impl Drop for SmallDisk {
 const TOPIC: &str = "filling";
 
 /// Produces until a batch is rejected. Returns the number of acknowledged values and the error code.
-fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize, i16) {
+fn produce_until_rejected(connection: &mut Connection, mut next: usize) -> (usize, i16) {
     loop {
         let batch = peer::batch(&values(TOPIC, next..next + 1000));
         match peer::produce(connection, TOPIC, 0, batch).expect("an answer") {
@@ -95,7 +95,7 @@ fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize
 /// Proves: R8, fault D04, fault D05, fault O04.
 #[test]
 #[ignore = ".ci/run system"]
-fn a_full_disk_refuses_produce_and_recovers_by_itself() {
+fn a_full_disk_rejects_produce_and_recovers_by_itself() {
     let disk = SmallDisk::mount(160);
     let arguments = ["--set", "wal.file.bytes=4194304", "--set", "offsets.topic.num.partitions=1"];
     let data = disk.path().join("data");
@@ -110,7 +110,7 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
     // Use up most of the disk, as another program might, so that the broker's writes hit its free-space reserve.
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![7; 60 << 20]).expect("the ballast fits");
-    let (acknowledged, code) = produce_until_refused(&mut connection, 0);
+    let (acknowledged, code) = produce_until_rejected(&mut connection, 0);
     assert_eq!(code, 56, "a full disk is KAFKA_STORAGE_ERROR");
     assert!(acknowledged > 0);
     broker.wait_for_log("more bytes are free (lower retention or delete topics)");
@@ -133,7 +133,7 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
     // Now fill the disk completely. The broker must keep running.
     let more = disk.path().join("more");
     disk.fill("more");
-    assert_eq!(produce_until_refused(&mut connection, acknowledged), (acknowledged, 56));
+    assert_eq!(produce_until_rejected(&mut connection, acknowledged), (acknowledged, 56));
     assert_eq!(read(&broker, TOPIC).len(), acknowledged);
     assert_eq!(peer::leader(&broker.bootstrap, TOPIC, 0).expect("Metadata goes on"), broker.bootstrap);
     assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, 99));
@@ -176,8 +176,8 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     for _ in 0..3 {
         // The broker may exit when it can no longer write.
         let Ok(mut connection) = Connection::open(&broker.bootstrap) else { break };
-        let answer = produce(&mut connection);
-        assert!(!matches!(answer, Ok((0, _))), "{answer:?}");
+        let response = produce(&mut connection);
+        assert!(!matches!(response, Ok((0, _))), "{response:?}");
     }
     assert!(broker.log().contains("Read-only file system"), "{}", broker.log());
     broker.kill();
@@ -214,11 +214,11 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
     disk.fill("ballast");
     // KAFKA_STORAGE_ERROR (56), or NOT_LEADER_OR_FOLLOWER (6) if a write hit ENOSPC before the broker checked the free
     // space.
-    assert!(matches!(produce_until_refused(&mut connection, 0).1, 6 | 56));
+    assert!(matches!(produce_until_rejected(&mut connection, 0).1, 6 | 56));
     let names = vec![TopicName(StrBytes::from_static_str("needless"))];
     let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(30_000);
-    let answer = connection.call(&request, 3).expect("an answer");
-    assert_eq!(answer.responses[0].error_code, 0, "{}", broker.log());
+    let response = connection.call(&request, 3).expect("an answer");
+    assert_eq!(response.responses[0].error_code, 0, "{}", broker.log());
     eventually("there is room again", || {
         // The high watermark is -1 while the partition restarts after ENOSPC.
         let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").high_watermark;
@@ -264,7 +264,7 @@ fn recovery_works_on_a_full_disk() {
     disk.fill("ballast");
     let broker = Broker::on(&data, &arguments);
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..20_000));
-    assert_eq!(produce_until_refused(&mut connect(&broker), 20_000), (20_000, 56));
+    assert_eq!(produce_until_rejected(&mut connect(&broker), 20_000), (20_000, 56));
 }
 
 /// On a full disk, coordinators return coordinator error codes, and recover once space is freed.

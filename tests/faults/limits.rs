@@ -21,22 +21,22 @@ fn descriptors_are_reserved_for_the_offsets_topic() {
         let broker = Broker::ephemeral_with_descriptors(descriptors, &[]);
         let mut connection = connect(&broker);
         let mut topics = 0;
-        let refused = loop {
+        let rejected = loop {
             let name = TopicName(StrBytes::from_string(format!("topic-{topics}")));
             let topic = CreatableTopic::default()
                 .with_name(name)
                 .with_num_partitions(partitions)
                 .with_replication_factor(1);
             let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
-            let answer = connection.call(&request, 5).expect("an answer").topics.remove(0);
-            if answer.error_code != 0 {
-                break answer;
+            let response = connection.call(&request, 5).expect("an answer").topics.remove(0);
+            if response.error_code != 0 {
+                break response;
             }
             topics += 1;
         };
         assert!(topics >= 5, "only {topics} topics with {descriptors} descriptors");
-        assert_eq!(refused.error_code, 44, "POLICY_VIOLATION");
-        let words = refused.error_message.expect("words").to_string();
+        assert_eq!(rejected.error_code, 44, "POLICY_VIOLATION");
+        let words = rejected.error_message.expect("words").to_string();
         assert!(words.contains("ulimit -n"), "{words}");
         eventually("the group has a coordinator", || {
             peer::find_coordinator(&mut connection, "first").expect("an answer") == 0

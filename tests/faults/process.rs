@@ -39,8 +39,8 @@ fn a_failed_sync_aborts_the_process() {
     let acknowledged = produce_until_gone(&broker, "synced");
     while let Ok(mut connection) = Connection::open(&broker.bootstrap) {
         let batch = peer::batch(&values("synced", acknowledged..acknowledged + 10));
-        let answer = peer::produce(&mut connection, "synced", 0, batch);
-        assert!(!matches!(answer, Ok((0, _))), "acknowledged after a failed sync: {answer:?}");
+        let response = peer::produce(&mut connection, "synced", 0, batch);
+        assert!(!matches!(response, Ok((0, _))), "acknowledged after a failed sync: {response:?}");
     }
     let status = broker.wait();
     assert_eq!(status.signal(), Some(6), "it aborts: {status}\n{}", broker.log());
@@ -81,7 +81,7 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
         let timeout_ms = if timeouts.is_empty() { 200 } else { 30_000 };
         match peer::produce_within(&mut connection, "slow", 0, batch, timeout_ms).expect("an answer") {
             (0, base) => assert_eq!(base, sent as i64),
-            answer => timeouts.push(answer),
+            response => timeouts.push(response),
         }
         sent += 10;
     }

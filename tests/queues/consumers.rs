@@ -21,12 +21,12 @@ fn joining(group: &str, member: &str) -> Heartbeat {
 /// Sends a heartbeat and updates `member` so that the next one acknowledges the assignment. Returns the assigned
 /// partitions or the error code.
 fn send_heartbeat(wire: &mut Wire, member: &mut Heartbeat) -> Result<Vec<i32>, i16> {
-    let answer = wire.call(member, 1);
-    if answer.error_code != 0 {
-        return Err(answer.error_code);
+    let response = wire.call(member, 1);
+    if response.error_code != 0 {
+        return Err(response.error_code);
     }
     (member.member_epoch, member.topic_partitions) =
-        (answer.member_epoch, answer.assignment.map(|it| it.topic_partitions));
+        (response.member_epoch, response.assignment.map(|it| it.topic_partitions));
     Ok(member
         .topic_partitions
         .iter()
@@ -73,8 +73,8 @@ pub(crate) fn partitions_change_hands(at: &str) {
         member_epoch: first,
         ..Default::default()
     };
-    let answer = wire.call(&short, 1);
-    assert_eq!((answer.error_code, answer.heartbeat_interval_ms, answer.assignment), (0, 5000, None));
+    let response = wire.call(&short, 1);
+    assert_eq!((response.error_code, response.heartbeat_interval_ms, response.assignment), (0, 5000, None));
 
     assert_eq!(send_heartbeat(wire, b), Ok(vec![]));
     let kept = wait_for_assignment(wire, a, 1)[0];

@@ -137,8 +137,8 @@ fn json_keeps_its_text() {
     );
     assert_eq!(each(&read(&broker.http, "")["records"], "value"), json!([text, text]));
     assert_eq!(read(&broker.http, "offset=0:999")["next"], "0:2");
-    let (_, refusal) = ask(&broker.http, POST, json!({"records": vec![0; 250_001]}));
-    assert!(refusal["message"].to_string().contains("at most 250000"), "{refusal}");
+    let (_, rejection) = ask(&broker.http, POST, json!({"records": vec![0; 250_001]}));
+    assert!(rejection["message"].to_string().contains("at most 250000"), "{rejection}");
 }
 
 #[test]
@@ -153,10 +153,10 @@ fn invalid_requests_are_explained_and_change_nothing() {
         (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "timestamp 2200"),
         (json!({"value": "x", "headers": {"alluvium-delay": "soon"}}), 400, "a duration such as"),
     ] {
-        let answer = ask(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
+        let response = ask(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
         assert!(
-            answer.0 == status && answer.1["message"].as_str().is_some_and(|it| it.contains(words)),
-            "{answer:?}"
+            response.0 == status && response.1["message"].as_str().is_some_and(|it| it.contains(words)),
+            "{response:?}"
         );
     }
     for header in
@@ -175,8 +175,8 @@ fn invalid_requests_are_explained_and_change_nothing() {
         ("GET /v1/none", 404),
         ("GET /v1/groups/none", 404),
     ] {
-        let answer = ask(base, line, Value::Null);
-        assert!(answer.0 == status && answer.1["message"].is_string(), "{line}: {answer:?}");
+        let response = ask(base, line, Value::Null);
+        assert!(response.0 == status && response.1["message"].is_string(), "{line}: {response:?}");
     }
     let fuzzed = TestRunner::new(Config { cases: 150, failure_persistence: None, ..Config::default() }).run(&"([-:,.@hT]|[0-9]{1,20}|%2B|%C3%A9){0,7}", |text| {
         prop_assert!([200, 400, 404].contains(&ask(base, &("GET /v1/topics/t/records?offset=".to_owned() + &text), Value::Null).0));
@@ -270,7 +270,7 @@ fn a_port_that_was_asked_for_has_to_be_free() {
     let setting = format!("--set=http.listen={}", taken.local_addr().expect("its address"));
     assert!(
         Broker::try_start(&["--ephemeral", &setting])
-            .is_err_and(|refused| refused.log.contains("(http.listen)"))
+            .is_err_and(|rejected| rejected.log.contains("(http.listen)"))
     );
     assert_eq!(start(&["http.listen="]).http, "");
 }

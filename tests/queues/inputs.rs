@@ -35,15 +35,15 @@ fn http_parses_a_body_or_explains_the_error() {
         ("", r#"{"records": 7}"#, 400, ", expected a list"),
         ("", r#"[{"value":"x","timestamp":2013011510}]"#, 400, "2033-10-15"),
     ] {
-        let answer = post(kind, body);
-        assert!(answer.0 == status && answer.1.to_string().contains(words), "{body}: {answer:?}");
+        let response = post(kind, body);
+        assert!(response.0 == status && response.1.to_string().contains(words), "{body}: {response:?}");
     }
     assert_eq!(
         send(&broker.http, POST, &[("Content-Type", "text/plain"), ("Content-Encoding", "gzip")], b"x").0,
         415
     );
-    let answer = ask(&broker.http, "GET /v1/topics/t/records?limit=many", Value::Null);
-    assert_eq!(answer.1["message"], "limit: expected a whole number");
+    let response = ask(&broker.http, "GET /v1/topics/t/records?limit=many", Value::Null);
+    assert_eq!(response.1["message"], "limit: expected a whole number");
 }
 
 #[test]

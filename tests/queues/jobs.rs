@@ -161,8 +161,8 @@ fn a_receipt_whose_lock_has_ended_fails_alone() {
     let receipts = each(&receive(base, 2), "receipt");
     assert_eq!(settle(base, "reject", json!({"receipts": [receipts[0]]})).0, 200);
     for verb in ["renew", "ack", "ack"] {
-        let (status, answer) = settle(base, verb, json!({"receipts": receipts}));
-        assert_eq!((status, &answer["failed"]), (409, &json!([receipts[0]])), "{verb}");
+        let (status, response) = settle(base, verb, json!({"receipts": receipts}));
+        assert_eq!((status, &response["failed"]), (409, &json!([receipts[0]])), "{verb}");
     }
     let again = ["ack", "renew", "release", "reject"]
         .map(|verb| settle(base, verb, json!({"receipts": [receipts[1]]})).0);

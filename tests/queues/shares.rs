@@ -58,9 +58,9 @@ fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
     Member::join(at, name)
 }
 
-fn acquired(answer: &ShareFetchResponse) -> Acquired {
-    assert_eq!(answer.error_code, 0);
-    let ranges = answer.responses.iter().flat_map(|it| &it.partitions).flat_map(|it| &it.acquired_records);
+fn acquired(response: &ShareFetchResponse) -> Acquired {
+    assert_eq!(response.error_code, 0);
+    let ranges = response.responses.iter().flat_map(|it| &it.partitions).flat_map(|it| &it.acquired_records);
     ranges.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
 }
 
@@ -68,10 +68,10 @@ impl Member {
     fn join(at: &str, group: &str) -> Self {
         let (mut wire, mut heartbeat) = (Wire::open(at), joining(group));
         let topic_id = wait_for(|| {
-            let answer = wire.call(&heartbeat, 1);
-            assert_eq!((answer.error_code, answer.heartbeat_interval_ms), (0, 5000));
-            heartbeat.member_epoch = answer.member_epoch;
-            Some(answer.assignment?.topic_partitions.first()?.topic_id)
+            let response = wire.call(&heartbeat, 1);
+            assert_eq!((response.error_code, response.heartbeat_interval_ms), (0, 5000));
+            heartbeat.member_epoch = response.member_epoch;
+            Some(response.assignment?.topic_partitions.first()?.topic_id)
         });
         Self { wire, heartbeat, topic_id, epoch: 0 }
     }
@@ -129,8 +129,8 @@ impl Member {
             topics,
             is_renew_ack
         });
-        let answer = self.wire.call(&request, 1 + i16::from(is_renew_ack));
-        answer.responses.first().map_or(answer.error_code, |topic| topic.partitions[0].error_code)
+        let response = self.wire.call(&request, 1 + i16::from(is_renew_ack));
+        response.responses.first().map_or(response.error_code, |topic| topic.partitions[0].error_code)
     }
 }
 
@@ -200,9 +200,12 @@ pub(crate) fn sessions(at: &str) {
     assert_eq!(Member::join(at, "sessions").take(9, 0), [(2, 2, 3)]);
     b.topic_id = Uuid::new_v4();
     let unknown = b.next(9, &[]);
-    let answer = b.wire.call(&unknown, 1);
+    let response = b.wire.call(&unknown, 1);
     // Kafka 4.3.1 fails the whole request with UNKNOWN_SERVER_ERROR.
-    assert!(answer.error_code == -1 || answer.responses[0].partitions[0].error_code == 100, "{answer:?}");
+    assert!(
+        response.error_code == -1 || response.responses[0].partitions[0].error_code == 100,
+        "{response:?}"
+    );
 }
 
 pub(crate) fn acknowledgements(at: &str) {
@@ -276,14 +279,14 @@ pub(crate) fn administration(at: &str) {
     stands("admin,0,0,5");
     let forget = |wire: &mut Wire, group: &str| {
         let topics = vec![make!(delete_share_group_offsets::RequestTopic { topic_name: "admin".into() })];
-        let answer = wire.call(
+        let response = wire.call(
             &make!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest {
                 group_id: group.into(),
                 topics
             }),
             0,
         );
-        answer.responses.first().map_or(answer.error_code, |topic| topic.error_code)
+        response.responses.first().map_or(response.error_code, |topic| topic.error_code)
     };
     let delete = make!(delete_groups::DeleteGroupsRequest { groups_names: vec!["admin".into()] });
     assert_eq!(
@@ -314,9 +317,9 @@ fn sessions_and_bytes_are_limited() {
     let at = &broker.bootstrap;
     let (mut a, mut b) = (begin(at, "few", &[9, 9]), Member::join(at, "few"));
     run_ok(at, "quota set --for-client * consumer_byte_rate=10", "");
-    let (first, refused) = (a.next(1, &[]), b.next(1, &[]));
+    let (first, rejected) = (a.next(1, &[]), b.next(1, &[]));
     assert!(a.wire.call(&first, 1).throttle_time_ms > 0);
-    assert_eq!(b.wire.call(&refused, 1).error_code, 133);
+    assert_eq!(b.wire.call(&rejected, 1).error_code, 133);
     let throttled = Wire::open(at).call(&a.next(9, &[]), 1);
     assert!(throttled.throttle_time_ms > 0 && acquired(&throttled).is_empty());
 }
@@ -392,9 +395,9 @@ fn other_nodes_name_the_leader() {
     for at in cluster.bootstrap.iter().filter(|at| **at != leader) {
         let mut member = Member { wire: Wire::open(at), heartbeat: joining("led"), topic_id, epoch: 0 };
         let request = member.next(1, &[]);
-        let answer =
+        let response =
             wait_for(|| Some(member.wire.call(&request, 1)).filter(|it| !it.node_endpoints.is_empty()));
-        let (partition, named) = (&answer.responses[0].partitions[0], &answer.node_endpoints[0]);
+        let (partition, named) = (&response.responses[0].partitions[0], &response.node_endpoints[0]);
         assert_eq!((partition.error_code, partition.current_leader.leader_id), (6, named.node_id));
         assert_eq!(format!("{}:{}", named.host, named.port), leader);
     }

@@ -111,8 +111,8 @@ fn quotas(wire: &mut Wire) {
             entity: parts.collect(),
             ops: vec![make!(alter_client_quotas::OpData { key: key.into(), value })]
         })];
-        let answer = wire.call(&make!(alter_client_quotas::AlterClientQuotasRequest { entries }), 1);
-        assert_eq!(answer.entries[0].error_code, code, "{entity} {key}={value}");
+        let response = wire.call(&make!(alter_client_quotas::AlterClientQuotasRequest { entries }), 1);
+        assert_eq!(response.entries[0].error_code, code, "{entity} {key}={value}");
     }
     for (kind, match_type, strict, count) in [
         ("ip", 2, true, 1),

@@ -84,8 +84,8 @@ impl Principal {
 }
 
 /// The numeric values of all fields whose names end with `end`, parsed from a response's debug output.
-fn fields<'a>(answer: &'a str, end: &'a str) -> impl Iterator<Item = i64> + 'a {
-    answer
+fn fields<'a>(response: &'a str, end: &'a str) -> impl Iterator<Item = i64> + 'a {
+    response
         .split(end)
         .skip(1)
         .filter_map(|rest| rest.strip_prefix(": ")?.split([',', ' ']).next()?.parse().ok())
@@ -96,7 +96,7 @@ struct Survey {
     who: Principal,
     wire: Wire,
     is_ours: bool,
-    asked: BTreeSet<(i16, i16)>,
+    requested: BTreeSet<(i16, i16)>,
     /// One example failure per failed check, keyed by source line.
     wrong: BTreeMap<u32, String>,
     operations: BTreeSet<String>,
@@ -118,18 +118,18 @@ impl Survey {
             _ => 0,
         };
         for version in (api.served_from..=api.max).filter(|version| versions.contains(version)) {
-            self.asked.insert((api.key, version));
+            self.requested.insert((api.key, version));
             if version >= oldest || self.is_ours {
-                let answer = format!(
+                let response = format!(
                     "{:?}",
                     self.wire.try_call(request, version).unwrap_or_else(|| panic!("{} {version}", api.name))
                 );
-                let bits = fields(&answer, "authorized_operations").filter(|bits| *bits >= 0);
+                let bits = fields(&response, "authorized_operations").filter(|bits| *bits >= 0);
                 self.operations.extend(bits.map(|bits| format!("{:?} {} {bits:b}", self.who, api.name)));
-                if !holds(&answer) {
+                if !holds(&response) {
                     self.wrong.insert(
                         std::panic::Location::caller().line(),
-                        format!("{:?} v{version} {answer:.600}", self.who),
+                        format!("{:?} v{version} {response:.600}", self.who),
                     );
                 }
             }
@@ -144,8 +144,8 @@ impl Survey {
         request: &R,
         code: Option<i64>,
     ) {
-        self.expect(versions, request, |answer| {
-            let codes = fields(answer, " error_code").chain(fields(answer, "partition_error_code"));
+        self.expect(versions, request, |response| {
+            let codes = fields(response, " error_code").chain(fields(response, "partition_error_code"));
             codes.filter(|code| [29, 30, 31, 53].contains(code)).collect::<BTreeSet<_>>().into_iter().eq(code)
         });
     }
@@ -170,7 +170,7 @@ impl Survey {
         text: &str,
         may: bool,
     ) {
-        self.expect(versions, request, |answer| answer.contains(text) == may);
+        self.expect(versions, request, |response| response.contains(text) == may);
     }
 
     fn records(&mut self, id: Uuid) {
@@ -640,9 +640,15 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
         eventually("there is a share group", || admin.call(&beat, 1).error_code == 0);
     }
     let is_ours = admin.call(&make!(api_versions::ApiVersionsRequest {}), 0).api_keys.len() == APIS.len();
-    let (asked, wrong, operations) = Default::default();
-    let mut survey =
-        Survey { who: Principal::Super, wire: endpoints.connect_as("u0"), is_ours, asked, wrong, operations };
+    let (requested, wrong, operations) = Default::default();
+    let mut survey = Survey {
+        who: Principal::Super,
+        wire: endpoints.connect_as("u0"),
+        is_ours,
+        requested,
+        wrong,
+        operations,
+    };
     for (user, who) in principals {
         (survey.who, survey.wire) = (who, endpoints.connect_as(&user));
         survey.records(id);
@@ -655,7 +661,7 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     assert!(survey.wrong.is_empty(), "ours: {is_ours}, by line: {:#?}", survey.wrong);
     for api in APIS {
         assert!(
-            (api.served_from..=api.max).all(|version| survey.asked.contains(&(api.key, version))),
+            (api.served_from..=api.max).all(|version| survey.requested.contains(&(api.key, version))),
             "{} is left out",
             api.name
         );
@@ -694,8 +700,8 @@ fn acls_apply_per_item_and_to_pending_fetches() {
     let sent = user.send(&waiting, 13);
     admin.call(&make!(delete_acls::DeleteAclsRequest { filters: vec![acls_of("u1")] }), 3);
     admin.call(&produce(made[0].topic_id, 0, BatchBuilder::default(), 1), 13);
-    let answer = user.receive::<alluvium::protocol::messages::fetch::FetchRequest>(13, sent);
-    let partition = &answer.responses[0].partitions[0];
+    let response = user.receive::<alluvium::protocol::messages::fetch::FetchRequest>(13, sent);
+    let partition = &response.responses[0].partitions[0];
     assert_eq!((partition.error_code, partition.records.len()), (29, 0));
 }
 

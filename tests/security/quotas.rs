@@ -19,11 +19,11 @@ fn bytes_are_limited() {
     let id = other.call(&create("t", 1), 7).topics[0].topic_id;
     let write = produce(id, 0, BatchBuilder::default(), 11_000);
     let begun = Instant::now();
-    let answer = limited.call(&write, 13);
+    let response = limited.call(&write, 13);
     // The first 10 s of quota is a free burst. The excess costs 1 s, plus 1 ms per byte of headers.
-    assert!((1_000..1_200).contains(&answer.throttle_time_ms), "{answer:?}");
+    assert!((1_000..1_200).contains(&response.throttle_time_ms), "{response:?}");
     assert_eq!(
-        (answer.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),
+        (response.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),
         (0, 0)
     );
     let mut read = fetch("t", id);
@@ -65,8 +65,11 @@ fn partitions_time_and_connections_are_limited() {
     let (broker, endpoints) = start(&[]);
     run_ok(&endpoints.open, "quota set --for-client maker controller_mutation_rate=0.001");
     for (topic, version, code) in [("first", 7, 0), ("refused", 6, 89), ("delayed", 5, 0)] {
-        let answer = Wire::open_as(&endpoints.open, "maker").call(&create(topic, 2), version);
-        assert!(answer.topics[0].error_code == code && answer.throttle_time_ms > 1_000_000, "{answer:?}");
+        let response = Wire::open_as(&endpoints.open, "maker").call(&create(topic, 2), version);
+        assert!(
+            response.topics[0].error_code == code && response.throttle_time_ms > 1_000_000,
+            "{response:?}"
+        );
     }
     run_ok(&endpoints.open, "quota set --for-client busy request_percentage=0.0001");
     let mut busy = Wire::open_as(&endpoints.open, "busy");

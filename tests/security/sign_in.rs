@@ -106,9 +106,9 @@ fn password_changes_and_user_deletion() {
     assert!(super::run(&endpoints.open, "user create ann --replace", "\u{feff}new\r\n").success);
     let [wrong, unknown] = ["ann", "nobody"].map(|user| {
         let begun = Instant::now();
-        let answer = sign_in(&mut Wire::open(&endpoints.guarded), user, PASSWORD);
+        let response = sign_in(&mut Wire::open(&endpoints.guarded), user, PASSWORD);
         assert!(begun.elapsed() >= Duration::from_millis(100));
-        answer
+        response
     });
     assert_eq!((wrong.error_code, wrong), (58, unknown));
     broker.wait_for_log("wrong password of 'ann'");

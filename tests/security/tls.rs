@@ -105,7 +105,7 @@ fn clients_authenticate_with_certificates() {
     }
     run_ok(at, &format!("topic create orders {}", showing("client")));
 
-    assert!(!try_http_get(&broker.admin, "/livez").is_ok_and(|answer| answer.contains("200")));
+    assert!(!try_http_get(&broker.admin, "/livez").is_ok_and(|response| response.contains("200")));
     for (settings, is_served) in [(showing("client"), true), (ca.clone(), false)] {
         let file = format!("{certs}/{is_served}");
         run_ok(at, &format!("bundle -f {file} --admin https://{} {settings}", broker.admin));

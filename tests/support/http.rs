@@ -23,10 +23,10 @@ pub(crate) fn send_within(
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let agent = Agent::config_builder().proxy(None).http_status_as_error(false);
     let agent = agent.timeout_global(Some(timeout)).build().new_agent();
-    let answer = agent
+    let response = agent
         .run(request.body(body).expect("a request"))
         .and_then(|mut it| Ok((it.status().as_u16(), it.body_mut().read_to_vec()?)));
-    answer.map_or_else(
+    response.map_or_else(
         |error| (0, error.to_string().into()),
         |(status, body)| (status, serde_json::from_slice(&body).unwrap_or_default()),
     )
@@ -40,9 +40,9 @@ pub(crate) fn ask(base: &str, line: &str, body: Value) -> (u16, Value) {
 /// Sends a request, asserts a 2xx status, and returns the response body.
 #[track_caller]
 pub(crate) fn ok(base: &str, line: &str, body: Value) -> Value {
-    let (status, answer) = ask(base, line, body);
-    assert!((200..300).contains(&status), "{line}: {status} {answer}");
-    answer
+    let (status, response) = ask(base, line, body);
+    assert!((200..300).contains(&status), "{line}: {status} {response}");
+    response
 }
 
 /// Extracts `field` from each element of a JSON array.

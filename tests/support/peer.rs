@@ -170,8 +170,8 @@ pub(crate) fn produce_within(
     timeout_ms: i32,
 ) -> io::Result<(i16, i64)> {
     let response = connection.call(&produce_request(topic, partition, batch, timeout_ms), 9)?;
-    let answer = &response.responses[0].partition_responses[0];
-    Ok((answer.error_code, answer.base_offset))
+    let reply = &response.responses[0].partition_responses[0];
+    Ok((reply.error_code, reply.base_offset))
 }
 
 /// The request for one batch with acks=all.
@@ -251,8 +251,8 @@ pub(crate) fn end_offset(connection: &mut Connection, topic: &str) -> io::Result
     let wanted = ListOffsetsPartition::default().with_timestamp(-1).with_current_leader_epoch(-1);
     let topics = vec![ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted])];
     let request = ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(topics);
-    let answer = &connection.call(&request, 5)?.topics[0].partitions[0];
-    Ok((answer.error_code, answer.offset))
+    let response = &connection.call(&request, 5)?.topics[0].partitions[0];
+    Ok((response.error_code, response.offset))
 }
 
 /// The address of a group's coordinator.

@@ -19,7 +19,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use log_store::{Marker, RecordBatch, batch::compression::Inflater, batch::record::Record};
+use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, batch::record::Record};
 use serde_json::Value;
 
 use crate::support::{
@@ -87,8 +87,9 @@ fn digests(
                 next = next.max(batch.next_offset());
                 continue;
             }
-            let (mut inflater, of_append) = (Inflater::default(), batch.header().is_log_append_time());
-            for record in batch.records_in(&mut inflater).expect("a codec") {
+            let (mut decompressor, of_append) =
+                (RecordDecompressor::default(), batch.header().is_log_append_time());
+            for record in batch.records_in(&mut decompressor).expect("a codec") {
                 let record = record.expect("a whole record");
                 if record.offset >= next {
                     text.push_str(&digest(&record, of_append));
@@ -162,8 +163,8 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
         let request = OffsetFetchRequest::default().with_group_id(GroupId(text(group))).with_topics(None);
         let begun = Instant::now();
         let response = loop {
-            let asked = FindCoordinatorRequest::default().with_key(text(group));
-            let coordinator = connection.call(&asked, 3).expect("an answer");
+            let requested = FindCoordinatorRequest::default().with_key(text(group));
+            let coordinator = connection.call(&requested, 3).expect("an answer");
             if coordinator.error_code == 0 {
                 let address = format!("{}:{}", coordinator.host.as_str(), coordinator.port);
                 let mut connection = Connection::open(&address).expect("connecting");
@@ -200,8 +201,8 @@ fn resend(broker: &Broker, producer: &Value) {
     let topic = producer["topic"].as_str().expect("a topic");
     let partition = i32::try_from(producer["partition"].as_i64().expect("a partition")).expect("a small one");
     let mut connection = Connection::open(&broker.bootstrap).expect("connecting");
-    let answer = peer::produce(&mut connection, topic, partition, batch).expect("an answer");
-    assert_eq!(answer, (0, producer["offset"].as_i64().expect("an offset")));
+    let response = peer::produce(&mut connection, topic, partition, batch).expect("an answer");
+    assert_eq!(response, (0, producer["offset"].as_i64().expect("an offset")));
 }
 
 /// Unpacks a fixture into a temporary directory. Also returns its expected contents.

@@ -86,13 +86,13 @@ impl Client {
             configs: configs.collect(),
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only };
-        let answers = self.request_admin(&request).await?.responses;
-        match answers.iter().find(|answer| answer.error_code != 0) {
-            Some(refused) => {
+        let responses = self.request_admin(&request).await?.responses;
+        match responses.iter().find(|response| response.error_code != 0) {
+            Some(rejected) => {
                 let item = broker.map_or("all brokers".to_owned(), |broker| format!("broker {broker}"));
-                let message = refused.error_message.as_deref();
+                let message = rejected.error_message.as_deref();
                 Err(kafka_failure(
-                    refused.error_code,
+                    rejected.error_code,
                     &item,
                     &format!("nothing was changed on {item}"),
                     message,
@@ -118,8 +118,8 @@ impl Client {
         let timeout_ms = millis(ADMIN_TIMEOUT);
         let request =
             AlterPartitionReassignmentsRequest { timeout_ms, topics, pinning, ..Default::default() };
-        let answer = self.request_admin(&request).await?;
-        let partitions = answer.responses.into_iter().flat_map(|topic| topic.partitions);
+        let response = self.request_admin(&request).await?;
+        let partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
         let outcomes = partitions.map(|partition| {
             let message = partition.error_message.map(|message| message.to_string());
             (partition.partition_index, partition.error_code, message)
@@ -129,9 +129,9 @@ impl Client {
 
     /// Total size in bytes of the replicas on a broker; `None` if the broker does not respond.
     pub async fn disk_usage_of(&self, broker: i32) -> Option<i64> {
-        let answer =
+        let response =
             self.node(broker).await.ok()?.request(&DescribeLogDirsRequest { topics: None }).await.ok()?;
-        let topics = answer.results.into_iter().flat_map(|directory| directory.topics);
+        let topics = response.results.into_iter().flat_map(|directory| directory.topics);
         Some(topics.flat_map(|topic| topic.partitions).map(|partition| partition.partition_size).sum())
     }
 
@@ -150,12 +150,17 @@ impl Client {
             FeatureUpdate { feature: Str::from(feature), max_version_level: level, ..Default::default() };
         let request =
             UpdateFeaturesRequest { feature_updates: vec![update], validate_only, ..Default::default() };
-        let answer = self.request_admin(&request).await?;
-        let code = answer.error_code;
-        let refused = || {
-            kafka_failure(code, feature, "the feature level was not changed", answer.error_message.as_deref())
+        let response = self.request_admin(&request).await?;
+        let code = response.error_code;
+        let rejected = || {
+            kafka_failure(
+                code,
+                feature,
+                "the feature level was not changed",
+                response.error_message.as_deref(),
+            )
         };
-        if code == 0 { Ok(()) } else { Err(refused()) }
+        if code == 0 { Ok(()) } else { Err(rejected()) }
     }
 
     /// Fetches broker states and cluster health. Returns `None` from Apache Kafka or an older Alluvium version, which
@@ -180,10 +185,13 @@ impl Client {
         const TOPIC: &str = "__cluster_metadata";
         let partitions = vec![PartitionRequest { partition_index: 0 }];
         let topics = vec![TopicRequest { topic_name: Str::from_static(TOPIC), partitions }];
-        let answer = self.request_admin(&DescribeQuorumRequest { topics }).await?;
-        let partition = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
-        let code =
-            if answer.error_code != 0 { answer.error_code } else { ErrorCode::NotLeaderOrFollower.number() };
+        let response = self.request_admin(&DescribeQuorumRequest { topics }).await?;
+        let partition = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
+        let code = if response.error_code != 0 {
+            response.error_code
+        } else {
+            ErrorCode::NotLeaderOrFollower.number()
+        };
         partition.ok_or_else(|| kafka_failure(code, TOPIC, "the metadata quorum has no leader", None))
     }
 }

@@ -96,7 +96,7 @@ pub enum ConnectionError {
     Unreachable { address: String, reason: String },
     /// Authentication failed or the TLS files are unreadable, so trying another broker would not help.
     #[error("{0}")]
-    Refused(Box<Failure>),
+    Rejected(Box<Failure>),
     #[error("{address} closed the connection")]
     Closed { address: String },
     #[error("{address} did not respond to {api} within {} ms", limit.as_millis())]
@@ -118,7 +118,7 @@ impl ConnectionError {
                 Failure::local(Exit::Unreachable, "BROKER_UNREACHABLE", address, message)
                     .hint("is the broker running there? specify another with -B HOST:PORT")
             }
-Self::Refused(failure) => *failure,
+Self::Rejected(failure) => *failure,
 Self::Closed { address } => {
                 Failure::local(Exit::Unreachable, "CONNECTION_CLOSED", address, message)
                     .hint("is this a Kafka port? does it need -X ca=FILE or -X user=NAME? the broker's log shows why it closed the connection")
@@ -174,7 +174,7 @@ pub struct Pending<R> {
     address: String,
     api: &'static str,
     version: i16,
-    answer: oneshot::Receiver<Bytes>,
+    response: oneshot::Receiver<Bytes>,
     request: PhantomData<fn() -> R>,
 }
 
@@ -182,7 +182,7 @@ impl<R: Request> Pending<R> {
     /// Waits up to `limit` for the response, and decodes it.
     pub async fn within(self, limit: Duration) -> Result<R::Response, ConnectionError> {
         let address = self.address;
-        let frame = match tokio::time::timeout(limit, self.answer).await {
+        let frame = match tokio::time::timeout(limit, self.response).await {
             Ok(Ok(frame)) => frame,
             Ok(Err(_)) => return Err(ConnectionError::Closed { address }),
             Err(_) => return Err(ConnectionError::TimedOut { address, api: self.api, limit }),
@@ -241,7 +241,7 @@ impl Connection {
             Some(tls) => {
                 let tls = tls
                     .load()
-                    .map_err(|why| ConnectionError::Refused(Box::new(Failure::usage("-X", why))))?;
+                    .map_err(|cause| ConnectionError::Rejected(Box::new(Failure::usage("-X", cause))))?;
                 let stream = match tokio::time::timeout(timeout, tls::call(tls, stream, address)).await {
                     Ok(stream) => stream.map_err(unreachable)?,
                     Err(_) => return Err(unreachable("the TLS handshake timed out".to_owned())),
@@ -307,16 +307,16 @@ impl Connection {
 
     async fn negotiate_versions(&mut self) -> Result<(), ConnectionError> {
         let request = versions_request();
-        let mut answer = self.submit_at(&request, 3).within(self.timeout).await;
+        let mut reply = self.submit_at(&request, 3).within(self.timeout).await;
         // A broker without ApiVersions v3 responds in v0, which may fail to decode as v3.
-        let is_of_version_0 = match &answer {
+        let is_of_version_0 = match &reply {
             Ok(response) => response.error_code != 0,
             Err(error) => matches!(error, ConnectionError::Malformed { .. }),
         };
         if is_of_version_0 {
-            answer = self.submit_at(&request, 0).within(self.timeout).await;
+            reply = self.submit_at(&request, 0).within(self.timeout).await;
         }
-        self.offered = answer?.api_keys;
+        self.offered = reply?.api_keys;
         self.versions =
             self.offered.iter().map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
         Ok(())
@@ -389,7 +389,7 @@ impl Connection {
 
     fn submit_at<R: Request>(&self, request: &R, version: i16) -> Pending<R> {
         let correlation = self.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         lock(&self.waiting).insert(correlation, sender);
         let frame = encode_request(request, version, correlation, &self.client_id);
         let sent = self.outgoing.send(Outgoing { frame, written: None });
@@ -400,7 +400,7 @@ impl Connection {
             address: self.address.clone(),
             api: client_api(R::KEY).0,
             version,
-            answer,
+            response,
             request: PhantomData,
         }
     }
@@ -427,7 +427,7 @@ fn serve(
     queue: mpsc::UnboundedReceiver<Outgoing>,
     (waiting, closed): (Waiting, Arc<AtomicBool>),
 ) -> [JoinHandle<()>; 2] {
-    let reader = read_answers(read, Arc::clone(&waiting), Arc::clone(&closed));
+    let reader = read_responses(read, Arc::clone(&waiting), Arc::clone(&closed));
     [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed))]
 }
 
@@ -458,7 +458,7 @@ async fn write_requests(
     close(&waiting, &closed);
 }
 
-async fn read_answers(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
+async fn read_responses(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
     // Pending requests fail the same way on a read error as on EOF.
     let _ = read_frames(&mut stream, &waiting).await;
     close(&waiting, &closed);
@@ -503,7 +503,7 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
 
 /// Builds a `Failure`, with a message and a hint, from a Kafka error code.
 pub fn kafka_failure(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
-    let why = match (message, ErrorCode::from_number(code)) {
+    let reason = match (message, ErrorCode::from_number(code)) {
         (Some(message), _) if !message.is_empty() => message.to_owned(),
         (_, Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)) => {
             "no such topic or partition".to_owned()
@@ -514,7 +514,7 @@ pub fn kafka_failure(code: i16, item: &str, what: &str, message: Option<&str>) -
         (_, Some(ErrorCode::GroupIdNotFound)) => "no such group".to_owned(),
         _ => error_name(code).to_lowercase().replace('_', " "),
     };
-    let failure = Failure::kafka(code, item, format!("{what}: {why}"));
+    let failure = Failure::kafka(code, item, format!("{what}: {reason}"));
     match ErrorCode::from_number(code) {
         Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId) => {
             failure.hint("alluvium topic list")

@@ -62,7 +62,7 @@ pub struct Fetched {
 }
 
 /// How long to retry fetches while no broker responds.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long brokers may be unreachable, or a partition leaderless, before a warning is printed.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 /// Retry interval for a leaderless partition.
@@ -166,7 +166,7 @@ impl Fetcher {
                     None => failure.exit() == Exit::Unreachable,
                 };
                 let outage = lock(&shared.last_response).elapsed();
-                if !should_retry || outage >= PATIENCE {
+                if !should_retry || outage >= TIMEOUT {
                     // the receiver may have been dropped
                     let _ = sender.send(Err(failure)).await;
                     return;
@@ -176,7 +176,7 @@ impl Fetcher {
                     && outage >= WARN_AFTER
                     && !std::mem::replace(&mut outage_warned, true)
                 {
-                    let left = (PATIENCE - outage).as_secs();
+                    let left = (TIMEOUT - outage).as_secs();
                     (client.options.warn)(format!(
                         "nothing can be read ({}); retrying for {left} s",
                         failure.message
@@ -240,7 +240,7 @@ fn mark_offline(
     }
     // Give up at once on KAFKA_STORAGE_ERROR (56): unlike a missing leader, a failed disk does not recover by itself.
     let gives_up = !entry.given_up
-        && (failure.error_code() == Some(ErrorCode::KafkaStorageError) || now - entry.since >= PATIENCE);
+        && (failure.error_code() == Some(ErrorCode::KafkaStorageError) || now - entry.since >= TIMEOUT);
     entry.given_up |= gives_up;
     if !entry.given_up && now - entry.since >= WARN_AFTER && !std::mem::replace(&mut entry.warned, true) {
         (client.options.warn)(format!(
@@ -437,31 +437,31 @@ async fn fetch_from_leader(
 fn take(
     partition: TopicPartition,
     position: i64,
-    answer: PartitionRecords,
+    response: PartitionRecords,
     options: FetchOptions,
 ) -> Result<Fetched, Failure> {
     let item = partition.to_string();
-    if answer.error_code != 0 {
+    if response.error_code != 0 {
         let failure =
-            kafka_failure(answer.error_code, &item, &format!("fetch of {item} at offset {position}"), None);
-        return Err(match ErrorCode::from_number(answer.error_code) {
+            kafka_failure(response.error_code, &item, &format!("fetch of {item} at offset {position}"), None);
+        return Err(match ErrorCode::from_number(response.error_code) {
             Some(ErrorCode::OffsetOutOfRange) => {
                 failure.hint(format!("alluvium topic offsets {}", partition.topic))
             }
             _ => failure,
         });
     }
-    let damaged = |why: String| {
+    let damaged = |reason: String| {
         Failure::local(
             Exit::Failed,
             "DAMAGED_RECORDS",
             &item,
-            format!("records of {item} after offset {position}: {why}"),
+            format!("records of {item} after offset {position}: {reason}"),
         )
     };
-    let bytes = answer.records.into_bytes();
+    let bytes = response.records.into_bytes();
     let aborted =
-        answer.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+        response.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let mut fetched = Fetched {
         partition,
         records: Vec::new(),

@@ -194,10 +194,10 @@ impl Client {
             groups: vec![RequestGroup { group_id: group.into(), topics: None }],
             with_counts,
         };
-        let answer = self
+        let response = self
             .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
             .await?;
-        let all = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| {
+        let all = response.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| {
             topic.partitions.iter().map(|it| {
                 (
                     TopicPartition { topic: (*topic.topic_name).into(), partition: it.partition_index },
@@ -215,7 +215,7 @@ impl Client {
             .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
             .await
         {
-            Ok(mut answer) => Ok(answer.groups.pop()),
+            Ok(mut response) => Ok(response.groups.pop()),
             Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
             Err(_) => Ok(None),
         }

@@ -108,7 +108,7 @@ impl Client {
         for address in &candidates {
             match self.open(address, share).await {
                 Ok(connection) => return Ok(connection),
-                Err(ConnectionError::Refused(failure)) => return Err(*failure),
+                Err(ConnectionError::Rejected(failure)) => return Err(*failure),
                 Err(error) => last = Some(error),
             }
         }
@@ -144,12 +144,12 @@ impl Client {
     /// Builds the error for an unreachable broker. If other brokers are reachable, the error points to the advertised
     /// address as the likely cause.
     fn unreachable(&self, address: &str, error: ConnectionError) -> Failure {
-        let others_answer = lock(&self.connections)
+        let others_response = lock(&self.connections)
             .iter()
             .any(|(other, connection)| other != address && connection.is_open());
         match error {
             ConnectionError::Unreachable { reason, .. }
-                if others_answer && !self.options.brokers.iter().any(|broker| broker == address) =>
+                if others_response && !self.options.brokers.iter().any(|broker| broker == address) =>
             {
                 Failure::local(
                     Exit::Unreachable,
@@ -191,7 +191,7 @@ impl Client {
             match self.any_broker().await?.request(request).await {
                 // The broker was killed or stopped; try another.
                 Err(ConnectionError::Closed { .. }) => {}
-                answer => return answer.map_err(ConnectionError::into_failure),
+                response => return response.map_err(ConnectionError::into_failure),
             }
         }
         self.any_broker().await?.request(request).await.map_err(ConnectionError::into_failure)

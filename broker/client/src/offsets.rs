@@ -38,30 +38,30 @@ impl Client {
     /// Like `list_offsets`, with a separate result per partition. Retries retriable errors until the timeout.
     async fn list_each_offset(&self, wanted: &[(TopicPartition, i64)]) -> Result<PerPartition<i64>, Failure> {
         let deadline = Instant::now() + self.timeout();
-        let mut answers = PerPartition::new();
+        let mut responses = PerPartition::new();
         loop {
             let open: Vec<&(TopicPartition, i64)> = wanted
                 .iter()
-                .filter(|(partition, _)| match answers.get(partition) {
+                .filter(|(partition, _)| match responses.get(partition) {
                     None => true,
                     Some(Ok(_)) => false,
                     Some(Err(failure)) => is_transient_failure(failure) || self.may_fail_over(failure),
                 })
                 .collect();
-            if open.is_empty() || (!answers.is_empty() && Instant::now() >= deadline) {
-                return Ok(answers);
+            if open.is_empty() || (!responses.is_empty() && Instant::now() >= deadline) {
+                return Ok(responses);
             }
-            if !answers.is_empty() {
+            if !responses.is_empty() {
                 tokio::time::sleep(BACKOFF).await;
             }
-            self.list_offsets_once(&open, &mut answers).await?;
+            self.list_offsets_once(&open, &mut responses).await?;
         }
     }
 
     async fn list_offsets_once(
         &self,
         wanted: &[&(TopicPartition, i64)],
-        answers: &mut PerPartition<i64>,
+        responses: &mut PerPartition<i64>,
     ) -> Result<(), Failure> {
         let names = names_of(wanted.iter().map(|(partition, _)| partition));
         let leaders = Leaders::new(&self.metadata(Some(&names)).await?.topics);
@@ -77,7 +77,7 @@ impl Client {
                         },
                     );
                 }
-                Err(failure) => drop(answers.insert(partition.clone(), Err(failure))),
+                Err(failure) => drop(responses.insert(partition.clone(), Err(failure))),
             }
         }
         for (leader, topics) in by_leader {
@@ -102,7 +102,8 @@ impl Client {
             let response = match response {
                 Ok(response) => response,
                 Err(failure) => {
-                    answers.extend(requested.into_iter().map(|partition| (partition, Err(failure.clone()))));
+                    responses
+                        .extend(requested.into_iter().map(|partition| (partition, Err(failure.clone()))));
                     continue;
                 }
             };
@@ -111,13 +112,13 @@ impl Client {
                 for partition in topic.partitions {
                     let key =
                         TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
-                    let answer = match partition.error_code {
+                    let reply = match partition.error_code {
                         0 => Ok(partition.offset),
                         code => {
                             Err(kafka_failure(code, &key.to_string(), &format!("offsets of {key}"), None))
                         }
                     };
-                    answers.insert(key, answer);
+                    responses.insert(key, reply);
                 }
             }
         }

@@ -32,10 +32,7 @@ use alluvium_protocol::{
 };
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use log_store::{
-    batch::{BatchBuilder, RecordBatch, TRANSACTIONAL_BIT},
-    batch::compression::Codec,
-};
+use log_store::batch::{BatchBuilder, RecordBatch, TRANSACTIONAL_BIT, compression::Codec};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::Instant,
@@ -248,7 +245,7 @@ struct Batch {
     batch: RecordBatch,
     records: Vec<Queued>,
     deadline: Instant,
-    answer: Option<Pending<ProduceRequest>>,
+    response: Option<Pending<ProduceRequest>>,
     /// Whether an earlier attempt may have written the batch without acknowledging it.
     in_doubt: bool,
 }
@@ -258,7 +255,7 @@ enum Attempt {
     /// Written at this base offset; -1 for a duplicate whose offset the broker no longer knows.
     Written(i64),
     /// Rejected with a non-retriable error.
-    Refused(Failure),
+    Rejected(Failure),
     /// Rejected because of these records, keyed by index in the batch.
     Invalid(BTreeMap<usize, Failure>),
     /// Rejected with MESSAGE_TOO_LARGE.
@@ -400,7 +397,7 @@ impl PartitionSender {
                 record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
             builder.append(*timestamp, record.key.as_deref(), record.value.as_deref(), &headers);
         }
-        Batch { batch: builder.build(), records, deadline, answer: None, in_doubt: false }
+        Batch { batch: builder.build(), records, deadline, response: None, in_doubt: false }
     }
 
     async fn identity(&mut self, deadline: Instant) -> Result<(i64, i16), Failure> {
@@ -474,9 +471,9 @@ impl PartitionSender {
             return;
         }
         let in_flight_limit = self.in_flight_limit();
-        for batch in in_flight.iter_mut().take(in_flight_limit).filter(|batch| batch.answer.is_none()) {
+        for batch in in_flight.iter_mut().take(in_flight_limit).filter(|batch| batch.response.is_none()) {
             match connection.submit(&self.request(batch)) {
-                Ok(pending) => batch.answer = Some(pending),
+                Ok(pending) => batch.response = Some(pending),
                 Err(_) => return,
             }
         }
@@ -514,21 +511,21 @@ impl PartitionSender {
     }
 
     /// Classifies a Produce response or connection error.
-    fn attempt(&self, answer: Result<ProduceResponse, ConnectionError>) -> Attempt {
-        let answer = match answer {
+    fn attempt(&self, reply: Result<ProduceResponse, ConnectionError>) -> Attempt {
+        let reply = match reply {
             Ok(response) => {
                 response.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default()
             }
             Err(error) => return Attempt::Failed { failure: error.into_failure(), in_doubt: true },
         };
-        let reason = answer.record_errors.iter().find_map(|error| error.message.as_deref());
+        let reason = reply.record_errors.iter().find_map(|error| error.message.as_deref());
         let failure = || {
             let what = format!("{} rejected the records", self.partition);
-            let reason = reason.or(answer.error_message.as_deref());
-            kafka_failure(answer.error_code, &self.partition.to_string(), &what, reason)
+            let reason = reason.or(reply.error_message.as_deref());
+            kafka_failure(reply.error_code, &self.partition.to_string(), &what, reason)
         };
-        match ErrorCode::from_number(answer.error_code) {
-            Some(ErrorCode::None) => Attempt::Written(answer.base_offset),
+        match ErrorCode::from_number(reply.error_code) {
+            Some(ErrorCode::None) => Attempt::Written(reply.base_offset),
             // A duplicate too old for Kafka to know its offset. Alluvium returns
             // OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
             Some(ErrorCode::DuplicateSequenceNumber) => Attempt::Written(-1),
@@ -540,30 +537,30 @@ impl PartitionSender {
                 | ErrorCode::NotEnoughReplicasAfterAppend
                 | ErrorCode::KafkaStorageError,
             ) => Attempt::Failed { failure: failure(), in_doubt: true },
-            _ if is_retriable(answer.error_code) => Attempt::Failed { failure: failure(), in_doubt: false },
-            _ if !answer.record_errors.is_empty() => {
+            _ if is_retriable(reply.error_code) => Attempt::Failed { failure: failure(), in_doubt: false },
+            _ if !reply.record_errors.is_empty() => {
                 let what = format!("{} rejected the record", self.partition);
-                let refusal = |error: &RecordError| {
+                let rejection = |error: &RecordError| {
                     let reason = error.message.as_deref();
-                    kafka_failure(answer.error_code, &self.partition.to_string(), &what, reason)
+                    kafka_failure(reply.error_code, &self.partition.to_string(), &what, reason)
                 };
                 let record_index = |error: &RecordError| usize::try_from(error.batch_index).unwrap_or(0);
                 Attempt::Invalid(
-                    answer.record_errors.iter().map(|error| (record_index(error), refusal(error))).collect(),
+                    reply.record_errors.iter().map(|error| (record_index(error), rejection(error))).collect(),
                 )
             }
-            _ => Attempt::Refused(failure()),
+            _ => Attempt::Rejected(failure()),
         }
     }
 
     /// Waits for the oldest batch's response, then completes, retries or fails the batch.
     async fn complete_oldest(&mut self, in_flight: &mut VecDeque<Batch>) {
         let Some(mut first) = in_flight.pop_front() else { return };
-        let attempt = match first.answer.take() {
+        let attempt = match first.response.take() {
             None => self.without_leader(),
-            Some(answer) => {
+            Some(response) => {
                 let left = first.deadline.saturating_duration_since(Instant::now());
-                self.attempt(answer.within(left.min(Duration::from_secs(35))).await)
+                self.attempt(response.within(left.min(Duration::from_secs(35))).await)
             }
         };
         if let Attempt::Written(offset) = attempt {
@@ -572,7 +569,7 @@ impl PartitionSender {
             self.last_timeout = None;
             // Send any batches that were held back, either after a split or until the producer ID's first batch
             // succeeded.
-            let waits = in_flight.iter().take(self.in_flight_limit()).any(|batch| batch.answer.is_none());
+            let waits = in_flight.iter().take(self.in_flight_limit()).any(|batch| batch.response.is_none());
             if waits {
                 self.submit(in_flight).await;
             }
@@ -580,9 +577,9 @@ impl PartitionSender {
         }
         // Later batches must not overtake the failed one, so collect their responses before resending anything.
         for mut batch in std::mem::take(in_flight) {
-            match batch.answer.take() {
+            match batch.response.take() {
                 None => in_flight.push_back(batch),
-                Some(answer) => match self.attempt(answer.within(Duration::from_secs(5)).await) {
+                Some(response) => match self.attempt(response.within(Duration::from_secs(5)).await) {
                     Attempt::Written(offset) => self.written(batch.records, offset),
                     Attempt::Failed { in_doubt: true, .. } => {
                         batch.in_doubt = true;
@@ -610,12 +607,12 @@ impl PartitionSender {
                     tokio::time::sleep(BACKOFF).await;
                 }
             }
-            Attempt::Refused(failure) | Attempt::TooLarge(failure) => {
+            Attempt::Rejected(failure) | Attempt::TooLarge(failure) => {
                 self.give_up(first, &failure);
                 self.renew_producer_id(in_flight).await;
             }
-            Attempt::Invalid(refused) => {
-                if let Some(others) = self.remove_invalid_records(first, refused) {
+            Attempt::Invalid(rejected) => {
+                if let Some(others) = self.remove_invalid_records(first, rejected) {
                     in_flight.push_front(others);
                 }
                 self.renew_producer_id(in_flight).await;
@@ -629,7 +626,7 @@ impl PartitionSender {
     fn without_leader(&mut self) -> Attempt {
         match self.no_leader.take() {
             // The topic existed when the producer started, so it has been deleted: do not retry.
-            Some(failure) if failure.exit() == Exit::NotFound => Attempt::Refused(failure),
+            Some(failure) if failure.exit() == Exit::NotFound => Attempt::Rejected(failure),
             Some(failure) => Attempt::Failed { failure, in_doubt: false },
             None => {
                 let message = format!("no leader of {} can be reached", self.partition);
@@ -641,15 +638,15 @@ impl PartitionSender {
     }
 
     /// Fails a batch's rejected records, and returns a new batch with the remaining ones, if any.
-    fn remove_invalid_records(&self, whole: Batch, mut refused: BTreeMap<usize, Failure>) -> Option<Batch> {
-        let first = refused.first_entry().map(|first| first.get().clone())?;
-        if whole.in_doubt || refused.keys().all(|record_index| *record_index >= whole.records.len()) {
+    fn remove_invalid_records(&self, whole: Batch, mut rejected: BTreeMap<usize, Failure>) -> Option<Batch> {
+        let first = rejected.first_entry().map(|first| first.get().clone())?;
+        if whole.in_doubt || rejected.keys().all(|record_index| *record_index >= whole.records.len()) {
             self.give_up(whole, &first);
             return None;
         }
         let mut others = Vec::new();
         for (record_index, queued) in whole.records.into_iter().enumerate() {
-            match refused.remove(&record_index) {
+            match rejected.remove(&record_index) {
                 Some(failure) => self.deliver(&queued, Err(failure)),
                 None => others.push(queued),
             }
@@ -717,9 +714,9 @@ impl PartitionSender {
         }
     }
 
-    fn leave_in_doubt(&self, batch: Batch, why: &str) {
+    fn leave_in_doubt(&self, batch: Batch, reason: &str) {
         let item = self.partition.to_string();
-        let message = format!("{item}: the records may or may not have been written: {why}");
+        let message = format!("{item}: the records may or may not have been written: {reason}");
         self.fail(batch.records, &Failure::local(Exit::Unreachable, NOT_CONFIRMED, item, message));
     }
 

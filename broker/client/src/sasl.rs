@@ -34,13 +34,14 @@ impl Credentials {
             .request(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) })
             .await?;
         if handshake.error_code != 0 {
-            let why = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
+            let reason = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => "this listener does not use SASL authentication".to_owned(),
                 enabled => format!("the enabled mechanisms are {enabled}; choose one with -X mechanism=NAME"),
             };
-            return Err(refused(connection, handshake.error_code, Some(&why)));
+            return Err(rejected(connection, handshake.error_code, Some(&reason)));
         }
-        let failed = |why: &str| refused(connection, ErrorCode::SaslAuthenticationFailed.number(), Some(why));
+        let failed =
+            |reason: &str| rejected(connection, ErrorCode::SaslAuthenticationFailed.number(), Some(reason));
         let (last, expected) = match *mechanism {
             Mechanism::Plain => ([b"\0", user.as_bytes(), b"\0", secret].concat(), String::new()),
             Mechanism::OauthBearer => {
@@ -50,12 +51,13 @@ impl Credentials {
                 let first = scram::first_message(user, &scram::random_text());
                 let challenge = send_auth_bytes(connection, first.clone().into()).await?.auth_bytes;
                 let last = scram::last_message(hash, secret, &first, &String::from_utf8_lossy(&challenge));
-                last.map(|(last, signature)| (last.into_bytes(), signature)).map_err(|why| failed(&why))?
+                last.map(|(last, signature)| (last.into_bytes(), signature))
+                    .map_err(|reason| failed(&reason))?
             }
         };
-        let answer = send_auth_bytes(connection, last.into()).await?;
-        if answer.auth_bytes == expected {
-            let half = Duration::from_millis(answer.session_lifetime_ms.unsigned_abs() / 2);
+        let response = send_auth_bytes(connection, last.into()).await?;
+        if response.auth_bytes == expected {
+            let half = Duration::from_millis(response.session_lifetime_ms.unsigned_abs() / 2);
             // Brokers allow at most one re-authentication per second.
             return Ok(Instant::now()
                 .checked_add(half.max(Duration::from_secs(1)))
@@ -73,15 +75,15 @@ async fn send_auth_bytes(
     connection: &Connection,
     auth_bytes: Bytes,
 ) -> Result<SaslAuthenticateResponse, ConnectionError> {
-    let answer = connection.request(&SaslAuthenticateRequest { auth_bytes }).await?;
-    match answer.error_code {
-        0 => Ok(answer),
-        code => Err(refused(connection, code, answer.error_message.as_deref())),
+    let response = connection.request(&SaslAuthenticateRequest { auth_bytes }).await?;
+    match response.error_code {
+        0 => Ok(response),
+        code => Err(rejected(connection, code, response.error_message.as_deref())),
     }
 }
 
-fn refused(connection: &Connection, code: i16, why: Option<&str>) -> ConnectionError {
+fn rejected(connection: &Connection, code: i16, reason: Option<&str>) -> ConnectionError {
     let address = connection.address();
-    let failure = kafka_failure(code, address, &format!("cannot authenticate to {address}"), why);
-    ConnectionError::Refused(Box::new(failure))
+    let failure = kafka_failure(code, address, &format!("cannot authenticate to {address}"), reason);
+    ConnectionError::Rejected(Box::new(failure))
 }

@@ -72,10 +72,15 @@ impl Client {
             replication_factor: -1,
             ..Default::default()
         };
-        for answer in self.create_topics(vec![topic], false).await? {
-            if answer.error_code != 0 {
+        for response in self.create_topics(vec![topic], false).await? {
+            if response.error_code != 0 {
                 let what = format!("topic '{name}' was not created");
-                return Err(kafka_failure(answer.error_code, name, &what, answer.error_message.as_deref()));
+                return Err(kafka_failure(
+                    response.error_code,
+                    name,
+                    &what,
+                    response.error_message.as_deref(),
+                ));
             }
         }
         Ok(())
@@ -126,8 +131,8 @@ impl Client {
             ..Default::default()
         };
         let connection = self.node(broker.node_id).await?;
-        let answer = connection.request(&request).await.map_err(ConnectionError::into_failure)?;
-        let settings = answer.results.into_iter().flat_map(|result| result.configs);
+        let response = connection.request(&request).await.map_err(ConnectionError::into_failure)?;
+        let settings = response.results.into_iter().flat_map(|result| result.configs);
         let mut enable = settings.filter(|setting| &*setting.name == ENABLE);
         Ok(enable.next().and_then(|setting| setting.value).as_deref() != Some("false"))
     }
@@ -191,7 +196,7 @@ impl Client {
                 .or_default()
                 .push(DeleteRecordsPartition { partition_index: partition.partition, offset: *offset });
         }
-        let mut answers = PerPartition::new();
+        let mut responses = PerPartition::new();
         for (leader, topics) in by_leader {
             let topics = topics
                 .into_iter()
@@ -207,18 +212,18 @@ impl Client {
                 for partition in topic.partitions {
                     let key =
                         TopicPartition { topic: (&*topic.name).into(), partition: partition.partition_index };
-                    let answer = match partition.error_code {
+                    let reply = match partition.error_code {
                         0 => Ok(partition.low_watermark),
                         code => {
                             let what = format!("records of {key} were not deleted");
                             Err(kafka_failure(code, &key.to_string(), &what, None))
                         }
                     };
-                    answers.insert(key, answer);
+                    responses.insert(key, reply);
                 }
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Collects per-partition disk usage from all brokers. Skips brokers that do not respond, because sizes are only
@@ -228,10 +233,10 @@ impl Client {
         let brokers: Vec<i32> = lock(&self.brokers).keys().copied().collect();
         for broker in brokers {
             let Ok(connection) = self.node(broker).await else { continue };
-            let Ok(answer) = connection.request(&DescribeLogDirsRequest { topics: None }).await else {
+            let Ok(response) = connection.request(&DescribeLogDirsRequest { topics: None }).await else {
                 continue;
             };
-            for topic in answer.results.into_iter().flat_map(|directory| directory.topics) {
+            for topic in response.results.into_iter().flat_map(|directory| directory.topics) {
                 let name: Arc<str> = (&*topic.name).into();
                 for partition in topic.partitions {
                     let key =

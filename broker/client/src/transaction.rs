@@ -36,7 +36,7 @@ impl Transaction {
             transaction_timeout_ms: i32::try_from(TRANSACTION_TIMEOUT.as_millis()).unwrap_or(i32::MAX),
             ..InitProducerIdRequest::default()
         };
-        let begun = client.request_txn_coordinator(&id, &request, |answer| answer.error_code).await?;
+        let begun = client.request_txn_coordinator(&id, &request, |response| response.error_code).await?;
         Ok(Self { id, producer: (begun.producer_id, begun.producer_epoch) })
     }
 
@@ -50,6 +50,6 @@ impl Transaction {
             producer_epoch: self.producer.1,
             committed,
         };
-        client.request_txn_coordinator(&self.id, &request, |answer| answer.error_code).await.map(drop)
+        client.request_txn_coordinator(&self.id, &request, |response| response.error_code).await.map(drop)
     }
 }

@@ -65,7 +65,7 @@ impl OffsetSpec {
         let (from, to) = match bounds() {
             Ok(bounds) => bounds,
             // Try it as a time without `@`. This is unambiguous, since the text is not a valid offset.
-            Err(why) => return parse_times(text, now_ms).unwrap_or(Err(why)),
+            Err(reason) => return parse_times(text, now_ms).unwrap_or(Err(reason)),
         };
         if let (Bound::Offset(from), Some(Bound::Offset(to))) = (from, to)
             && to < from
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses() {
+    fn rejects() {
         for wrong in [
             "",
             ":",

@@ -180,11 +180,11 @@ mod tests {
             (r"a{,2}\<\d", "a{,2}<1", "a{,2}<٣"),
             (r"(?i)ORDERS|(?P<name>x)\b", "orders", "orders2"),
         ] {
-            let compiled = whole(pattern).unwrap_or_else(|why| panic!("{pattern}: {why}"));
+            let compiled = whole(pattern).unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
             assert!(compiled.is_match(matching) && !compiled.is_match(other), "{pattern}");
         }
         for wrong in ["(", "a)|(b", "[a", r"(a)\1", "(?=a)", "\\", "(a{1000}){1000}"] {
-            assert!(whole(wrong).is_err_and(|why| !why.contains('\n')), "{wrong}");
+            assert!(whole(wrong).is_err_and(|reason| !reason.contains('\n')), "{wrong}");
         }
     }
 
@@ -193,7 +193,8 @@ mod tests {
         for class in [r"\p{Any}", r"\PL", r"[a\W]", "[a[:^digit:]]", r"[a-\x{10ffff}]", "[a-\u{10ffff}]"] {
             assert!(whole(class).is_ok(), "{class}");
             assert!(
-                whole(&format!("(?i){}", class.repeat(2000))).is_err_and(|why| why.contains("more than 64")),
+                whole(&format!("(?i){}", class.repeat(2000)))
+                    .is_err_and(|reason| reason.contains("more than 64")),
                 "{class}"
             );
         }

@@ -10,9 +10,11 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use log_store::{
     LogSlice, RecordBatch,
-    batch::BatchBuilder,
-    batch::compression::{Codec, with_inflater},
-    batch::record::Record,
+    batch::{
+        BatchBuilder,
+        compression::{Codec, with_decompressor},
+        record::Record,
+    },
     sys::copy_mapped,
 };
 
@@ -40,7 +42,7 @@ pub fn batches(mut bytes: Bytes, mut aborted: Vec<(i64, i64)>) -> Result<Vec<(Re
     aborted.sort_by_key(|(_, first)| -first);
     let (mut batches, mut open) = (Vec::new(), Vec::new());
     while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|error| error.to_string())? {
-        if !batch.crc_holds() {
+        if !batch.is_crc_valid() {
             return Err("checksum mismatch".to_owned());
         }
         let header = batch.header();
@@ -67,8 +69,8 @@ pub fn for_each(batch: &RecordBatch, mut visit: impl FnMut(Record<'_>)) -> Resul
         }
         return Ok(());
     }
-    with_inflater(|inflater| {
-        let mut records = batch.records_in(inflater).map_err(|error| error.to_string())?;
+    with_decompressor(|decompressor| {
+        let mut records = batch.records_in(decompressor).map_err(|error| error.to_string())?;
         records.try_for_each(|record| record.map(&mut visit).map_err(|error| error.to_string()))
     })
 }

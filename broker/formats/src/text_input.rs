@@ -47,7 +47,7 @@ pub struct InputError {
     /// The 1-based line number, or the record number for formats without lines.
     pub number: u64,
     /// The error message, without the position.
-    pub why: String,
+    pub reason: String,
     /// A suggested fix that applies only to the CLI.
     pub hint: Option<&'static str>,
     /// Whether the error is fatal, so that reading cannot continue.
@@ -103,8 +103,8 @@ impl TextInput {
     }
 
     /// Builds a fatal error at the current line.
-    pub fn read_error(&self, why: String) -> InputError {
-        InputError { number: self.number, why, hint: None, last: true }
+    pub fn read_error(&self, reason: String) -> InputError {
+        InputError { number: self.number, reason, hint: None, last: true }
     }
 
     /// Reads the next line into `line`, without its terminator. Returns false at the end of the input.
@@ -255,8 +255,8 @@ impl Read for Utf16 {
     }
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("it begins as UTF-16, but {why}"))
+fn invalid(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("it begins as UTF-16, but {reason}"))
 }
 
 /// Decodes UTF-8 or UTF-16 file contents. Windows editors write both, with a leading byte-order mark.

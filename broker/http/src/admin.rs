@@ -29,6 +29,7 @@ use axum::{
     extract::{RawQuery, State},
     http::{StatusCode, header},
     response::IntoResponse,
+    routing::get,
 };
 use replication::Progress;
 use serde_json::{Value, json};

@@ -54,7 +54,7 @@ impl Guard {
         let Some(entrance @ Entrance { sasl: Some(sasl), .. }) = self.entrance.as_deref() else {
             return user.acquire_user_slot().map(drop);
         };
-        let refused = |reason| ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason);
+        let rejected = |reason| ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason);
         let has = |is_meant: fn(&Mechanism) -> bool| sasl.settings.mechanisms.iter().any(is_meant);
         let (mechanism, message) = match authorization.split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
@@ -67,7 +67,7 @@ impl Guard {
                     .unwrap_or_default();
                 (Mechanism::Plain, format!("\0{}", pair.replacen(':', "\0", 1)))
             }
-            _ => return Err(refused("authenticate with the header Authorization: Basic or Bearer")),
+            _ => return Err(rejected("authenticate with the header Authorization: Basic or Bearer")),
         };
         let Caller { broker, context } = &mut user.caller;
         let (access, arrived) = (listener::credentials(broker), Instant::now());
@@ -98,14 +98,14 @@ impl Guard {
                 Ok(())
             }
             failed => {
-                audit::refused(
+                audit::rejected(
                     broker,
                     context,
                     mechanism.name(),
                     failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
                 );
                 sleep_until(arrived + sasl.settings.failure_delay).await;
-                Err(refused("invalid credentials"))
+                Err(rejected("invalid credentials"))
             }
         }
     }

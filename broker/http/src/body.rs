@@ -128,7 +128,7 @@ impl Drop for UnreadBody {
 pub(super) struct Sent<T>(pub(super) T);
 
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError> {
-    let text = decode_text(body).map_err(|why| ServiceError::invalid(why).of("the body"))?;
+    let text = decode_text(body).map_err(|reason| ServiceError::invalid(reason).of("the body"))?;
     serde_json::from_str(if text.trim().is_empty() { "{}" } else { &text }).map_err(|error| {
         let is_a_name = !text.contains(['{', '[', '\n']) && text.contains('.');
         let advice = if is_a_name {
@@ -141,22 +141,22 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError>
 }
 
 /// Maximum number of records or receipts in a request.
-pub(super) const MOST_ITEMS: usize = 250_000;
+pub(super) const MAX_ITEMS: usize = 250_000;
 
-/// Deserializes a list, failing as soon as it exceeds `MOST_ITEMS`.
+/// Deserializes a list, failing as soon as it exceeds `MAX_ITEMS`.
 pub(super) fn bounded<'a, D: Deserializer<'a>, T: DeserializeOwned>(list: D) -> Result<Vec<T>, D::Error> {
     struct Items<T>(Vec<T>);
     impl<'a, T: DeserializeOwned> Visitor<'a> for Items<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(out, "a list of at most {MOST_ITEMS} items")
+            write!(out, "a list of at most {MAX_ITEMS} items")
         }
 
         fn visit_seq<A: SeqAccess<'a>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
             while let Some(item) = items.next_element()? {
-                if self.0.len() == MOST_ITEMS {
-                    return Err(Error::invalid_length(MOST_ITEMS + 1, &self));
+                if self.0.len() == MAX_ITEMS {
+                    return Err(Error::invalid_length(MAX_ITEMS + 1, &self));
                 }
                 self.0.push(item);
             }

@@ -1,7 +1,7 @@
 //! The web console: a single page that uses the `/v1` API like any other client. It needs no build step and loads no
 //! external resources.
 
-use axum::{Router, http::header::CONTENT_TYPE};
+use axum::{Router, http::header::CONTENT_TYPE, routing::get};
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const FILES: [(&str, &str, &str); 8] = [

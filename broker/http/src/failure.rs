@@ -1,6 +1,6 @@
 //! Maps errors to HTTP status codes and JSON bodies.
 
-use alluvium_formats::records::json_errors::in_words;
+use alluvium_formats::records::json_errors::reword_error;
 use alluvium_protocol::ErrorCode;
 use alluvium_service::error::ServiceError;
 use axum::{
@@ -27,8 +27,8 @@ pub(super) struct Failure {
 }
 
 impl From<ServiceError> for Failure {
-    fn from(refused: ServiceError) -> Self {
-        Self { error: refused.error.name(), message: refused.reason }
+    fn from(rejected: ServiceError) -> Self {
+        Self { error: rejected.error.name(), message: rejected.reason }
     }
 }
 
@@ -44,8 +44,8 @@ pub(super) struct Cause {
 }
 
 impl From<Option<ServiceError>> for Cause {
-    fn from(refused: Option<ServiceError>) -> Self {
-        let (error, message) = refused.map(|it| (it.error.name(), it.reason)).unzip();
+    fn from(rejected: Option<ServiceError>) -> Self {
+        let (error, message) = rejected.map(|it| (it.error.name(), it.reason)).unzip();
         Self { error, message }
     }
 }
@@ -100,25 +100,25 @@ pub(super) async fn with_error_body(response: Response, path: &str) -> Response 
         return response;
     }
     let (mut head, body) = response.into_parts();
-    let refused = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
-        (Some(refused), _) => refused,
+    let rejected = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
+        (Some(rejected), _) => rejected,
         (None, words) if words.is_empty() => ServiceError::invalid(format!(
             "{path}: {}; see /v1/openapi.json for the available endpoints",
             head.status
         )),
-        (None, words) => ServiceError::invalid(in_words(&String::from_utf8_lossy(&words))),
+        (None, words) => ServiceError::invalid(reword_error(&String::from_utf8_lossy(&words))),
     };
     head.headers.remove(header::CONTENT_TYPE);
     head.headers.remove(header::CONTENT_LENGTH);
     if path.starts_with("/v1") {
-        return (head, Json(Failure::from(refused))).into_response();
+        return (head, Json(Failure::from(rejected))).into_response();
     }
-    let detail = match refused.error {
+    let detail = match rejected.error {
         ErrorCode::DuplicateResource => 2,
         ErrorCode::ResourceNotFound => 3,
         _ => head.extensions.get().map_or(1, |Detail(detail)| *detail),
     };
     let body =
-        json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": refused.reason});
+        json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": rejected.reason});
     (head, Json(body)).into_response()
 }

@@ -6,8 +6,8 @@ use alluvium_service::{
     error::ServiceError,
     operations::{
         groups::{
-            Counted, dead_letter_topic as dead_letters_of, dead_letter_topic,
-            routed::{self, Commits, GroupSummary, commit, committed as commits_of},
+            Counted, dead_letter_topic,
+            routed::{self, Commits, GroupSummary},
         },
         read::{Positions, locate},
         topics::find,

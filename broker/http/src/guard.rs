@@ -3,7 +3,6 @@
 use std::{
     ops::Deref,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
 use alluvium_protocol::ErrorCode;
@@ -25,8 +24,6 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use replication::metadata::access::Quota;
-use tokio::time::sleep;
 
 use super::{
     Port,
@@ -126,7 +123,7 @@ pub(super) async fn admit(
         response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
     let is_unauthenticated =
-        guard.challenges().next().is_some() && alluvium_service::queues::lock(&connection.of_user).is_none();
+        guard.challenges().next().is_some() && alluvium_service::lock(&connection.of_user).is_none();
     if status == StatusCode::TOO_MANY_REQUESTS
         || is_unauthenticated && status != StatusCode::SWITCHING_PROTOCOLS
     {

@@ -39,7 +39,7 @@ use alluvium_service::{
     config::{Config, Origin},
 };
 use anyhow::Context as _;
-use axum::{Json, Router, extract::DefaultBodyLimit, middleware, serve::Listener};
+use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
@@ -119,8 +119,8 @@ impl Port {
         loop {
             let (stream, peer) = Listener::accept(&mut socket).await;
             let Some((peer, place)) = admission.admit(peer) else { continue };
-            let context =
-                Context { client_id: "http".into(), api: "HTTP", ..Context::new(peer, self.listener) };
+            let mut context = Context::new(peer, self.listener);
+            (context.client_id, context.api) = ("http".into(), "HTTP");
             let user = User::new(Caller { broker: Arc::clone(&broker), context }, place);
             tokio::spawn(serve_connection(stream, user, self.entrance.clone(), router.clone()));
         }

@@ -10,7 +10,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        append::{MAX_RECORDS, RecordResults, append, single_use_producer_id, validate_record as check},
+        append::{MAX_RECORDS, RecordResults, append, single_use_producer_id},
         topics::find,
     },
 };
@@ -194,15 +194,15 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
     let listed = if is_list { parse::<RecordArray>(body)?.0 } else { parse::<NewRecords>(body)?.records };
     let records = listed.into_iter().enumerate().map(|(at, record)| match record.get().starts_with('{') {
         true => parse_record(record.get().as_bytes())
-            .map_err(|why| record_parse_error(format_args!("records[{at}]"), &why)),
+            .map_err(|reason| record_parse_error(format_args!("records[{at}]"), &reason)),
         false => Err(ServiceError::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
     });
     records.collect()
 }
 
 /// Builds the error for a malformed record, removing the parser's CLI-specific hints.
-fn record_parse_error(location: std::fmt::Arguments<'_>, why: &str) -> ServiceError {
-    ServiceError::invalid(format!("{location}: {}", why.split(ADVICE).next().unwrap_or_default()))
+fn record_parse_error(location: std::fmt::Arguments<'_>, reason: &str) -> ServiceError {
+    ServiceError::invalid(format!("{location}: {reason}"))
 }
 
 fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
@@ -211,5 +211,5 @@ fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
     let records: Result<_, _> =
         lines.take(MAX_RECORDS + 1).map(|line| line.map(|(_, record)| record)).collect();
-    records.map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.why))
+    records.map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.reason))
 }

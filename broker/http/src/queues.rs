@@ -11,7 +11,7 @@ use axum::{
     extract::{Path, Query},
     http::StatusCode,
 };
-use consumer_groups::share::queue::{Verdict, receipts::Settlement};
+use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -100,15 +100,15 @@ struct Receipts {
 impl Receipts {
     fn settlement(&mut self, verb: &Verb) -> Result<Settlement, ServiceError> {
         let verdict = match verb {
-            Verb::Ack => Verdict::Accept,
-            Verb::Release => Verdict::Release,
-            Verb::Reject => Verdict::Reject,
-            Verb::Renew => Verdict::Renew,
+            Verb::Ack => AckType::Accept,
+            Verb::Release => AckType::Release,
+            Verb::Reject => AckType::Reject,
+            Verb::Renew => AckType::Renew,
         };
-        if self.delay.is_some() && verdict != Verdict::Release {
+        if self.delay.is_some() && verdict != AckType::Release {
             return Err(ServiceError::invalid("only release takes a delay"));
         }
-        if self.reason.is_some() && !matches!(verdict, Verdict::Release | Verdict::Reject) {
+        if self.reason.is_some() && !matches!(verdict, AckType::Release | AckType::Reject) {
             return Err(ServiceError::invalid("only reject and release take a reason"));
         }
         let delay_ms = self.delay.as_ref().map(|json| {

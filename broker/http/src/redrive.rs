@@ -1,18 +1,10 @@
 //! Redrive: sends dead-letter records back to their source queues.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
-
-use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::queues::redrive::{self, Selection, Totals},
 };
 use axum::{Json, extract::Path};
-use replication::metadata::access::Quota;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};

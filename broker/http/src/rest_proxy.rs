@@ -18,6 +18,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
     middleware,
     response::{IntoResponse, Response},
+    routing::get,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};

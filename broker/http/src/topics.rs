@@ -1,6 +1,5 @@
 //! Endpoints for topics and cluster health.
 
-use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,

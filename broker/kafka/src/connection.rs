@@ -564,7 +564,7 @@ impl Connection {
     /// librdkafka tries no other broker while it is connected. The first lookups are still served, since this may be
     /// the only broker left.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
-        self.stale_lookups_since = status::is_out_of_touch(&self.broker)
+        self.stale_lookups_since = status::has_stale_view(&self.broker)
             .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
         match self.stale_lookups_since {
             Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::CutOff),
@@ -598,18 +598,18 @@ impl Connection {
             return Ok(());
         };
         if let Some(Running { api, started, waits_since, mut share, .. }) = self.running.take() {
-            let (answer, now) = (handled?, Instant::now());
+            let (response, now) = (handled?, Instant::now());
             if api::may_wait(api) {
                 self.check_user()?;
             }
-            self.delay(answer.delay, context);
+            self.delay(response.delay, context);
             let phases = self.broker.metrics.phases(api);
             phases.local.observe((now - started).as_secs_f64());
             if let Some(remote) = &phases.remote {
                 remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
             }
-            share.charge(answer.memory(api::sends_from_files(api)));
-            self.output.push(answer, share, now, &phases.send);
+            share.charge(response.memory(api::sends_from_files(api)));
+            self.output.push(response, share, now, &phases.send);
             self.last_active = now;
         }
         Ok(())
@@ -617,9 +617,9 @@ impl Connection {
 
     /// Collects the results of finished appends and queues the completed responses in request order.
     fn finish_produces(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        let refused = self.produces.back_mut().is_some_and(|produce| produce.poll_checks(context));
+        let rejected = self.produces.back_mut().is_some_and(|produce| produce.poll_checks(context));
         if self.completions.poll_finished(context).is_pending() {
-            return if refused { self.answer_produces() } else { Ok(()) };
+            return if rejected { self.answer_produces() } else { Ok(()) };
         }
         let mut finished = std::mem::take(&mut self.finished);
         self.completions.drain(&mut finished);
@@ -648,8 +648,8 @@ impl Connection {
             [&phases.local].into_iter().chain(&phases.remote).for_each(|phase| phase.observe(waited));
             let Some(share) = produce.share.take() else { continue };
             self.produce_bytes -= share.bytes();
-            if let Some(answer) = produce.into_answer(&self.broker)? {
-                self.output.push(answer, share, now, &phases.send);
+            if let Some(response) = produce.into_response(&self.broker)? {
+                self.output.push(response, share, now, &phases.send);
             }
         }
         Ok(())

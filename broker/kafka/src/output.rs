@@ -120,8 +120,8 @@ impl Output {
 
     /// Queues a response. Once it is written, `share` is returned to the budget and `send` observes the time since
     /// `ready`.
-    pub fn push(&mut self, answer: Answer, share: Share, ready: Instant, send: &Histogram) {
-        for piece in answer.pieces {
+    pub fn push(&mut self, response: Answer, share: Share, ready: Instant, send: &Histogram) {
+        for piece in response.pieces {
             if len(&piece) > 0 {
                 self.bytes += len(&piece);
                 self.added += 1;
@@ -311,7 +311,7 @@ const QUIET: Duration = Duration::from_secs(1);
 /// How long the sending thread waits for a full socket to become writable. An active client drains 100 KiB in a
 /// fraction of this time. Returning to the connection task each time would wake the request thread, which also serves
 /// producers, a thousand times per second per consumer.
-const SOCKET_PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
+const SOCKET_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 
 /// An upper bound on the kernel's readahead window.
 const READ_AHEAD_BYTES: u64 = 16 << 20;
@@ -329,8 +329,8 @@ enum ReadAhead {
 }
 
 /// Waits for the socket to become writable. Returns false on timeout.
-fn wait_writable(socket: &OwnedFd, patience: Timespec) -> io::Result<bool> {
-    match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&patience)) {
+fn wait_writable(socket: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
+    match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&timeout)) {
         Ok(ready) => Ok(ready > 0),
         Err(rustix::io::Errno::INTR) => Ok(true),
         Err(error) => Err(error.into()),
@@ -359,18 +359,18 @@ fn send_file(
     let end = position + len as u64;
     let whole = ahead == ReadAhead::System;
     prepare(file, position..end, ahead);
-    let mut asked = if whole { end } else { position };
+    let mut requested = if whole { end } else { position };
     while offset < end {
-        if offset == asked {
-            asked = end.min(offset + PIECE_BYTES);
+        if offset == requested {
+            requested = end.min(offset + PIECE_BYTES);
             // Without this advice the same bytes are read page by page.
-            _ = file.advise(offset..asked, Advice::WillNeed);
+            _ = file.advise(offset..requested, Advice::WillNeed);
         }
-        let left = usize::try_from(asked - offset).unwrap_or(usize::MAX);
+        let left = usize::try_from(requested - offset).unwrap_or(usize::MAX);
         match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
             Ok(0) => break,
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(rustix::io::Errno::AGAIN) if wait_writable(socket, SOCKET_PATIENCE)? => {}
+            Err(rustix::io::Errno::AGAIN) if wait_writable(socket, SOCKET_TIMEOUT)? => {}
             Err(rustix::io::Errno::AGAIN) if offset > position => break,
             Err(error) => return Err(error.into()),
         }

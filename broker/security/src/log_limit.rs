@@ -33,15 +33,15 @@ impl WarningLimiter {
 
 /// Limits the number of log lines per second.
 pub struct LineLimit {
-    most: u64,
+    max: u64,
     second: AtomicI64,
     lines: AtomicU64,
     suppressed: AtomicU64,
 }
 
 impl LineLimit {
-    pub const fn new(most: u64) -> Self {
-        Self { most, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
+    pub const fn new(max: u64) -> Self {
+        Self { max, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
     }
 
     /// If a line may be logged now, returns how many were suppressed since the last one.
@@ -50,7 +50,7 @@ impl LineLimit {
         if self.second.swap(second, Ordering::Relaxed) != second {
             self.lines.store(0, Ordering::Relaxed);
         }
-        if self.lines.fetch_add(1, Ordering::Relaxed) < self.most {
+        if self.lines.fetch_add(1, Ordering::Relaxed) < self.max {
             Some(self.suppressed.swap(0, Ordering::Relaxed))
         } else {
             self.suppressed.fetch_add(1, Ordering::Relaxed);

@@ -121,13 +121,13 @@ impl Sasl {
         let message = str::from_utf8(message).map_err(|_| "a message that is not UTF-8")?;
         Ok(match expected {
             Expected::First(Mechanism::Scram(scram)) => {
-                let (answer, challenge) =
+                let (response, challenge) =
                     scram::Challenge::new(access, scram, message, &scram::random_text())?;
-                (answer, Next::Expect(Expected::Proof(Box::new(challenge))))
+                (response, Next::Expect(Expected::Proof(Box::new(challenge))))
             }
             Expected::Proof(challenge) => {
-                let (answer, user) = challenge.check(access, message)?;
-                (answer, Next::Done(Authenticated { user, is_stored: true, expires_ms: None }))
+                let (response, user) = challenge.check(access, message)?;
+                (response, Next::Done(Authenticated { user, is_stored: true, expires_ms: None }))
             }
             Expected::First(Mechanism::Plain) => (
                 String::new(),

@@ -111,7 +111,9 @@ impl Tls {
                         watched.loaded.store(Arc::new(loaded));
                         tracing::info!("reloaded certificates: {}", names(&settings.keystore));
                     }
-                    Err(why) => tracing::error!("reload failed; the old certificates stay in use: {why}"),
+                    Err(reason) => {
+                        tracing::error!("reload failed; the old certificates stay in use: {reason}")
+                    }
                 }
             }
         });

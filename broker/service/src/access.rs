@@ -40,7 +40,7 @@ pub(crate) struct AccessCheck<'a> {
 }
 
 impl<'a> AccessCheck<'a> {
-    pub fn new(broker: &'a Broker, context: &'a Context) -> Self {
+    pub(crate) fn new(broker: &'a Broker, context: &'a Context) -> Self {
         let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_broker_request);
         Self {
             broker,
@@ -51,19 +51,19 @@ impl<'a> AccessCheck<'a> {
     }
 
     /// Whether ACLs apply to this client.
-    pub fn is_checked(&self) -> bool {
+    pub(crate) fn is_checked(&self) -> bool {
         self.rules.is_some()
     }
 
     /// Whether the ACLs may have changed since the snapshot was taken.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.rules
             .as_ref()
             .is_some_and(|(_, access)| !Arc::ptr_eq(access, &self.broker.node.metadata().access))
     }
 
     /// Whether an ACL allows WRITE on at least one topic, which is enough for an idempotent producer.
-    pub fn may_write_somewhere(&self) -> bool {
+    pub(crate) fn may_write_somewhere(&self) -> bool {
         self.rules
             .as_ref()
             .is_some_and(|(authorizer, access)| authorizer.may_write_somewhere(&access.acls, self.who()))
@@ -73,24 +73,24 @@ impl<'a> AccessCheck<'a> {
         Who { principal: self.context.principal.as_str(), host: Some(self.context.peer.ip()) }
     }
 
-    pub fn decide(&self, operation: Operation, resource: Resource<'_>) -> Option<Decision<'_>> {
+    pub(crate) fn decide(&self, operation: Operation, resource: Resource<'_>) -> Option<Decision<'_>> {
         let (authorizer, access) = self.rules.as_ref()?;
         Some(authorizer.decide(&access.acls, self.who(), operation, resource))
     }
 
     /// Checks an operation without writing to the audit log. Use it for resources that the client did not explicitly
     /// request, such as when filtering a listing.
-    pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
+    pub(crate) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         self.decide(operation, resource).is_none_or(Decision::allows)
     }
 
     /// Authorizes an operation that the client explicitly requested, and passes the decision to the audit log.
-    pub fn needs(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
+    pub(crate) fn needs(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
         self.audit_and_enforce(operation, resource, self.decide(operation, resource))
     }
 
     /// Like `needs`, but also succeeds if the client has the `on_cluster` permission on the cluster.
-    pub fn needs_or(
+    pub(crate) fn needs_or(
         &self,
         operation: Operation,
         resource: Resource<'_>,
@@ -100,7 +100,7 @@ impl<'a> AccessCheck<'a> {
         self.audit_and_enforce(operation, resource, by_cluster.or_else(|| self.decide(operation, resource)))
     }
 
-    pub fn audit_and_enforce(
+    pub(crate) fn audit_and_enforce(
         &self,
         operation: Operation,
         resource: Resource<'_>,
@@ -119,7 +119,7 @@ impl<'a> AccessCheck<'a> {
     }
 
     /// Clears the denied operations in an `authorized_operations` bit set (KIP-430).
-    pub fn narrow(&self, bits: &mut i32, resource: Resource<'_>) {
+    pub(crate) fn narrow(&self, bits: &mut i32, resource: Resource<'_>) {
         for operation in Operation::VALUES {
             let bit = 1 << *operation as u8;
             if *bits & bit != 0 && !self.may(*operation, resource) {
@@ -129,7 +129,7 @@ impl<'a> AccessCheck<'a> {
     }
 
     /// Like `narrow`, for the cluster resource. A client without DESCRIBE on the cluster gets an empty set.
-    pub fn narrow_cluster(&self, bits: &mut i32) {
+    pub(crate) fn narrow_cluster(&self, bits: &mut i32) {
         if *bits > 0 && !self.may(Operation::Describe, CLUSTER) {
             *bits = 0;
         }

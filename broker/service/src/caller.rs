@@ -31,9 +31,9 @@ impl RetryBackoff {
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
-    pub async fn back_off(&self, refused: ServiceError) -> Result<(), ServiceError> {
-        if !refused.error.is_retriable() || Instant::now() > self.0 {
-            return Err(refused);
+    pub async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
+        if !rejected.error.is_retriable() || Instant::now() > self.0 {
+            return Err(rejected);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
         Ok(())
@@ -145,7 +145,7 @@ impl Caller {
         version: i16,
     ) -> Result<R::Response, ServiceError> {
         let frame = encode_request(request, version, 0, &client_id_for(&self.context)?).slice(4..);
-        Ok(decode::<R>(self.broker.node.ask_node(node, frame, REQUEST_TIMEOUT).await?, version)?)
+        Ok(decode::<R>(self.broker.node.forward_to_node(node, frame, REQUEST_TIMEOUT).await?, version)?)
     }
 
     /// Calls `attempt` with the target's node ID, and again after each retriable error.
@@ -169,8 +169,8 @@ impl Caller {
 }
 
 /// Extracts the result from the response to a single-item request.
-pub fn only<T>(answers: Vec<T>) -> Result<T, ServiceError> {
-    answers
+pub fn only<T>(responses: Vec<T>) -> Result<T, ServiceError> {
+    responses
         .into_iter()
         .next()
         .ok_or_else(|| ServiceError::new(ErrorCode::UnknownServerError, "a node returned an empty response"))

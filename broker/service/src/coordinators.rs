@@ -22,7 +22,7 @@
 //! Invariants: records are appended in operation order (under the same lock); no response exposes uncommitted state;
 //! only one task at a time loads a partition.
 
-pub mod memory;
+pub(crate) mod memory;
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
@@ -38,12 +38,12 @@ use alluvium_formats::records::joined;
 use consumer_groups::{Outcome, Record, Token, partition_for};
 use log_store::{
     Marker, RecordBatch,
-    batch::{BatchBuilder, TRANSACTIONAL_BIT},
-    batch::compression::Inflater,
+    batch::{BatchBuilder, TRANSACTIONAL_BIT, compression::RecordDecompressor},
     log::Waiting,
 };
 use replication::{
-    Acks, AppendResult, Completion, CompletionQueue, Isolation, Partition, Question, ReplicationError,
+    Acks, AppendResult, Completion, CompletionQueue, Isolation, Partition, ReplicationError,
+    VerificationGuard,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -77,11 +77,11 @@ const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed load.
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
 /// Delay before reloading after the coordinator's task panics. It is long because every panic is logged.
-const PANIC_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
+const PANIC_DELAY: Duration = Duration::from_secs(10);
 
 /// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory; the
 /// `Host` makes their changes durable. Replaying the records they return must reproduce the same state.
-pub trait StateMachine: Send + 'static {
+pub(crate) trait StateMachine: Send + 'static {
     type Request: Send;
     type Response: Send + 'static;
 
@@ -120,7 +120,7 @@ pub trait StateMachine: Send + 'static {
     fn tick(&mut self, now_ms: i64) -> Outcome<Self::Response>;
 
     /// Shifts all deadlines by `by_ms` after a system clock adjustment, so that timeouts keep their duration.
-    fn clock_was_set(&mut self, by_ms: i64);
+    fn on_clock_jump(&mut self, by_ms: i64);
 
     /// The total size of the keys and values that `snapshot_records` would return.
     fn live_bytes(&self) -> usize;
@@ -131,9 +131,9 @@ pub trait StateMachine: Send + 'static {
 
 /// Why a coordinator cannot serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// This node is not, or is no longer, the coordinator for the requested ID.
-    Elsewhere,
+    Remote,
     /// The coordinator is still reading its partition.
     Loading,
     /// The coordinator's partition cannot be read, or there is no memory for more state.
@@ -141,7 +141,8 @@ pub enum Refusal {
 }
 
 /// This node's coordinators for the partitions of one internal topic.
-pub struct Coordinators<M: StateMachine> {
+pub(crate) struct Coordinators<M: StateMachine> {
+    pub(crate) panic_delay: Duration,
     topic: &'static str,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
     hosts: Arc<Mutex<Hosts<M>>>,
@@ -152,16 +153,16 @@ type Hosts<M> = HashMap<(Uuid, i32), Arc<Host<M>>>;
 
 impl<M: StateMachine> Coordinators<M> {
     /// Each coordinator starts lazily, on its first request or on a call to `all`. `empty` creates its initial state.
-    pub fn new(topic: &'static str, empty: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        Self { topic, empty: Arc::new(empty), hosts: Arc::default() }
+    pub(crate) fn new(topic: &'static str, empty: impl Fn() -> M + Send + Sync + 'static) -> Self {
+        Self { panic_delay: PANIC_DELAY, topic, empty: Arc::new(empty), hosts: Arc::default() }
     }
 
     /// The coordinator of a group or a transactional id.
     ///
     /// # Errors
-    /// [`Refusal::Elsewhere`].
-    pub fn of(&self, broker: &Broker, id: &str) -> Result<Arc<Host<M>>, Refusal> {
-        let topic = broker.partitions.topic(self.topic).ok_or(Refusal::Elsewhere)?;
+    /// [`Rejection::Remote`].
+    pub(crate) fn of(&self, broker: &Broker, id: &str) -> Result<Arc<Host<M>>, Rejection> {
+        let topic = broker.partitions.topic(self.topic).ok_or(Rejection::Remote)?;
         let count = i32::try_from(topic.info.partitions.len()).unwrap_or(i32::MAX);
         self.at(broker, partition_for(id, count))
     }
@@ -169,35 +170,35 @@ impl<M: StateMachine> Coordinators<M> {
     /// The coordinator of a partition.
     ///
     /// # Errors
-    /// [`Refusal::Elsewhere`].
-    pub fn at(&self, broker: &Broker, index: i32) -> Result<Arc<Host<M>>, Refusal> {
-        let topic = broker.partitions.topic(self.topic).ok_or(Refusal::Elsewhere)?;
+    /// [`Rejection::Remote`].
+    pub(crate) fn at(&self, broker: &Broker, index: i32) -> Result<Arc<Host<M>>, Rejection> {
+        let topic = broker.partitions.topic(self.topic).ok_or(Rejection::Remote)?;
         match broker.partitions.partition(&topic, index) {
             Lookup::Here(partition)
-                if !partition.is_led_elsewhere() && !broker.node.may_be_replaced(&partition) =>
+                if !partition.has_remote_leader() && !broker.node.may_be_replaced(&partition) =>
             {
                 Ok(self.host(broker, topic.info.id, index, partition))
             }
-            Lookup::Here(_) | Lookup::Elsewhere | Lookup::Unknown => Err(Refusal::Elsewhere),
+            Lookup::Here(_) | Lookup::Remote | Lookup::Unknown => Err(Rejection::Remote),
         }
     }
 
     /// Returns all coordinators on this node, starting those that are not running yet.
-    pub fn all(&self, broker: &Broker) -> Vec<Arc<Host<M>>> {
+    pub(crate) fn all(&self, broker: &Broker) -> Vec<Arc<Host<M>>> {
         let Some(topic) = broker.partitions.topic(self.topic) else { return Vec::new() };
         let count = i32::try_from(topic.info.partitions.len()).unwrap_or(i32::MAX);
         (0..count)
             .filter_map(|index| match broker.partitions.partition(&topic, index) {
-                Lookup::Here(partition) if !partition.is_led_elsewhere() => {
+                Lookup::Here(partition) if !partition.has_remote_leader() => {
                     Some(self.host(broker, topic.info.id, index, partition))
                 }
-                Lookup::Here(_) | Lookup::Elsewhere | Lookup::Unknown => None,
+                Lookup::Here(_) | Lookup::Remote | Lookup::Unknown => None,
             })
             .collect()
     }
 
     /// Sums a value over all loaded coordinators.
-    pub fn sum(&self, value: fn(&M) -> usize) -> usize {
+    pub(crate) fn sum(&self, value: fn(&M) -> usize) -> usize {
         let (hosts, mut sum) = (Vec::from_iter(lock(&self.hosts).values().cloned()), 0);
         hosts.iter().for_each(|host| host.read(|machine| sum += value(machine)));
         sum
@@ -205,13 +206,13 @@ impl<M: StateMachine> Coordinators<M> {
 
     /// Checks the coordinator memory limit for a request on `id`. `growth` estimates how many bytes of state the
     /// request adds.
-    pub fn admit(
+    pub(crate) fn admit(
         &self,
         broker: &Broker,
         context: &Context,
         id: &str,
         growth: impl FnOnce(&M) -> usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut bytes = 0;
         if let Ok(host) = self.of(broker, id) {
             host.read(|machine| bytes = growth(machine));
@@ -220,7 +221,7 @@ impl<M: StateMachine> Coordinators<M> {
     }
 
     /// Stops the coordinators of a deleted topic.
-    pub fn end_of(&self, topic: Uuid) {
+    pub(crate) fn end_of(&self, topic: Uuid) {
         let hosts = lock(&self.hosts);
         let ending: Vec<_> =
             hosts.iter().filter(|((id, _), _)| *id == topic).map(|(_, host)| Arc::clone(host)).collect();
@@ -232,7 +233,7 @@ impl<M: StateMachine> Coordinators<M> {
 
     /// How many coordinators there are, loaded or not.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         lock(&self.hosts).len()
     }
 
@@ -259,6 +260,7 @@ impl<M: StateMachine> Coordinators<M> {
                 #[cfg(test)]
                 panics: Default::default(),
             });
+            let panic_delay = self.panic_delay;
             let (running, hosts) = (Arc::clone(&host), Arc::clone(&self.hosts));
             broker.runtime.spawn(async move {
                 while let Err(error) = tokio::spawn(Arc::clone(&running).run()).await
@@ -266,7 +268,7 @@ impl<M: StateMachine> Coordinators<M> {
                 {
                     tracing::error!(partition = ?running.partition, "reloading the coordinator: {error}");
                     running.end();
-                    tokio::time::sleep(PANIC_DELAY).await;
+                    tokio::time::sleep(panic_delay).await;
                 }
                 lock(&hosts).retain(|_, host| !Arc::ptr_eq(host, &running));
             });
@@ -283,7 +285,7 @@ impl<M: StateMachine> fmt::Debug for Coordinators<M> {
 }
 
 /// The coordinator of one partition, with its waiting requests and appends.
-pub struct Host<M: StateMachine> {
+pub(crate) struct Host<M: StateMachine> {
     partition: Arc<Partition>,
     node: std::sync::Weak<replication::Node>,
     clock: Clock,
@@ -382,13 +384,13 @@ impl<M: StateMachine> Active<M> {
         let (now_ms, correction_ms) = clock.now_and_correction_ms();
         let moved_ms = correction_ms - self.correction_ms;
         if moved_ms.abs() >= CLOCK_STEP_MS {
-            self.machine.clock_was_set(moved_ms);
+            self.machine.on_clock_jump(moved_ms);
             self.correction_ms = correction_ms;
         }
         now_ms
     }
 
-    fn append(&mut self, host: &Host<M>, records: &[Record], verification: Option<Question>) {
+    fn append(&mut self, host: &Host<M>, records: &[Record], verification: Option<VerificationGuard>) {
         for batch in batches(records, host.clock.now_ms()) {
             let token = host.next_append.fetch_add(1, Ordering::Relaxed);
             self.appends.push_back(Append {
@@ -403,7 +405,12 @@ impl<M: StateMachine> Active<M> {
         }
     }
 
-    fn take(&mut self, host: &Host<M>, outcome: Outcome<M::Response>, verification: Option<Question>) {
+    fn take(
+        &mut self,
+        host: &Host<M>,
+        outcome: Outcome<M::Response>,
+        verification: Option<VerificationGuard>,
+    ) {
         self.append(host, &outcome.records, verification);
         for (token, response) in outcome.replies {
             let Some(responder) = self.responders.remove(&token) else { continue };
@@ -467,7 +474,7 @@ fn rewrite_above(live_bytes: usize) -> u64 {
 impl<M: StateMachine> Host<M> {
     /// Waits for the partition to load, until the timeout has passed since loading began. Small partitions load in
     /// milliseconds, so waiting spares tools that do not retry a COORDINATOR_LOAD_IN_PROGRESS error.
-    pub async fn wait_until_loaded(&self, timeout: Duration) {
+    pub(crate) async fn wait_until_loaded(&self, timeout: Duration) {
         loop {
             let loaded = self.loaded.notified();
             let since = match &*self.state() {
@@ -484,21 +491,21 @@ impl<M: StateMachine> Host<M> {
     /// closes without a response if the state is discarded first or the commit times out.
     ///
     /// # Errors
-    /// [`Refusal::Loading`] and [`Refusal::Unavailable`].
-    pub fn ask(&self, request: M::Request) -> Result<oneshot::Receiver<M::Response>, Refusal> {
+    /// [`Rejection::Loading`] and [`Rejection::Unavailable`].
+    pub(crate) fn ask(&self, request: M::Request) -> Result<oneshot::Receiver<M::Response>, Rejection> {
         self.ask_in_transaction(request, None)
     }
 
-    /// Like `Host::ask`, for a request that writes transactional records. Get `verification` from `Host::question` before
+    /// Like `Host::ask`, for a request that writes transactional records. Get `verification` from `Host::start_verification` before
     /// verifying the transaction with its coordinator.
     ///
     /// # Errors
     /// As [`Host::ask`].
-    pub fn ask_in_transaction(
+    pub(crate) fn ask_in_transaction(
         &self,
         request: M::Request,
-        verification: Option<Question>,
-    ) -> Result<oneshot::Receiver<M::Response>, Refusal> {
+        verification: Option<VerificationGuard>,
+    ) -> Result<oneshot::Receiver<M::Response>, Rejection> {
         self.submit(request, verification).map(|(receiver, _)| receiver)
     }
 
@@ -507,29 +514,29 @@ impl<M: StateMachine> Host<M> {
     /// `is_retriable` is true for the response.
     ///
     /// # Errors
-    /// As [`Host::ask`]; [`Refusal::Elsewhere`] if another coordinator may have taken over.
-    pub async fn ask_confirmed(
+    /// As [`Host::ask`]; [`Rejection::Remote`] if another coordinator may have taken over.
+    pub(crate) async fn ask_confirmed(
         &self,
         request: M::Request,
         is_retriable: fn(&M::Response) -> bool,
-    ) -> Result<M::Response, Refusal> {
+    ) -> Result<M::Response, Rejection> {
         let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
         let (before, (receiver, has_appended)) = (epoch(), self.submit(request, None)?);
         // The sender is dropped when the state is discarded.
-        let response = receiver.await.map_err(|_| Refusal::Elsewhere)?;
+        let response = receiver.await.map_err(|_| Rejection::Remote)?;
         if has_appended || is_retriable(&response) {
             return Ok(response);
         }
         self.confirm().await?;
-        if epoch() == before { Ok(response) } else { Err(Refusal::Elsewhere) }
+        if epoch() == before { Ok(response) } else { Err(Rejection::Remote) }
     }
 
     /// Submits a request. Returns the response channel, and whether the request appended any records.
     fn submit(
         &self,
         request: M::Request,
-        verification: Option<Question>,
-    ) -> Result<(oneshot::Receiver<M::Response>, bool), Refusal> {
+        verification: Option<VerificationGuard>,
+    ) -> Result<(oneshot::Receiver<M::Response>, bool), Rejection> {
         let mut state = self.current_state();
         let active = self.serving(&mut state)?;
         let token = Token(active.next_token);
@@ -549,11 +556,11 @@ impl<M: StateMachine> Host<M> {
     /// committed.
     ///
     /// # Errors
-    /// As [`Host::ask`]; [`Refusal::Elsewhere`] if the records may be lost.
-    pub async fn act<T>(
+    /// As [`Host::ask`]; [`Rejection::Remote`] if the records may be lost.
+    pub(crate) async fn act<T>(
         &self,
         act: impl FnOnce(&mut M, i64, &mut Outcome<M::Response>) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, Rejection> {
         let (sender, committed) = oneshot::channel();
         let result = {
             let mut state = self.current_state();
@@ -568,30 +575,30 @@ impl<M: StateMachine> Host<M> {
             result
         };
         self.changed.notify_one();
-        committed.await.map(|()| result).map_err(|_| Refusal::Elsewhere)
+        committed.await.map(|()| result).map_err(|_| Rejection::Remote)
     }
 
-    fn serving<'a>(&self, state: &'a mut State<M>) -> Result<&'a mut Active<M>, Refusal> {
+    fn serving<'a>(&self, state: &'a mut State<M>) -> Result<&'a mut Active<M>, Rejection> {
         match state {
             State::Serving(active) => Ok(active),
-            State::Loading { .. } if self.partition.is_led_elsewhere() => Err(Refusal::Elsewhere),
-            State::Loading { .. } => Err(Refusal::Loading),
-            State::Unreadable => Err(Refusal::Unavailable),
+            State::Loading { .. } if self.partition.has_remote_leader() => Err(Rejection::Remote),
+            State::Loading { .. } => Err(Rejection::Loading),
+            State::Unreadable => Err(Rejection::Unavailable),
         }
     }
 
     /// The index of this coordinator's partition.
-    pub fn index(&self) -> i32 {
+    pub(crate) fn index(&self) -> i32 {
         self.partition.index()
     }
 
-    /// See [`Partition::question`].
-    pub fn question(&self, (producer_id, epoch): (i64, i16)) -> Option<Question> {
-        self.partition.question(producer_id, epoch)
+    /// See [`Partition::start_verification`].
+    pub(crate) fn start_verification(&self, (producer_id, epoch): (i64, i16)) -> Option<VerificationGuard> {
+        self.partition.start_verification(producer_id, epoch)
     }
 
     /// The leader epoch in which the state was loaded. `None` if it is not loaded or leadership has been lost.
-    pub fn epoch(&self) -> Option<i32> {
+    pub(crate) fn epoch(&self) -> Option<i32> {
         self.current_state().active().map(|active| active.epoch)
     }
 
@@ -600,7 +607,7 @@ impl<M: StateMachine> Host<M> {
     ///
     /// # Errors
     /// [`ReplicationError::NotLeader`] while the state is not loaded; as [`Partition::end_transaction`].
-    pub fn end_transaction(
+    pub(crate) fn end_transaction(
         &self,
         producer: (i64, i16),
         marker: Marker,
@@ -622,7 +629,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Modifies the state outside of a request. Does nothing while the partition is loading.
-    pub fn change(&self, change: impl FnOnce(&mut M, i64) -> Outcome<M::Response>) {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut M, i64) -> Outcome<M::Response>) {
         if let Some(active) = self.current_state().active() {
             let now_ms = active.now_ms(&self.clock);
             let outcome = change(&mut active.machine, now_ms);
@@ -632,7 +639,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Calls `read` with the state, which may be ahead of what is committed. Does nothing while the partition is being loaded.
-    pub fn read(&self, read: impl FnOnce(&M)) {
+    pub(crate) fn read(&self, read: impl FnOnce(&M)) {
         if let Some(active) = self.state().active() {
             read(&active.machine);
         }
@@ -641,9 +648,9 @@ impl<M: StateMachine> Host<M> {
     /// Confirms leadership with the other replicas, so that a deposed coordinator cannot serve stale state.
     ///
     /// # Errors
-    /// [`Refusal::Elsewhere`].
-    pub async fn confirm(&self) -> Result<(), Refusal> {
-        self.partition.confirm_leadership().await.map_err(|_| Refusal::Elsewhere)
+    /// [`Rejection::Remote`].
+    pub(crate) async fn confirm(&self) -> Result<(), Rejection> {
+        self.partition.confirm_leadership().await.map_err(|_| Rejection::Remote)
     }
 
     /// Locks the state, first discarding it if it is from an earlier leader epoch.
@@ -672,7 +679,7 @@ impl<M: StateMachine> Host<M> {
 
     /// Discards the state. Waiting requests fail, and `Host::run` reloads the partition, or exits if the topic was
     /// deleted.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         *self.state() = State::loading();
         self.changed.notify_one();
     }
@@ -690,7 +697,7 @@ impl<M: StateMachine> Host<M> {
                     self.begin(machine, epoch, log_bytes);
                     self.serve().await;
                 }
-                Ok(Err(ReplicationError::NotLeader)) if self.partition.is_led_elsewhere() => {
+                Ok(Err(ReplicationError::NotLeader)) if self.partition.has_remote_leader() => {
                     tracing::debug!(partition = ?self.partition, "another node is the coordinator");
                     self.loaded.notify_waiters();
                     return;
@@ -744,7 +751,7 @@ impl<M: StateMachine> Host<M> {
     /// read. Blocks on the disk.
     fn load(&self) -> Result<(M, i32, u64), ReplicationError> {
         let mut machine = (self.empty)();
-        let mut inflater = Inflater::default();
+        let mut decompressor = RecordDecompressor::default();
         let offsets = self.partition.offsets()?;
         let mut offset = offsets.log_start;
         let mut log_bytes = 0;
@@ -764,10 +771,10 @@ impl<M: StateMachine> Host<M> {
             let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
             while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
                 // Fail instead of skipping the batch, or groups would resume from older offsets.
-                if !batch.crc_holds() {
+                if !batch.is_crc_valid() {
                     return Err(corrupt(format!("the batch at offset {offset} is damaged")));
                 }
-                self.replay(&mut machine, &batch, &mut inflater);
+                self.replay(&mut machine, &batch, &mut decompressor);
                 offset = batch.next_offset();
                 log_bytes += batch.size() as u64;
             }
@@ -778,7 +785,7 @@ impl<M: StateMachine> Host<M> {
         Ok((machine, offsets.epoch, log_bytes))
     }
 
-    fn replay(&self, machine: &mut M, batch: &RecordBatch, inflater: &mut Inflater) {
+    fn replay(&self, machine: &mut M, batch: &RecordBatch, decompressor: &mut RecordDecompressor) {
         let header = batch.header();
         if header.is_control() {
             if let Ok(marker) = Marker::read(batch) {
@@ -787,7 +794,7 @@ impl<M: StateMachine> Host<M> {
             return;
         }
         let producer = header.is_transactional().then_some((header.producer_id, header.producer_epoch));
-        let records = match batch.records_in(inflater) {
+        let records = match batch.records_in(decompressor) {
             Ok(records) => records,
             Err(error) => {
                 tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "skipping an unreadable batch: {error}");
@@ -947,7 +954,7 @@ mod tests {
             Outcome::default()
         }
 
-        fn clock_was_set(&mut self, by_ms: i64) {
+        fn on_clock_jump(&mut self, by_ms: i64) {
             self.0 += by_ms;
         }
 
@@ -978,7 +985,7 @@ mod tests {
         assert!(batches(&[], 0).is_empty());
         let made = batches(&[record(10), record(BATCH_BYTES), record(20), record(30)], 7);
         assert_eq!(made.iter().map(RecordBatch::record_count).collect::<Vec<_>>(), [1, 1, 2]);
-        assert!(made.iter().all(|batch| batch.crc_holds() && batch.max_timestamp() == 7));
+        assert!(made.iter().all(|batch| batch.is_crc_valid() && batch.max_timestamp() == 7));
         let of = |producer| Record { transaction: Some((producer, 3)), ..record(1) };
         let made = batches(&[record(1), of(5), of(5), of(6), record(1)], 7);
         let producers = made.iter().map(|batch| (batch.producer_id(), batch.record_count()));

@@ -6,7 +6,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::update_features::{FeatureUpdate, UpdateFeaturesRequest},
 };
-use replication::{metadata::features::FeatureChange, metadata::MetadataError};
+use replication::metadata::{MetadataError, features::FeatureChange};
 
 use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
@@ -14,15 +14,15 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ensures that a cluster feature is at least at `level`. Fails with UNSUPPORTED_VERSION if a node must be upgraded
 /// first, and otherwise with the retriable COORDINATOR_NOT_AVAILABLE.
-pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), ServiceError> {
+pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     if image.features.levels.get(name).is_some_and(|known| *known >= level) {
         return Ok(());
     }
     Box::pin(request_level(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
         // An older controller has no separate error code for a node that it has not reached.
-        let is_final =
-            error == ErrorCode::InvalidUpdateVersion && !reason.ends_with(replication::metadata::features::SILENT);
+        let is_final = error == ErrorCode::InvalidUpdateVersion
+            && !reason.ends_with(replication::metadata::features::SILENT);
         ServiceError::new(
             if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable },
             reason,
@@ -31,7 +31,7 @@ pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Resul
 }
 
 async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
-    if broker.node.decides() {
+    if broker.node.handles_metadata_changes() {
         let change = FeatureChange { name: name.to_owned(), level, lowers: false };
         return broker.node.change_features(vec![change], false).await.map_err(error_for_broker);
     }

@@ -4,7 +4,7 @@
 //! The state machine in `consumer-groups` knows nothing of the broker's topics or settings. This module adds the logic
 //! that needs them: removing the offsets of deleted topics, and rejecting commits that race with a topic deletion.
 
-pub mod settings;
+pub(crate) mod settings;
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +31,7 @@ use crate::{
     broker::{Broker, Context},
     clock::{Clock, entropy},
     config::Config,
-    coordinators::{Coordinators, Refusal, StateMachine},
+    coordinators::{Coordinators, Rejection, StateMachine},
     error::HasErrorCode,
     lag::{EndOffsetHistory, GroupLag},
     topics::CONSUMER_OFFSETS,
@@ -48,7 +48,7 @@ const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
 
 /// The consumer groups that this node coordinates.
 #[derive(Debug)]
-pub struct Groups {
+pub(crate) struct Groups {
     config: GroupConfig,
     load_timeout: Duration,
     /// Whether the failure to create the offsets topic has already been logged.
@@ -59,7 +59,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    pub fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
+    pub(crate) fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
         let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
@@ -87,13 +87,13 @@ impl Groups {
     ///
     /// # Errors
     /// This node does not coordinate the group, or is still loading it.
-    pub async fn submit(
+    pub(crate) async fn submit(
         &self,
         broker: &Broker,
         group_id: &str,
         request: Request,
     ) -> Result<Response, GroupError> {
-        if let Some(rejection) = request.refusal(&self.config) {
+        if let Some(rejection) = request.rejection(&self.config) {
             return Ok(rejection);
         }
         let host = self.coordinators.of(broker, group_id)?;
@@ -109,7 +109,7 @@ impl Groups {
 
     /// Like `Groups::submit`, but first checks the coordinator memory limit. Use it for requests that may add members or
     /// offsets.
-    pub async fn admit_and_submit(
+    pub(crate) async fn admit_and_submit(
         &self,
         broker: &Broker,
         context: &Context,
@@ -121,7 +121,7 @@ impl Groups {
     }
 
     /// Checks the coordinator memory limit before a client sets a share group's start offsets in this many partitions.
-    pub fn admit_queue(
+    pub(crate) fn admit_queue(
         &self,
         broker: &Broker,
         context: &Context,
@@ -135,13 +135,13 @@ impl Groups {
     }
 
     /// The estimated memory used by all groups, in bytes.
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.coordinators.sum(|it| it.coordinator.memory())
     }
 
     /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
     /// committed.
-    pub async fn act<T>(
+    pub(crate) async fn act<T>(
         &self,
         broker: &Broker,
         group_id: &str,
@@ -157,7 +157,7 @@ impl Groups {
     ///
     /// # Errors
     /// This node does not coordinate the group or is still loading it, or `join` fails.
-    pub async fn commit_in_transaction(
+    pub(crate) async fn commit_in_transaction(
         &self,
         broker: &Broker,
         context: &Context,
@@ -168,7 +168,7 @@ impl Groups {
         let code = |error: GroupError| error.code();
         let group_id = Arc::clone(&commit.group_id);
         let request = Request::TransactionalCommit(commit, producer);
-        if let Some(Response::OffsetCommit(Err(error))) = request.refusal(&self.config) {
+        if let Some(Response::OffsetCommit(Err(error))) = request.rejection(&self.config) {
             return Err(code(error));
         }
         let host = self.coordinators.of(broker, &group_id).map_err(|error| code(error.into()))?;
@@ -176,7 +176,7 @@ impl Groups {
         let admitted =
             self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
         admitted.map_err(|error| code(error.into()))?;
-        let verification = host.question(producer);
+        let verification = host.start_verification(producer);
         if verification.is_some() {
             join(host.index()).await?;
         }
@@ -192,7 +192,7 @@ impl Groups {
     ///
     /// # Errors
     /// The marker could not be committed, or is not needed.
-    pub async fn end_transaction(
+    pub(crate) async fn end_transaction(
         &self,
         broker: &Broker,
         index: i32,
@@ -208,7 +208,7 @@ impl Groups {
 
     /// Submits a request to every coordinator on this node. Unreadable partitions are skipped; those still loading
     /// yield an error.
-    pub async fn submit_to_all(
+    pub(crate) async fn submit_to_all(
         &self,
         broker: &Broker,
         request: Request,
@@ -217,7 +217,7 @@ impl Groups {
         for host in self.coordinators.all(broker) {
             host.wait_until_loaded(self.load_timeout).await;
             let response = host.ask(request.clone());
-            if !matches!(response, Err(Refusal::Unavailable)) {
+            if !matches!(response, Err(Rejection::Unavailable)) {
                 pending.push(response);
             }
         }
@@ -233,7 +233,7 @@ impl Groups {
 
     /// Logs that consumer groups are unavailable because the offsets topic cannot be created. Logs only once, because
     /// clients retry several times per second.
-    pub fn creation_failed(&self, error: &MetadataError) {
+    pub(crate) fn creation_failed(&self, error: &MetadataError) {
         if !self.creation_failed.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "consumer groups are unavailable because {CONSUMER_OFFSETS} cannot be created: {error}"
@@ -242,14 +242,14 @@ impl Groups {
     }
 
     /// Begins to load every partition of the offsets topic, so that the first request of a group need not wait for it.
-    pub fn load(&self, broker: &Broker) {
+    pub(crate) fn load(&self, broker: &Broker) {
         self.creation_failed.store(false, Ordering::Relaxed);
         drop(self.coordinators.all(broker));
     }
 
     /// Removes the offsets committed for a deleted topic. A partition that is still being loaded does so at the end of
     /// its load. If the offsets topic itself was deleted, its coordinators stop.
-    pub fn topic_deleted(&self, broker: &Broker, name: &str, id: Uuid) {
+    pub(crate) fn topic_deleted(&self, broker: &Broker, name: &str, id: Uuid) {
         self.coordinators.end_of(id);
         for host in self.coordinators.all(broker) {
             host.change(|groups, _| groups.coordinator.remove_topic(name, id));
@@ -257,7 +257,7 @@ impl Groups {
     }
 
     /// The committed offsets of all groups. The lag fields are left at zero.
-    pub fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
+    pub(crate) fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
         let mut commits = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
@@ -275,7 +275,7 @@ impl Groups {
     }
 
     /// The groups that have queues.
-    pub fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
+    pub(crate) fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| names.extend(groups.coordinator.ledger().groups().cloned()));
@@ -284,7 +284,7 @@ impl Groups {
     }
 
     /// The recent rebalances of every group.
-    pub fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
+    pub(crate) fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
         let mut rebalances = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
@@ -296,7 +296,7 @@ impl Groups {
     }
 
     /// The number of members of every group.
-    pub fn members(&self, broker: &Broker) -> Vec<(Arc<str>, usize)> {
+    pub(crate) fn members(&self, broker: &Broker) -> Vec<(Arc<str>, usize)> {
         let mut members = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
@@ -313,7 +313,7 @@ const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts coordinators for the partitions that this broker becomes leader of, and removes the offsets of topics deleted
 /// through other brokers.
-pub async fn follow_cluster(broker: Weak<Broker>) {
+pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
     let mut seen = (0, Arc::<MetadataImage>::default());
     while let Some(broker) = broker.upgrade() {
         let now = (broker.node.leaders_version(), broker.node.metadata());
@@ -337,7 +337,7 @@ pub async fn follow_cluster(broker: Weak<Broker>) {
 
 /// Removes the offsets of topics that were unknown when a coordinator loaded, once the controller confirms that they
 /// were deleted.
-pub async fn forget_deleted_topics(broker: Weak<Broker>) {
+pub(crate) async fn forget_deleted_topics(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let Some(broker) = broker.upgrade() else { return };
@@ -377,12 +377,12 @@ fn group_config(config: &Config) -> GroupConfig {
     }
 }
 
-impl From<Refusal> for GroupError {
-    fn from(error: Refusal) -> Self {
+impl From<Rejection> for GroupError {
+    fn from(error: Rejection) -> Self {
         match error {
-            Refusal::Elsewhere => Self::NotCoordinator,
-            Refusal::Loading => Self::Loading,
-            Refusal::Unavailable => Self::NotAvailable,
+            Rejection::Remote => Self::NotCoordinator,
+            Rejection::Loading => Self::Loading,
+            Rejection::Unavailable => Self::NotAvailable,
         }
     }
 }
@@ -489,12 +489,12 @@ impl StateMachine for PartitionGroups {
     }
 
     fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
-        self.coordinator.doubt_clock(self.clock.untrusted_skew_ms());
+        self.coordinator.delay_expiry(self.clock.untrusted_skew_ms());
         self.coordinator.tick(now_ms)
     }
 
-    fn clock_was_set(&mut self, by_ms: i64) {
-        self.coordinator.clock_was_set(by_ms);
+    fn on_clock_jump(&mut self, by_ms: i64) {
+        self.coordinator.on_clock_jump(by_ms);
     }
 
     fn live_bytes(&self) -> usize {
@@ -506,7 +506,7 @@ impl StateMachine for PartitionGroups {
     }
 }
 
-pub async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
+pub(crate) async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
     if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
         return Ok(());
     }
@@ -521,3 +521,6 @@ pub async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use replication::{Assessment, PartitionName, metadata::MetadataImage, cluster::placement::NodeState};
+use replication::{Assessment, PartitionName, cluster::placement::NodeState, metadata::MetadataImage};
 
 use crate::broker::Broker;
 
@@ -35,7 +35,7 @@ impl Check {
 }
 
 /// Assesses the cluster on the blocking thread pool, since it may do disk I/O.
-pub async fn assess(broker: &Broker) -> Assessment {
+pub(crate) async fn assess(broker: &Broker) -> Assessment {
     let node = Arc::clone(&broker.node);
     // The default `Assessment` has no controller, so a failed task is reported as unhealthy.
     tokio::task::spawn_blocking(move || node.assess()).await.unwrap_or_default()
@@ -44,7 +44,7 @@ pub async fn assess(broker: &Broker) -> Assessment {
 pub const CONTROLLER_CHECK: &str = "active controller";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
-pub fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
+pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
     let partitions = |lists: &[&Vec<PartitionName>]| {
         let all = || lists.iter().copied().flatten();
         let shown = all().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
@@ -95,7 +95,7 @@ pub fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check
 }
 
 /// A broker's state, as `cluster info` and the console show it.
-pub fn state(broker: &Broker, image: &MetadataImage, node: i32) -> &'static str {
+pub(crate) fn state(broker: &Broker, image: &MetadataImage, node: i32) -> &'static str {
     match (broker.node.is_alive(node), image.node_state(node)) {
         (true, NodeState::Serves) => "up",
         (true, NodeState::Maintenance) => "maintenance",

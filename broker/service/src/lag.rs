@@ -12,7 +12,7 @@ use crate::{broker::Broker, partitions::Lookup};
 
 /// A snapshot of one group's lag on one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupLag {
+pub(crate) struct GroupLag {
     pub group: Arc<str>,
     pub topic: Arc<str>,
     pub partition: i32,
@@ -26,7 +26,7 @@ pub struct GroupLag {
 
 /// A history of each partition's end offset, sampled whenever lag is computed.
 #[derive(Debug, Default)]
-pub struct EndOffsetHistory(Mutex<HashMap<PartitionKey, Samples>>);
+pub(crate) struct EndOffsetHistory(Mutex<HashMap<PartitionKey, Samples>>);
 
 /// (topic name, partition index).
 type PartitionKey = (Arc<str>, i32);
@@ -48,8 +48,8 @@ fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
             let (before, after) = (samples[at - 1].0, samples[at + 1].0);
             (after - before).saturating_mul(1_000_000) / (now_ms - before).max(1)
         };
-        if let Some(least) = (1..samples.len() - 1).min_by_key(missed) {
-            samples.remove(least);
+        if let Some(min) = (1..samples.len() - 1).min_by_key(missed) {
+            samples.remove(min);
         }
     }
 }
@@ -62,7 +62,7 @@ fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
 
 /// The lag of every group on every partition with a committed offset. Coordinators are locked only while their offsets
 /// are copied.
-pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
+pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let mut lags = broker.groups.commits(broker);
     // Read the end offsets after the committed offsets, so that they are at least as recent.
     let ends =

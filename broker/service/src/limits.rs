@@ -9,7 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::config::{Config, Origin};
 
 /// A smaller memory budget would reject the largest HTTP body.
-const LEAST_BUDGET: usize = 64 << 20;
+const MIN_BUDGET: usize = 64 << 20;
 /// File descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written,
 /// segments being closed and the admin port. The reserve is a quarter of the limit, clamped to this range.
 const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
@@ -78,13 +78,13 @@ impl Limits {
     /// # Errors
     /// Returns a user-facing message that names the limits to raise.
     pub fn allow_partitions(&self, open: u64, more: u64) -> Result<(), String> {
-        let most = self.partitions();
-        if open.saturating_add(more) <= most {
+        let max = self.partitions();
+        if open.saturating_add(more) <= max {
             return Ok(());
         }
         Err(format!(
             "adding {more} partitions to the existing {open} would exceed this process's limits of {} descriptors and \
-             {} memory maps ({most} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
+             {} memory maps ({max} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
             self.descriptors, self.maps
         ))
     }
@@ -94,7 +94,7 @@ impl Limits {
 /// process's memory limit.
 pub fn memory_budget(config: &Config) -> usize {
     match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
-        Some(quarter) => quarter.max(LEAST_BUDGET).min(config.queued_max_bytes),
+        Some(quarter) => quarter.max(MIN_BUDGET).min(config.queued_max_bytes),
         None => config.queued_max_bytes,
     }
 }
@@ -102,7 +102,7 @@ pub fn memory_budget(config: &Config) -> usize {
 /// The memory limit for group and transaction state: 16 times the client budget, capped at a quarter of the process's
 /// memory limit.
 pub fn coordinator_memory(config: &Config) -> usize {
-    memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(LEAST_BUDGET)
+    memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(MIN_BUDGET)
 }
 
 /// `None` if the process has no memory limit.
@@ -153,11 +153,11 @@ mod tests {
             let limits = Limits { descriptors, maps: 65_530 };
             let kept = limits.reserved_for_offsets(50);
             assert_eq!(kept, 50, "{limits:?}");
-            let most = limits.partitions() - kept;
-            assert!(most >= 10, "{limits:?} leaves {most} partitions to users");
-            assert!(limits.allow_partitions(kept, most).is_ok());
-            assert!(limits.allow_partitions(kept + most, 1).is_err());
-            assert!(limits.allow_partitions(most, 50).is_ok(), "the first group comes");
+            let max = limits.partitions() - kept;
+            assert!(max >= 10, "{limits:?} leaves {max} partitions to users");
+            assert!(limits.allow_partitions(kept, max).is_ok());
+            assert!(limits.allow_partitions(kept + max, 1).is_err());
+            assert!(limits.allow_partitions(max, 50).is_ok(), "the first group comes");
         }
         assert!(Limits { descriptors: 1_024, maps: 65_530 }.partitions() >= 12 * 10 + 50);
         assert_eq!(

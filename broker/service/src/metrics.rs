@@ -575,7 +575,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut SeriesBudget) {
             held += 1;
             let (Ok(offsets), Some(leader)) = (partition.offsets(), leader) else {
                 // A replica that is neither leader nor follower counts as under-replicated.
-                let is_broken = !partition.is_led_elsewhere();
+                let is_broken = !partition.has_remote_leader();
                 behind += i64::from(is_broken);
                 under_min_isr += i64::from(is_broken);
                 continue;

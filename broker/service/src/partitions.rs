@@ -85,17 +85,17 @@ impl Topic {
 
 /// The result of a partition lookup.
 #[derive(Clone, Debug)]
-pub enum Lookup {
+pub(crate) enum Lookup {
     /// This node has a replica of the partition.
     Here(Arc<Partition>),
     /// The partition exists, but this node has no replica of it (or none yet).
-    Elsewhere,
+    Remote,
     /// The topic has no such partition.
     Unknown,
 }
 
 /// All topics, by name and by id.
-pub struct Partitions {
+pub(crate) struct Partitions {
     node: Arc<Node>,
     node_id: i32,
     defaults: LogConfig,
@@ -114,11 +114,11 @@ struct Table {
 
 impl Partitions {
     /// Creates a table that tracks the metadata of `node`. `defaults` is the default topic configuration.
-    pub fn new(node: Arc<Node>, node_id: i32, defaults: LogConfig) -> Self {
+    pub(crate) fn new(node: Arc<Node>, node_id: i32, defaults: LogConfig) -> Self {
         Self { node, node_id, defaults, table: ArcSwap::default() }
     }
 
-    pub fn topic(&self, name: &str) -> Option<Arc<Topic>> {
+    pub(crate) fn topic(&self, name: &str) -> Option<Arc<Topic>> {
         if name.len() > MAX_NAME {
             // No topic name is this long. Return early to avoid hashing arbitrarily long client input.
             return None;
@@ -126,7 +126,7 @@ impl Partitions {
         self.current().by_name.get(name).cloned()
     }
 
-    pub fn topic_by_id(&self, id: Uuid) -> Option<Arc<Topic>> {
+    pub(crate) fn topic_by_id(&self, id: Uuid) -> Option<Arc<Topic>> {
         self.current().by_id.get(&id).cloned()
     }
 
@@ -152,13 +152,13 @@ impl Partitions {
     pub(crate) fn replica(&self, topic: &Topic, index: i32) -> Result<Arc<Partition>, ErrorCode> {
         match self.partition(topic, index) {
             Lookup::Here(partition) => Ok(partition),
-            Lookup::Elsewhere => Err(ErrorCode::NotLeaderOrFollower),
+            Lookup::Remote => Err(ErrorCode::NotLeaderOrFollower),
             Lookup::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
         }
     }
 
     /// Looks up the local replica of a partition.
-    pub fn partition(&self, topic: &Topic, index: i32) -> Lookup {
+    pub(crate) fn partition(&self, topic: &Topic, index: i32) -> Lookup {
         let Some(slot) = usize::try_from(index).ok().and_then(|index| topic.partitions.get(index)) else {
             return Lookup::Unknown;
         };
@@ -167,17 +167,17 @@ impl Partitions {
         }
         match self.node.partition(topic.info.id, index) {
             Some(partition) => Lookup::Here(Arc::clone(slot.get_or_init(|| partition))),
-            None => Lookup::Elsewhere,
+            None => Lookup::Remote,
         }
     }
 
     /// The partition's leader node ID and leader epoch, if known.
-    pub fn leader(&self, topic: &Topic, index: i32) -> Option<(i32, i32)> {
+    pub(crate) fn leader(&self, topic: &Topic, index: i32) -> Option<(i32, i32)> {
         self.node.leader(&topic.info, index).map(|leader| (leader.node, leader.epoch))
     }
 
     /// All topics, in no particular order.
-    pub fn topics(&self) -> Vec<Arc<Topic>> {
+    pub(crate) fn topics(&self) -> Vec<Arc<Topic>> {
         self.current().by_name.values().cloned().collect()
     }
 

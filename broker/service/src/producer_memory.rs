@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 512;
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
+pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
 
 /// A set of local replicas that share a producer state limit.
 struct Pool {
@@ -76,7 +76,7 @@ fn pools(broker: &Broker) -> Vec<Pool> {
             .iter()
             .for_each(|node| placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition)));
     }
-    placed.retain(|_, replicas| replicas.iter().any(|it| !it.is_led_elsewhere()));
+    placed.retain(|_, replicas| replicas.iter().any(|it| !it.has_remote_leader()));
     let quotas = placed
         .into_iter()
         .map(|((leader, node), replicas)| Pool { replicas, limit: quota(limit, nodes, leader == node) });
@@ -84,13 +84,13 @@ fn pools(broker: &Broker) -> Vec<Pool> {
 }
 
 /// The utilization of the fullest pool, where 1.0 is its limit.
-pub fn usage(broker: &Broker) -> f64 {
+pub(crate) fn usage(broker: &Broker) -> f64 {
     pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
 
 /// Whether the memory limit lets this producer write to the partition. Producers that the partition already knows are
 /// always allowed.
-pub fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
+pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
     static LINES: LineLimit = LineLimit::new(5);
     if producer < 0 || partition.knows_producer(producer) {
         return true;
@@ -146,7 +146,7 @@ fn shed<P>(
 }
 
 /// Periodically expires idle producers early in pools that are more than half full.
-pub async fn watch(broker: Weak<Broker>) {
+pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };

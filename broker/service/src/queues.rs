@@ -11,21 +11,21 @@
 //! Invariants: an acknowledgement succeeds only after it is persisted; a failed record is archived only after its
 //! dead-letter record is committed; records are delivered only after a majority has confirmed the leader.
 
-pub mod calls;
-pub mod counts;
-pub mod dead_letters;
+pub(crate) mod calls;
+pub(crate) mod counts;
+pub(crate) mod dead_letters;
 mod hosted;
 mod memory;
-pub mod offsets;
-pub mod reading;
-pub mod redrive;
-pub mod sessions;
+pub(crate) mod offsets;
+pub(crate) mod reading;
+pub(crate) mod redrive;
+pub(crate) mod sessions;
 mod start;
 
 use std::{
     collections::{HashMap, HashSet},
     ops::RangeInclusive,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -34,7 +34,7 @@ use alluvium_security::Principal;
 use consumer_groups::{
     GroupError,
     assigned::PartitionId,
-    share::queue::{Room, Sighting, Verdict, receipts::Settlement},
+    share::queue::{AckType, FetchLimit, RecordMeta, receipts::Settlement},
 };
 use futures_util::future::select_all;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// A consumer's acknowledgements, in offset order.
-pub type AckRanges = Vec<(RangeInclusive<i64>, Verdict)>;
+pub type AckRanges = Vec<(RangeInclusive<i64>, AckType)>;
 
 /// A member of a share group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -75,14 +75,14 @@ pub struct Reader {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Taken {
     /// The records in offset order, each with its delivery count.
-    pub records: Vec<(Sighting, i16)>,
+    pub records: Vec<(RecordMeta, i16)>,
     /// The encoded batches that contain the records.
     pub batches: Vec<u8>,
 }
 
 /// The consumer on whose behalf a queue is loaded.
 #[derive(Clone, Copy)]
-pub struct Consumer<'a> {
+pub(crate) struct Consumer<'a> {
     pub user: &'a Principal,
     /// The start position of a new queue if its group does not set `share.auto.offset.reset`.
     pub unset: Reset,
@@ -100,7 +100,7 @@ enum Absent<'a> {
 
 /// The queues that are loaded on this node, and their share sessions.
 #[derive(Default)]
-pub struct Queues {
+pub(crate) struct Queues {
     by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
     memory: Memory,
     /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
@@ -115,7 +115,7 @@ pub struct Queues {
 
 impl Queues {
     /// Loads the partitions' queues and waits until `min_bytes` are available, a queue fails, or the wait times out.
-    pub async fn wait(
+    pub(crate) async fn wait(
         &self,
         broker: &Arc<Broker>,
         group: &str,
@@ -153,14 +153,14 @@ impl Queues {
 
     /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are
     /// omitted.
-    pub async fn take(
+    pub(crate) async fn take(
         &self,
         broker: &Arc<Broker>,
         budget: &Budget,
         user: &Principal,
         reader: &Reader,
         mut partitions: Vec<PartitionId>,
-        mut room: Room,
+        mut room: FetchLimit,
     ) -> Vec<(PartitionId, Result<Taken, ServiceError>)> {
         room.bytes = room.bytes.min(MAX_RESPONSE_BYTES);
         // This reservation only covers the read. The caller charges the batches again as part of its response.
@@ -185,7 +185,7 @@ impl Queues {
     }
 
     /// Applies a consumer's acknowledgements. The returned future resolves once they are persisted.
-    pub fn acknowledge(
+    pub(crate) fn acknowledge(
         &self,
         broker: &Arc<Broker>,
         reader: &Reader,
@@ -193,7 +193,7 @@ impl Queues {
         verdicts: &AckRanges,
     ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
         let queue = self.open(broker, &reader.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
-        let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Renew).count();
+        let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == AckType::Renew).count();
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
                 true => Err(no_renewals()),
@@ -215,7 +215,7 @@ impl Queues {
         settlement: &Settlement,
     ) -> Result<Vec<i64>, ServiceError> {
         let Some(queue) = self.open(broker, &reader.group, id, Absent::Leave)? else { return Ok(offsets) };
-        let renews = settlement.verdict == Some(Verdict::Renew);
+        let renews = settlement.verdict == Some(AckType::Renew);
         let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
             true => Err(no_renewals()),
             false => Ok(queue.settle(&reader.member, &offsets, settlement, now_ms)),
@@ -228,7 +228,7 @@ impl Queues {
     }
 
     /// Releases all records that a consumer has acquired.
-    pub fn abandon(&self, broker: &Broker, reader: &Reader) {
+    pub(crate) fn abandon(&self, broker: &Broker, reader: &Reader) {
         for queue in self.of_group(&reader.group) {
             // Ignore errors: a queue that has stopped holds no locks.
             let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&reader.member, now_ms));
@@ -236,7 +236,7 @@ impl Queues {
     }
 
     /// Closes a connection's share sessions and releases their records.
-    pub fn disconnected(&self, broker: &Broker, connection: &Context) {
+    pub(crate) fn disconnected(&self, broker: &Broker, connection: &Context) {
         self.sessions.end_of(connection).iter().for_each(|reader| self.abandon(broker, reader));
     }
 
@@ -255,7 +255,7 @@ impl Queues {
         let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = match broker.partitions.partition(&topic, id.1) {
             Lookup::Here(partition) if !broker.node.may_be_replaced(&partition) => partition,
-            Lookup::Here(_) | Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower.into()),
+            Lookup::Here(_) | Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower.into()),
             Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition.into()),
         };
         let epoch = partition.offsets()?.epoch;

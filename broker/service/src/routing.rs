@@ -17,7 +17,7 @@ const BROKER: &str = "broker";
 const FOR: &str = "for ";
 
 /// Rebuilds a forwarded request's context from its client ID. Returns `None` if the ID is malformed.
-pub fn context_of(client_id: &str) -> Option<Context> {
+pub(crate) fn context_of(client_id: &str) -> Option<Context> {
     let context = Context { is_forwarded: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
     let Some(client) = client_id.strip_prefix(FOR) else {
         return Some(Context { is_broker_request: true, ..context });
@@ -28,18 +28,18 @@ pub fn context_of(client_id: &str) -> Option<Context> {
 }
 
 /// Forwards a client's request to the controller, under the client's identity.
-pub async fn pass_on<R: Request>(
+pub(crate) async fn forward_to_controller<R: Request>(
     broker: &Broker,
     context: &Context,
     request: &R,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
     let frame = encode_request(request, context.version, 0, &client_id_for(context)?).slice(4..);
-    decode::<R>(broker.node.pass_on(frame, patience).await?, context.version)
+    decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, context.version)
 }
 
 /// Encodes the caller's identity as a client ID, which `context_of` decodes on the receiving broker.
-pub fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
+pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
     if context.is_broker_request {
         return Ok(Str::from_static(BROKER));
     }
@@ -54,33 +54,36 @@ pub fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
 ///
 /// # Errors
 /// No controller is found in time, or its response cannot be decoded.
-pub async fn send_to_controller<R: Request>(
+pub(crate) async fn send_to_controller<R: Request>(
     broker: &Broker,
     request: &R,
     version: i16,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
     let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
-    decode::<R>(broker.node.pass_on(frame, patience).await?, version)
+    decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, version)
 }
 
 /// Sends a request to another broker.
 ///
 /// # Errors
 /// The request times out, or the response cannot be decoded.
-pub async fn ask_node<R: Request>(
+pub(crate) async fn forward_to_node<R: Request>(
     broker: &Broker,
     node: i32,
     request: &R,
     version: i16,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
     let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
-    decode::<R>(broker.node.ask_node(node, frame, patience).await?, version)
+    decode::<R>(broker.node.forward_to_node(node, frame, timeout).await?, version)
 }
 
-pub fn decode<R: Request>(answer: bytes::Bytes, version: i16) -> Result<R::Response, ReplicationError> {
-    let body = answer.get(4..).map(|body| answer.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
+pub(crate) fn decode<R: Request>(
+    response: bytes::Bytes,
+    version: i16,
+) -> Result<R::Response, ReplicationError> {
+    let body = response.get(4..).map(|body| response.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
     let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
     Ok(decoded.1)
 }
@@ -99,10 +102,10 @@ pub(crate) async fn on_controller<R: Request, T>(
     local: impl Future<Output = T>,
 ) -> T {
     // The handler of a forwarded request holds the controller's guard already.
-    let guard = if context.is_forwarded { None } else { broker.node.deciding().await };
+    let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
     if !context.is_forwarded && guard.is_none() {
         let context = Context { version, ..context.clone() };
-        if let Ok(response) = pass_on(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
+        if let Ok(response) = forward_to_controller(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
             return read(response);
         }
     }

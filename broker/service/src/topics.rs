@@ -15,15 +15,15 @@ use uuid::Uuid;
 use crate::{broker::Broker, routing::send_to_controller};
 
 /// Maximum number of partitions created by one request, as in Kafka.
-pub const MOST_PARTITIONS: i64 = 10_000;
+pub(crate) const MAX_PARTITIONS: i64 = 10_000;
 /// The topic that holds committed offsets and group metadata.
-pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
+pub(crate) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 /// The topic that holds the state of transactions.
 pub const TRANSACTION_STATE: &str = "__transaction_state";
 /// The topic of Kafka's share groups; its name is reserved.
 const SHARE_GROUP_STATE: &str = "__share_group_state";
 /// Topics that clients may not produce to.
-pub const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
+pub(crate) const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
 /// Reserved, because the metadata log's directory is named like a partition of this topic.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
 
@@ -32,7 +32,7 @@ const CLUSTER_METADATA: &str = "__cluster_metadata";
 pub const MAX_NAME: usize = 249;
 
 /// Whether this is an internal topic, which clients may not produce to.
-pub fn is_internal(name: &str) -> bool {
+pub(crate) fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name)
 }
 
@@ -55,7 +55,7 @@ pub fn name_error(name: &str) -> Option<String> {
 }
 
 /// Like `name_error`, but also rejects reserved names.
-pub fn creation_error(name: &str) -> Option<String> {
+pub(crate) fn creation_error(name: &str) -> Option<String> {
     if name == CLUSTER_METADATA {
         return Some(format!("'{name}' is reserved"));
     }
@@ -66,26 +66,26 @@ pub fn creation_error(name: &str) -> Option<String> {
 const DEFAULT_REPLICAS: usize = 3;
 
 /// The replication factor for a topic that is created without one.
-pub fn default_factor(broker: &Broker) -> i16 {
-    let brokers = broker.node.metadata().takers().len();
+pub(crate) fn default_factor(broker: &Broker) -> i16 {
+    let brokers = broker.node.metadata().eligible_nodes().len();
     broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, DEFAULT_REPLICAS) as i16)
 }
 
 /// A partition's replica count, excluding replicas that a reassignment is removing.
-pub fn replicas(topic: &TopicInfo, partition: i32) -> usize {
+pub(crate) fn replicas(topic: &TopicInfo, partition: i32) -> usize {
     let placed = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
     placed.map_or(0, Vec::len) - topic.moving(partition).1.len()
 }
 
 /// A broker that can receive new replicas: (node ID, rack).
-pub type Candidate = (i32, Option<String>);
+pub(crate) type Candidate = (i32, Option<String>);
 
 /// Builds a replica assignment. Leaders are assigned round-robin, starting at index `first` of `brokers`. Followers are
 /// the next brokers in order, preferring racks that have no replica yet.
 ///
 /// # Errors
 /// [`MetadataError::ReplicationFactor`].
-pub fn place(
+pub(crate) fn place(
     brokers: &[Candidate],
     first: usize,
     partitions: i32,
@@ -113,10 +113,10 @@ fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<I
 }
 
 /// The candidate brokers for new replicas, interleaved by rack. Only live brokers are used if there are enough of them.
-pub fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
+pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let image = broker.node.metadata();
     let all: Vec<Candidate> =
-        image.takers().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
+        image.eligible_nodes().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
     let live = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
     match usize::try_from(factor).is_ok_and(|factor| factor <= live().count()) {
         true => by_racks(live()).cloned().collect(),
@@ -125,7 +125,7 @@ pub fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
 }
 
 /// Creates the topics if they all fit within the OS resource limits.
-pub async fn create_within_limits(
+pub(crate) async fn create_within_limits(
     broker: &Broker,
     topics: Vec<NewTopic>,
     validate_only: bool,
@@ -144,7 +144,7 @@ pub async fn create_within_limits(
 ///
 /// # Errors
 /// [`MetadataError::Limit`], and those of [`replication::Node::add_partitions`].
-pub async fn add_partitions_within_limits(
+pub(crate) async fn add_partitions_within_limits(
     broker: &Broker,
     topic: Uuid,
     total: usize,
@@ -178,9 +178,12 @@ const COORDINATOR_CONFIGS: [(&str, &str); 3] =
 ///
 /// # Errors
 /// The same as `Node::create_topics`, except that an existing topic is returned instead of an error.
-pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<TopicInfo>, MetadataError> {
+pub(crate) async fn create_with_defaults(
+    broker: &Broker,
+    name: &str,
+) -> Result<Arc<TopicInfo>, MetadataError> {
     let image = broker.node.metadata();
-    let brokers = image.takers();
+    let brokers = image.eligible_nodes();
     // Cap Kafka's default replication factor of 3 at the broker count, so that groups work on a single broker.
     let coordinators = brokers.len().clamp(1, DEFAULT_REPLICAS) as i16;
     let config = &broker.config;
@@ -189,7 +192,7 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         _ => (config.num_partitions, default_factor(broker), &[][..]),
     };
-    if !broker.node.decides() {
+    if !broker.node.handles_metadata_changes() {
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
     let placed = place(&candidates(broker, factor), image.topics.len(), partitions, factor)?;

@@ -10,12 +10,12 @@
 
 mod fence;
 mod joining;
-pub mod markers;
+pub(crate) mod markers;
 
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -26,13 +26,14 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
-pub use joining::{Joins, add, join, join_here};
+pub use joining::Joins;
+pub(crate) use joining::{add, join, join_here};
 use tokio::task::JoinHandle;
 
 use crate::{
     broker::{Broker, Context},
     config::Config,
-    coordinators::{Coordinators, Host, Refusal, StateMachine},
+    coordinators::{Coordinators, Host, Rejection, StateMachine},
     features, lock, topics,
     topics::TRANSACTION_STATE,
 };
@@ -49,7 +50,7 @@ const FEATURE: (&str, i16) = ("transaction.version", 2);
 
 /// This node's transaction coordinators.
 #[derive(Debug)]
-pub struct Transactions {
+pub(crate) struct Transactions {
     coordinators: Coordinators<Machine>,
     /// The transactional IDs whose markers are being written. The flag means that the ID must be checked for a new
     /// decision afterwards.
@@ -60,7 +61,7 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let config = TransactionConfig {
             max_timeout_ms: i32::try_from(ms(config.transaction_max_timeout)).unwrap_or(i32::MAX),
@@ -78,7 +79,7 @@ impl Transactions {
     ///
     /// # Errors
     /// The id is empty; this node does not coordinate it, or is still loading it.
-    pub async fn submit(
+    pub(crate) async fn submit(
         &self,
         broker: &Broker,
         id: &str,
@@ -106,17 +107,17 @@ impl Transactions {
     }
 
     /// Checks the coordinator memory limit before initializing a producer with this transactional ID.
-    pub fn admit(&self, broker: &Broker, context: &Context, id: &str) -> Result<(), TransactionError> {
+    pub(crate) fn admit(&self, broker: &Broker, context: &Context, id: &str) -> Result<(), TransactionError> {
         Ok(self.coordinators.admit(broker, context, id, |it| it.growth(id))?)
     }
 
     /// The estimated memory used by all transactional IDs, in bytes.
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.coordinators.sum(Machine::memory)
     }
 
     /// Submits a request to every coordinator on this node. Partitions that are still loading yield an error.
-    pub async fn submit_to_all(
+    pub(crate) async fn submit_to_all(
         &self,
         broker: &Broker,
         request: Request,
@@ -133,17 +134,17 @@ impl Transactions {
     }
 
     /// Stops the coordinators if the deleted topic is `__transaction_state`.
-    pub fn topic_deleted(&self, id: uuid::Uuid) {
+    pub(crate) fn topic_deleted(&self, id: uuid::Uuid) {
         self.coordinators.end_of(id);
     }
 
     /// Starts loading the `__transaction_state` partitions that this node leads.
-    pub fn load(&self, broker: &Broker) {
+    pub(crate) fn load(&self, broker: &Broker) {
         drop(self.coordinators.all(broker));
     }
 
     /// Writes the markers for a commit or abort decision in the background.
-    pub fn spawn_marker_writes(&self, broker: &Arc<Broker>, decision: Decision) {
+    pub(crate) fn spawn_marker_writes(&self, broker: &Arc<Broker>, decision: Decision) {
         let id = Arc::clone(&decision.id);
         {
             let mut busy = lock(&self.busy);
@@ -190,7 +191,7 @@ impl Transactions {
 
     /// Starts writing markers for the decisions that the coordinator for `id` made on its own, without an EndTxn
     /// request.
-    pub async fn complete_pending(&self, broker: &Arc<Broker>, id: &str) {
+    pub(crate) async fn complete_pending(&self, broker: &Arc<Broker>, id: &str) {
         for decision in self.decisions(broker, id).await {
             self.spawn_marker_writes(broker, decision);
         }
@@ -201,7 +202,7 @@ impl Transactions {
     ///
     /// # Errors
     /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet.
-    pub async fn begin(&self, broker: &Broker) -> Result<(), (ErrorCode, String)> {
+    pub(crate) async fn begin(&self, broker: &Broker) -> Result<(), (ErrorCode, String)> {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
@@ -246,7 +247,7 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
 }
 
 /// Background loop that writes the markers of decided transactions that no request is driving.
-pub async fn watch(broker: Weak<Broker>) {
+pub(crate) async fn watch(broker: Weak<Broker>) {
     // The coordinators with an outstanding query.
     let mut waiting: Vec<(Weak<Host<Machine>>, JoinHandle<()>)> = Vec::new();
     loop {
@@ -275,12 +276,12 @@ pub async fn watch(broker: Weak<Broker>) {
     }
 }
 
-impl From<Refusal> for TransactionError {
-    fn from(error: Refusal) -> Self {
+impl From<Rejection> for TransactionError {
+    fn from(error: Rejection) -> Self {
         match error {
-            Refusal::Elsewhere => Self::NotCoordinator,
-            Refusal::Loading => Self::Loading,
-            Refusal::Unavailable => Self::NotAvailable,
+            Rejection::Remote => Self::NotCoordinator,
+            Rejection::Loading => Self::Loading,
+            Rejection::Unavailable => Self::NotAvailable,
         }
     }
 }
@@ -310,8 +311,8 @@ impl StateMachine for Machine {
         self.tick(now_ms)
     }
 
-    fn clock_was_set(&mut self, by_ms: i64) {
-        self.clock_was_set(by_ms);
+    fn on_clock_jump(&mut self, by_ms: i64) {
+        self.on_clock_jump(by_ms);
     }
 
     fn live_bytes(&self) -> usize {

@@ -4,15 +4,15 @@ use tokio::sync::Semaphore;
 
 /// Limits the number of threads that work on client-supplied patterns. Compiling and matching one can take a second and
 /// megabytes of memory.
-pub struct Workers(Semaphore);
+pub(crate) struct Workers(Semaphore);
 
 impl Workers {
-    pub const fn new(threads: usize) -> Self {
+    pub(crate) const fn new(threads: usize) -> Self {
         Self(Semaphore::const_new(threads))
     }
 
     /// Runs `work` on a blocking thread. Returns `None` if the broker is shutting down.
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {

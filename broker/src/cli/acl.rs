@@ -270,7 +270,7 @@ async fn check(context: &Context, client: &Client, question: &CheckArgs) -> Resu
         |start: &str| settings.lines().find_map(|line| line.strip_prefix(start)).unwrap_or_default();
     let authorizer =
         Authorizer::new(setting("super.users="), setting("allow.everyone.if.no.acl.found=") == "true")
-            .map_err(|why| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", why))?;
+            .map_err(|reason| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", reason))?;
     let decision = authorizer.decide(
         &acls,
         Who { principal: user, host: *from_host },

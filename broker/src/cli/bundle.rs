@@ -182,7 +182,7 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
 /// Sends a GET to a broker's admin endpoint and returns the raw response, including headers.
 async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> {
     let address = url.trim_start_matches(HTTPS);
-    let asked = async {
+    let requested = async {
         let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(address).await?);
         if address != url {
             let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
@@ -190,11 +190,11 @@ async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> 
         }
         stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
         stream.flush().await?;
-        let mut answer = Vec::new();
-        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).await?;
-        Ok(answer)
+        let mut response = Vec::new();
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+        Ok(response)
     };
-    tokio::time::timeout(Duration::from_secs(20), asked).await?
+    tokio::time::timeout(Duration::from_secs(20), requested).await?
 }
 
 fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result<()> {

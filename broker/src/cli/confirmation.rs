@@ -72,12 +72,12 @@ fn prompt(question: &str, input: &mut dyn io::BufRead) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "{question} [y/N] ")?;
     stderr.flush()?;
-    let mut answer = String::new();
-    if input.read_line(&mut answer)? == 0 {
+    let mut response = String::new();
+    if input.read_line(&mut response)? == 0 {
         writeln!(stderr)?;
         return Ok(false);
     }
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+    Ok(matches!(response.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::{
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
     connection::kafka_failure,
-    consumer::{FetchOptions, Fetched, Fetcher, PATIENCE},
+    consumer::{FetchOptions, Fetched, Fetcher, TIMEOUT},
     failure::{Exit, Failure, exit_of},
     group_member::GroupMember,
 };
@@ -172,7 +172,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         None => None,
         Some(text) => Some(
             RecordFormat::parse(text)
-                .map_err(|why| Failure::usage("--format", format!("--format {text}: {why}")))?
+                .map_err(|reason| Failure::usage("--format", format!("--format {text}: {reason}")))?
                 .with_null(arguments.null.as_deref()),
         ),
     };
@@ -203,8 +203,8 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         .collect();
     let mut watermarks = BTreeMap::new();
     let mut offline = Vec::new();
-    for (partition, answer) in client.each_watermarks(&partitions).await? {
-        match answer {
+    for (partition, response) in client.each_watermarks(&partitions).await? {
+        match response {
             Ok(limits) => drop(watermarks.insert(partition, limits)),
             Err(failure) => offline.push((partition, failure)),
         }
@@ -318,8 +318,8 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
     let Some(text) = arguments.offset.as_ref().filter(|_| !arguments.from_beginning) else {
         return Ok(OffsetSpec { from: Bound::Start, to: None });
     };
-    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|why| {
-        Failure::usage("--offset", format!("--offset {text}: {why}"))
+    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
+        Failure::usage("--offset", format!("--offset {text}: {reason}"))
             .hint("start, end, 10, 10:20, +10, -5, :end, @2026-02-14:1h or @-48h:-24h")
     })?;
     if utc_assumed {
@@ -581,16 +581,16 @@ impl Membership<'_> {
         }
     }
 
-    /// Turns unreachable-broker errors into `Ok(None)` for up to `PATIENCE`, long enough for a broker to restart.
-    fn tolerate_outage<T>(&mut self, answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
-        match answer {
-            Ok(answer) => {
+    /// Turns unreachable-broker errors into `Ok(None)` for up to `TIMEOUT`, long enough for a broker to restart.
+    fn tolerate_outage<T>(&mut self, response: Result<T, Failure>) -> Result<Option<T>, Failure> {
+        match response {
+            Ok(response) => {
                 self.unreachable_since = None;
-                Ok(Some(answer))
+                Ok(Some(response))
             }
             Err(failure) if failure.exit() == Exit::Unreachable => {
                 let since = *self.unreachable_since.get_or_insert_with(Instant::now);
-                if since.elapsed() < PATIENCE { Ok(None) } else { Err(failure) }
+                if since.elapsed() < TIMEOUT { Ok(None) } else { Err(failure) }
             }
             Err(failure) => Err(failure),
         }

@@ -157,7 +157,7 @@ impl CsvReader {
         arguments: &CsvArgs,
         null: Option<String>,
     ) -> Result<Self, InputError> {
-        let wrong = |why: String| InputError { number: 1, why, hint: None, last: true };
+        let wrong = |reason: String| InputError { number: 1, reason, hint: None, last: true };
         let mut header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
         if [&b"{\""[..], b"[{", b"[\n", b"{\n"]
             .iter()
@@ -247,7 +247,7 @@ impl CsvReader {
             let has_row = self.rows.read_byte_record(&mut self.row);
             if !has_row.map_err(|error| InputError {
                 number: before + self.skipped,
-                why: error.to_string(),
+                reason: error.to_string(),
                 hint: None,
                 last: true,
             })? {
@@ -258,9 +258,9 @@ impl CsvReader {
             let number = self.rows.position().line() - inner - 1 + self.skipped;
             // Skip blank rows, which spreadsheets export as a line of separators.
             if self.row.iter().any(|cell| !cell.trim_ascii().is_empty()) {
-                return self.record().map(|record| Some((number, record))).map_err(|why| InputError {
+                return self.record().map(|record| Some((number, record))).map_err(|reason| InputError {
                     number,
-                    why,
+                    reason,
                     hint: None,
                     last: false,
                 });
@@ -378,7 +378,7 @@ mod tests {
             ("id,at\n1,\n\"open,\n2,\n\"y\",\n", 3, "a quote is missing"),
         ] {
             let wrong = read(table.as_bytes(), &arguments).unwrap_err();
-            assert!(wrong.number == line && wrong.why.contains(words), "{table}: {wrong:?}");
+            assert!(wrong.number == line && wrong.reason.contains(words), "{table}: {wrong:?}");
         }
     }
 

@@ -115,7 +115,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
     let addresses = match addresses {
         Ok(addresses) => addresses,
         Err(index) => {
-            let message = format!("broker {} did not start: {}", index + 1, brokers.why(index));
+            let message = format!("broker {} did not start: {}", index + 1, brokers.reason(index));
             brokers.stop(Exit::Failed);
             return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
         }

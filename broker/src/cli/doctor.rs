@@ -20,9 +20,11 @@ use log_store::{
     GroupState, LogStoreError,
     data_directory::identity,
     disk::{Disk, RealDisk},
-    repair::doctor::{self, Found, Patient},
+    repair::doctor::{self, Found, RepairTarget},
 };
-use replication::doctor::{members_of, metadata_replica, replicas_of, snapshot_of_one, topics_again};
+use replication::doctor::{
+    members_of, metadata_replica, rebuild_topic_records, replicas_of, single_voter_snapshot,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -91,8 +93,9 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     };
     let replicas = |log: &log_store::Log| replicas_of(log, identity.node_id);
     let now_ms = context.clock.now_ms();
-    let topics_again = |replicas: &[GroupState]| topics_again(replicas, identity.node_id, now_ms);
-    let target = Patient {
+    let rebuild_topic_records =
+        |replicas: &[GroupState]| rebuild_topic_records(replicas, identity.node_id, now_ms);
+    let target = RepairTarget {
         disk,
         data: data.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -101,8 +104,8 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         metadata: metadata_replica(),
         replicas: &replicas,
         members: &members_of,
-        topics_again: &topics_again,
-        snapshot: &snapshot_of_one,
+        rebuild_topic_records: &rebuild_topic_records,
+        snapshot: &single_voter_snapshot,
     };
     let mut found = doctor::examine(&target).map_err(|error| failed(&error))?;
     if !arguments.repair || found.is_whole() {
@@ -117,9 +120,9 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         }
         return Ok(exit);
     }
-    if let Some(why) = found.why_no_repair() {
+    if let Some(reason) = found.repair_blocker() {
         // stderr may be closed
-        let _ = writeln!(io::stderr(), "nothing was changed: {why}");
+        let _ = writeln!(io::stderr(), "nothing was changed: {reason}");
         return report(&found, "damaged", true).print(&context.terminal);
     }
     if !arguments.yes {
@@ -171,17 +174,17 @@ pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
 
 /// Loads the configuration the same way as `alluvium server`.
 pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
-    let refuse =
+    let reject =
         |error: alluvium_service::config::ConfigError| Failure::usage("configuration", error.to_string());
-    let mut sources = Sources::from_environment().map_err(refuse)?;
+    let mut sources = Sources::from_environment().map_err(reject)?;
     sources.file.clone_from(&arguments.config);
     if let Some(dir) = &arguments.data_dir {
         sources.flags.push(("--data-dir", "log.dir", dir.clone()));
     }
-    Config::load(&sources).map_err(refuse)
+    Config::load(&sources).map_err(reject)
 }
 
-fn lost_records(partition: &doctor::PartitionFound) -> i64 {
+fn lost_records(partition: &doctor::PartitionFindings) -> i64 {
     partition.lost.iter().map(|lost| lost.end - lost.start).sum()
 }
 
@@ -221,7 +224,7 @@ fn row_of_file(path: &str, state: &str) -> Value {
 fn faults(found: &Found) -> Vec<Failure> {
     let unhealthy = |item: String, message: &str| Failure::local(Exit::Unhealthy, "DAMAGED", item, message);
     let mut faults: Vec<Failure> =
-        found.refused.iter().map(|why| unhealthy("node".to_owned(), why)).collect();
+        found.rejected.iter().map(|reason| unhealthy("node".to_owned(), reason)).collect();
     for partition in &found.partitions {
         let item = format!("{}-{}", partition.topic, partition.partition);
         for fault in &partition.faults {
@@ -236,7 +239,7 @@ fn faults(found: &Found) -> Vec<Failure> {
     }
     if let Some(last) = faults.pop() {
         let usual = "restore the directory from a backup, or use --repair to accept the data loss";
-        faults.push(last.hint(found.why_no_repair().unwrap_or(usual)));
+        faults.push(last.hint(found.repair_blocker().unwrap_or(usual)));
     }
     faults
 }

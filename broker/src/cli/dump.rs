@@ -15,8 +15,8 @@ use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::records::json::{bytes_to_json, headers_to_json};
 use clap::{Args, Subcommand};
 use log_store::{
-    repair::inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
     producer_state::SnapshotRow,
+    repair::inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
 };
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;

@@ -155,18 +155,18 @@ pub(super) async fn described(client: &Client, group: &str) -> Result<DescribedG
     let unless_missing =
         |code: Option<i16>| code.filter(|code| *code != ErrorCode::GroupIdNotFound.number()).unwrap_or(0);
     let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
-    let mut answer = client
+    let mut response = client
         .request_coordinator(group, &request, |it| unless_missing(it.groups.first().map(|it| it.error_code)))
         .await?;
-    let classic = answer.groups.pop().unwrap_or_default();
+    let classic = response.groups.pop().unwrap_or_default();
     if classic.error_code != ErrorCode::GroupIdNotFound.number() {
         return Ok(classic);
     }
     let request = ConsumerGroupDescribeRequest { group_ids: request.groups, ..Default::default() };
-    let answer = client
+    let response = client
         .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
         .await;
-    let Some(newer) = answer.ok().and_then(|mut it| it.groups.pop()) else { return Ok(classic) };
+    let Some(newer) = response.ok().and_then(|mut it| it.groups.pop()) else { return Ok(classic) };
     let members = newer.members.into_iter().map(|it| {
         let owned = it.assignment.topic_partitions.iter().flat_map(|it| {
             it.partitions

@@ -121,7 +121,8 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
             let reader = RecordFormat::parse(format)
                 .and_then(|format| format.with_null(arguments.null.as_deref()).reader());
             Reader::Format(
-                reader.map_err(|why| Failure::usage("--format", format!("--format {format}: {why}")))?,
+                reader
+                    .map_err(|reason| Failure::usage("--format", format!("--format {format}: {reason}")))?,
             )
         }
     };
@@ -242,8 +243,8 @@ fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
     };
     let is_header = |separator: &u8| {
         // Require three tab-separated cells, since two could be a key and a value.
-        let least = if *separator == b'\t' { 3 } else { 2 };
-        first.split(|it| it == separator).count() >= least && first.split(|it| it == separator).all(is_name)
+        let min = if *separator == b'\t' { 3 } else { 2 };
+        first.split(|it| it == separator).count() >= min && first.split(|it| it == separator).all(is_name)
     };
     if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
         || b",;\t".iter().any(is_header)
@@ -409,7 +410,7 @@ struct DeliveryStats {
     written: u64,
     partitions: BTreeSet<i32>,
     in_flight: Lines,
-    refused: FailedRecords,
+    rejected: FailedRecords,
     /// Records that may or may not have been written.
     in_doubt: FailedRecords,
     /// The earliest input line whose record failed with an error that stops further sending.
@@ -443,13 +444,13 @@ impl DeliveryStats {
         let message = format!("{}: {}", input.place(line), failure.message);
         let can_continue = failure.exit() == Exit::Failed;
         let failure = failure.with_message(message);
-        if self.refused.records + self.in_doubt.records == 0 {
+        if self.rejected.records + self.in_doubt.records == 0 {
             warn(&failure);
         }
         if !can_continue {
             self.ended_at = Some(self.ended_at.map_or(line, |first| first.min(line)));
         }
-        let lost = if failure.name == NOT_CONFIRMED { &mut self.in_doubt } else { &mut self.refused };
+        let lost = if failure.name == NOT_CONFIRMED { &mut self.in_doubt } else { &mut self.rejected };
         lost.records += 1;
         lost.first.get_or_insert(failure);
         if lost.lines.len() < MAX_REPORTED_LINES {
@@ -460,7 +461,7 @@ impl DeliveryStats {
 
     /// The number of records whose outcome is known.
     fn settled(&self) -> u64 {
-        self.written + self.refused.records + self.in_doubt.records
+        self.written + self.rejected.records + self.in_doubt.records
     }
 
     /// A hint on how to resume, if sending stopped early.
@@ -492,18 +493,18 @@ impl DeliveryStats {
         };
         let unknown = self.in_doubt.records + sent - self.settled();
         if unknown > 0 {
-            let why = self.in_doubt.first.map(|first| format!("; the first: {}", first.message));
+            let cause = self.in_doubt.first.map(|first| format!("; the first: {}", first.message));
             let message =
-                format!("{unknown} of {sent} records may not be written{}", why.unwrap_or_default());
+                format!("{unknown} of {sent} records may not be written{}", cause.unwrap_or_default());
             report.fail(hinted(Failure::local(Exit::Unreachable, NOT_CONFIRMED, topic, message)));
         }
-        if let Some(first) = self.refused.first {
-            let refused = self.refused.records;
+        if let Some(first) = self.rejected.first {
+            let rejected = self.rejected.records;
             let mut message =
-                format!("{refused} of {sent} records were not written; the first: {}", first.message);
-            if refused > 1 && resume.is_none() {
-                let lines: Vec<String> = self.refused.lines.iter().map(u64::to_string).collect();
-                let more = if refused > MAX_REPORTED_LINES as u64 { ", .." } else { "" };
+                format!("{rejected} of {sent} records were not written; the first: {}", first.message);
+            if rejected > 1 && resume.is_none() {
+                let lines: Vec<String> = self.rejected.lines.iter().map(u64::to_string).collect();
+                let more = if rejected > MAX_REPORTED_LINES as u64 { ", .." } else { "" };
                 message.push_str(&format!("; {unit}s {}{more}", lines.join(", ")));
             }
             report.fail(hinted(first.with_message(message)));
@@ -563,7 +564,7 @@ async fn produce_stream(
                 None => producer = None,
                 Some(Err(invalid)) => {
                     let hint = invalid.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-                    let failure = Failure::usage(&input.name, invalid.why + &hint);
+                    let failure = Failure::usage(&input.name, invalid.reason + &hint);
                     report.fail(input.stopped_at(invalid.number, invalid.last, failure));
                     producer = None;
                 }

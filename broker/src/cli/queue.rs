@@ -103,7 +103,7 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     }
     if let QueueCommand::Redrive { letters, filter, .. } = &command {
         let selection =
-            Selection::parse(letters, filter.clone()).map_err(|why| Failure::usage(group, why))?;
+            Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
         return redrive::run(
             context,
             &client,
@@ -178,9 +178,9 @@ async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: 
         group_id: group.into(),
         topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
     };
-    let moved = client.request_coordinator(group, &request, |answer| {
-        let mut codes = answer.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code);
-        codes.find(|code| *code != 0).unwrap_or(answer.error_code)
+    let moved = client.request_coordinator(group, &request, |response| {
+        let mut codes = response.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code);
+        codes.find(|code| *code != 0).unwrap_or(response.error_code)
     });
     moved.await.map(drop)
 }

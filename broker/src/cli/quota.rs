@@ -104,9 +104,9 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
             quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true }).collect(),
         ),
         QuotaCommand::List => {
-            let answer = client.request(&DescribeClientQuotasRequest::default()).await?;
-            succeeded(answer.error_code, "quotas", answer.error_message.as_deref())?;
-            for entry in answer.entries.iter().flatten() {
+            let response = client.request(&DescribeClientQuotasRequest::default()).await?;
+            succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
+            for entry in response.entries.iter().flatten() {
                 entry.values.iter().for_each(|it| report.row(row(&entry.entity, &it.key, Some(it.value))));
             }
             return report.print(&context.terminal);

@@ -401,27 +401,27 @@ impl RecordReader {
             Framing::Bytes => (self.records, self.next_piecewise(text.bytes())),
             _ => {
                 let number = text.number() + 1;
-                text.piece().map_err(|why| InputError { number, why, hint: None, last: true })?;
+                text.piece().map_err(|reason| InputError { number, reason, hint: None, last: true })?;
                 (number, self.next_piecewise(text))
             }
         };
         match read {
             Ok(record) => Ok(record.map(|record| (number, record))),
-            Err(why) => Err(InputError { number, why, hint: None, last: true }),
+            Err(reason) => Err(InputError { number, reason, hint: None, last: true }),
         }
     }
 
     fn next_line(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut line = std::mem::take(&mut self.line);
         loop {
-            if !text.next_line(&mut line).map_err(|why| text.read_error(why))? {
+            if !text.next_line(&mut line).map_err(|reason| text.read_error(reason))? {
                 return Ok(None);
             }
             let number = text.number();
             let read = match self.parse_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
                 // Skip a blank line that does not match the format.
                 Err(_) if line.trim_ascii().is_empty() => continue,
-                Err(why) => Err(InputError { number, why, hint: None, last: false }),
+                Err(reason) => Err(InputError { number, reason, hint: None, last: false }),
                 Ok(record) => {
                     let remark = std::str::from_utf8(&line).is_err().then_some(NOT_UTF8);
                     Ok(Some((number, ProducedRecord { remark: record.remark.or(remark), ..record })))
@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses() {
+    fn rejects() {
         for wrong in
             ["%", "%z", "%v{big8}", "%o{base64}", "%v{hex", "\\", "\\q", "\\x4", "%p{big7}", "%o{rfc3339}"]
         {
@@ -805,7 +805,7 @@ mod tests {
 
     #[test]
     fn mismatched_line_is_reported_and_can_be_skipped() {
-        for (format, input, line, why) in [
+        for (format, input, line, reason) in [
             (r"%k\t%v\n", "k1\tv1\nno separator here\nk3\tv3\n", 2, "'\\t'"),
             (r"%p %v\n", "0 a\n\n\nx b\n", 4, "partition"),
             (r"%d %v\n", "noon b\n", 1, "2013-01-15T10:00:00Z"),
@@ -814,7 +814,7 @@ mod tests {
         ] {
             let wrong = read(format, None, input.as_bytes()).expect_err(input);
             assert_eq!((wrong.number, wrong.last), (line, false), "{input}: {wrong:?}");
-            assert!(wrong.why.contains(why), "{wrong:?}");
+            assert!(wrong.reason.contains(reason), "{wrong:?}");
         }
     }
 

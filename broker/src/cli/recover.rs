@@ -16,7 +16,7 @@ use log_store::{
 };
 use prometheus::IntGauge;
 use replication::{
-    Sealing,
+    PeerEncryption,
     recover::{self, Outcome, Recovery, new_cluster_id, recover},
 };
 use serde_json::json;
@@ -121,7 +121,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     report(&result).print(&context.terminal)
 }
 
-fn peer_tls(config: &Config) -> Result<Option<Arc<dyn Sealing>>, String> {
+fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
     let Some(settings) = config.security.peer_tls.clone() else { return Ok(None) };
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
     let tls = Tls::start(settings, expiry, &tokio::runtime::Handle::current())?;

@@ -78,8 +78,8 @@ impl SeekArgs {
             return Ok(Destination::Group(other));
         }
         let text = self.to.as_deref().unwrap_or_default();
-        let (target, utc_assumed) = SeekTarget::parse(text, now_ms).map_err(|why| {
-            Failure::usage("--to", format!("--to {text}: {why}"))
+        let (target, utc_assumed) = SeekTarget::parse(text, now_ms).map_err(|reason| {
+            Failure::usage("--to", format!("--to {text}: {reason}"))
                 .hint("start, end, 42, +10, -10, @2026-11-21T09:00Z or @-2h")
         })?;
         if utc_assumed {
@@ -320,8 +320,8 @@ fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64
     let name = path.display().to_string();
     let mut text =
         TextInput::open(path).map_err(|error| Failure::usage(&name, format!("{name}: {error}")))?;
-    let mut groups = parse_offsets(&mut text).map_err(|why| {
-        Failure::usage(&name, format!("{name}, line {}: {why}; nothing was moved", text.number()))
+    let mut groups = parse_offsets(&mut text).map_err(|reason| {
+        Failure::usage(&name, format!("{name}, line {}: {reason}; nothing was moved", text.number()))
             .hint("a line has TOPIC PARTITION OFFSET, such as: orders 0 42")
     })?;
     if let Some(own) = groups.remove(&Some(group.to_owned())) {
@@ -419,7 +419,7 @@ mod tests {
 
     fn parse(text: &[u8]) -> Result<OffsetsOfGroups, (u64, String)> {
         let mut text = TextInput::new("offsets".to_owned(), Box::new(Cursor::new(text.to_vec())));
-        parse_offsets(&mut text).map_err(|why| (text.number(), why))
+        parse_offsets(&mut text).map_err(|reason| (text.number(), reason))
     }
 
     #[test]

@@ -134,7 +134,7 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
 }
 
 fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
-    let config = load(&arguments, Sources::from_environment().map_err(|error| refuse(&error))?)?;
+    let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
     if arguments.check_config {
         // Print the warnings here, since no server will start and log them.
         config.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -213,7 +213,7 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
     flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
     flag("--seeds", "peer.seeds", arguments.seeds.clone());
-    Config::load(&sources).map_err(|error| refuse(&error))
+    Config::load(&sources).map_err(|error| reject(&error))
 }
 
 /// The environment variable names of all long options, including those of subcommands.
@@ -236,7 +236,7 @@ fn ephemeral_defaults(sources: &Sources) -> Vec<(String, String)> {
         .collect()
 }
 
-fn refuse(error: &ConfigError) -> Failure {
+fn reject(error: &ConfigError) -> Failure {
     let failure = Failure::usage("configuration", error.to_string());
     match error {
         ConfigError::Unknown { .. } => failure.hint("deploy/alluvium.toml lists every setting"),

@@ -126,8 +126,8 @@ impl Settings {
         };
         let mut settings = Self { has_timeout_flag: flags.timeout.is_some(), ..Self::default() };
         if let Some((origin, value)) = find(&BROKERS, flags.brokers.clone()) {
-            settings.brokers =
-                parse_brokers(&value).map_err(|why| Failure::usage(&origin, format!("{origin}: {why}")))?;
+            settings.brokers = parse_brokers(&value)
+                .map_err(|reason| Failure::usage(&origin, format!("{origin}: {reason}")))?;
         }
         if let Some((origin, value)) = find(&OUTPUT, flags.output.map(value_name)) {
             settings.output = parse_value(&value, &origin)?;
@@ -165,7 +165,7 @@ fn security(
     find: impl Fn(&ClientSetting) -> Option<(String, String)>,
 ) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
     let value = |key| find(key).map(|(_, value)| value);
-    let wrong = |origin: &str, why: &str| Failure::usage(origin, format!("{origin}: {why}"));
+    let wrong = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
     let [trusted, own] = [&CA, &CERTIFICATE].map(|key| paths(&value(key).unwrap_or_default()));
     let tls = ClientTls { trusted, own };
     let (has_tls, has_sasl) = match find(&SECURITY) {
@@ -178,7 +178,7 @@ fn security(
         },
     };
     let mechanism = match find(&MECHANISM) {
-        Some((origin, name)) => Mechanism::parse(&name).map_err(|why| wrong(&origin, &why))?,
+        Some((origin, name)) => Mechanism::parse(&name).map_err(|reason| wrong(&origin, &reason))?,
         None if value(&TOKEN).is_some() => Mechanism::OauthBearer,
         None => Mechanism::Scram(Scram::Sha256),
     };
@@ -251,7 +251,7 @@ fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
 fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure> {
     use std::io::ErrorKind;
     let name = file.display().to_string();
-    let warn_ignored = |why: &dyn std::fmt::Display| warn(format!("{name} is ignored: {why}"));
+    let warn_ignored = |reason: &dyn std::fmt::Display| warn(format!("{name} is ignored: {reason}"));
     let bytes = match std::fs::read(file) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -266,8 +266,8 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
     };
     let text = match client_text(&bytes) {
         Ok(text) => text,
-        Err(why) => {
-            warn_ignored(&why);
+        Err(reason) => {
+            warn_ignored(&reason);
             return Ok(Vec::new());
         }
     };

@@ -219,7 +219,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
             ..Default::default()
         })
         .collect();
-    let answers = client.create_topics(topics, arguments.dry_run).await?;
+    let responses = client.create_topics(topics, arguments.dry_run).await?;
     let mut report = Report::new(
         "topic create",
         &[
@@ -230,7 +230,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
             Column::left("TOPIC-ID", "topic_id").wide(),
         ],
     );
-    for topic in &answers {
+    for topic in &responses {
         if let (0, Some(notice)) = (topic.error_code, topic.error_message.as_deref()) {
             context.terminal.warn(&format!("topic '{}': {notice}", topic.name));
         }
@@ -324,7 +324,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
 
 /// Parses an option's value as a single log position; ranges are rejected.
 fn log_position(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure> {
-    let why = match OffsetSpec::parse(text, now_ms) {
+    let reason = match OffsetSpec::parse(text, now_ms) {
         Ok((OffsetSpec { from, to: None }, utc_assumed)) => {
             if utc_assumed {
                 note(format!("{option} {text}: {UTC_ASSUMED}"));
@@ -332,9 +332,9 @@ fn log_position(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure>
             return Ok(from);
         }
         Ok(_) => "expected a single position, not a range".to_owned(),
-        Err(why) => why,
+        Err(reason) => reason,
     };
-    Err(Failure::usage(option, format!("{option} {text}: {why}")))
+    Err(Failure::usage(option, format!("{option} {text}: {reason}")))
 }
 
 /// Rejects an offset beyond the end of every partition, since the user probably meant a timestamp or another topic.
@@ -386,8 +386,8 @@ async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, Com
             Err(failure) => return Err(failure.into()),
         };
         let mut watermarks = BTreeMap::new();
-        for (partition, answer) in client.each_watermarks(&partitions).await? {
-            match answer {
+        for (partition, response) in client.each_watermarks(&partitions).await? {
+            match response {
                 Ok(found) => drop(watermarks.insert(partition, found)),
                 Err(failure) => report.fail(failure),
             }

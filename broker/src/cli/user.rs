@@ -91,9 +91,9 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
             report.fail(failure.hint("--replace sets a new password"));
         }
         UserCommand::Create { user, .. } => {
-            let password = password()
-                .await
-                .map_err(|why| Failure::usage("password", format!("cannot read the password: {why}")))?;
+            let password = password().await.map_err(|reason| {
+                Failure::usage("password", format!("cannot read the password: {reason}"))
+            })?;
             create(&client, &user, &password).await?;
             report.row(
                 json!({"user": user, "result": if find(&user).is_some() { "replaced" } else { "created" }}),

@@ -11,7 +11,7 @@ use alluvium_service::{
     config::{Config, Listener, Security},
     metrics::Metrics,
 };
-use replication::Sealing;
+use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 
 use super::SideThread;
@@ -20,7 +20,7 @@ use super::SideThread;
 pub(super) struct Guards {
     /// One for each listener.
     pub(super) entrances: Vec<Option<Arc<Entrance>>>,
-    pub(super) peers: Option<Arc<dyn Sealing>>,
+    pub(super) peers: Option<Arc<dyn PeerEncryption>>,
     pub(super) admin: Option<Arc<Tls>>,
 }
 

@@ -14,7 +14,7 @@ use tracing_subscriber::{Layer, layer::Context};
 const WINDOW: Duration = Duration::from_secs(60);
 const PER_WINDOW: u64 = 10;
 /// Maximum number of distinct lines tracked. Further lines are not rate-limited.
-const MOST_LINES: usize = 4096;
+const MAX_LINES: usize = 4096;
 
 static REPEATS: LazyLock<Mutex<Repeats>> = LazyLock::new(Mutex::default);
 
@@ -24,7 +24,7 @@ struct Repeats(HashMap<String, (u64, Instant)>);
 
 impl Repeats {
     fn admits(&mut self, line: String, now: Instant) -> bool {
-        if self.0.len() >= MOST_LINES && !self.0.contains_key(&line) {
+        if self.0.len() >= MAX_LINES && !self.0.contains_key(&line) {
             return true;
         }
         let (count, _) = self.0.entry(line).or_insert((0, now));

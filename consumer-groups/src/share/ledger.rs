@@ -233,8 +233,8 @@ impl Ledger {
     }
 
     /// Summarizes the group's progress in each partition.
-    pub fn standings(&self, group: &str) -> BTreeMap<PartitionId, ShareProgressSummary> {
-        let standings =
+    pub fn progress_by_partition(&self, group: &str) -> BTreeMap<PartitionId, ShareProgressSummary> {
+        let progress_by_partition =
             self.groups.get(group).into_iter().flatten().filter_map(|(partition, Entry { head, pages })| {
                 let Head { lease, end, dead_lettered, .. } = (*head)?;
                 let start = pages
@@ -253,7 +253,7 @@ impl Ledger {
                     },
                 ))
             });
-        standings.collect()
+        progress_by_partition.collect()
     }
 
     pub(crate) fn topic_ids(&self) -> impl Iterator<Item = Uuid> {

@@ -494,7 +494,7 @@ impl Queue {
 
     /// Finishes a record that was waiting to be dead-lettered. It counts as dropped if no dead-letter record was
     /// written.
-    pub fn bury(&mut self, offset: i64, was_dead_lettered: bool) {
+    pub fn archive_failed(&mut self, offset: i64, was_dead_lettered: bool) {
         if self.dead.contains(&offset) {
             *if was_dead_lettered { &mut self.dead_lettered } else { &mut self.dropped } += 1;
             self.finish(offset);

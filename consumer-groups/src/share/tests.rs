@@ -176,7 +176,7 @@ proptest! {
             world.queue.finish(offset);
         }
         world.store();
-        prop_assert_eq!((ever.len(), world.ledger.standings("g")[&PARTITION].start), (2500, 2500));
+        prop_assert_eq!((ever.len(), world.ledger.progress_by_partition("g")[&PARTITION].start), (2500, 2500));
     }
 
     #[test]

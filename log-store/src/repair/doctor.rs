@@ -674,7 +674,7 @@ impl RepairTarget<'_> {
             now_ms: self.now_ms,
             config: &|_| LogConfig::default(),
             progress,
-            vital: None,
+            required: None,
             mutation: Mutation::None,
         }
     }

@@ -134,7 +134,7 @@ pub(crate) fn start_with(
         now_ms: 5000,
         config: &|state| config(&state.topic),
         progress: &mut |_| {},
-        vital: None,
+        required: None,
         mutation,
     };
     let recovered = recovery::recover(&pool, &mut directory, options)?;

@@ -44,13 +44,13 @@ pub(crate) enum BootstrapQuorum {
 
 /// The requests that a starting node sends before it opens any replica.
 pub(crate) struct Bootstrap<'a> {
-    pub(crate) wire: &'a Arc<PeerTransport>,
+    pub(crate) peer_transport: &'a Arc<PeerTransport>,
 }
 
 impl Bootstrap<'_> {
     /// Waits until a seed belongs to a cluster, or enough initial voters are up, counting this node.
     pub(crate) async fn wait_for_quorum(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
-        let Hello { address, initial_voters, .. } = self.wire.book.own();
+        let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
         let others: Vec<Arc<str>> = initial_voters
             .iter()
             .filter(|initial_voter| **initial_voter != address)
@@ -59,7 +59,7 @@ impl Bootstrap<'_> {
         let (mut last_logged, begun) = (None, Instant::now());
         loop {
             let requested = others.iter().map(|other| {
-                self.wire.send_request(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+                self.peer_transport.send_request(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
             });
             let responses = join_all(requested).await;
             let mut reachable = 1;
@@ -84,7 +84,7 @@ impl Bootstrap<'_> {
                     "a seed that has the cluster's metadata, such as the first of 'recover --survivors'",
                 ),
             };
-            if is_enough || self.wire.book.has_found_cluster() {
+            if is_enough || self.peer_transport.registry.has_found_cluster() {
                 return Ok(());
             }
             let missing = missing.join("; ");
@@ -100,25 +100,26 @@ impl Bootstrap<'_> {
     /// Handshakes with the seeds, whose addresses may have changed since the last start. Fails if most of them reject
     /// this node. A single rejection is tolerated, since that seed may be the misconfigured one.
     pub(crate) async fn contact_seeds(&self) -> Result<(), ReplicationError> {
-        let Hello { address, initial_voters, .. } = self.wire.book.own();
+        let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
         let (first, mut greeted) = mpsc::unbounded_channel();
         let seeds = initial_voters
             .iter()
             .filter(|initial_voter| **initial_voter != address)
             .map(|it| Arc::from(it.as_str()));
         // Include the known peers, in case all seeds have left the cluster.
-        let all: BTreeSet<Arc<str>> = seeds.chain(self.wire.book.others()).collect();
+        let all: BTreeSet<Arc<str>> = seeds.chain(self.peer_transport.registry.others()).collect();
         for seed in all {
-            let wire = Arc::clone(self.wire);
+            let peer_transport = Arc::clone(self.peer_transport);
             let mut first = Some(first.clone());
             tokio::spawn(async move {
-                while !wire.is_stopped() {
-                    let response =
-                        wire.send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT).await;
+                while !peer_transport.is_stopped() {
+                    let response = peer_transport
+                        .send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+                        .await;
                     // Keep polling a node that was force-recovered separately (split brain): the fault is reported for
                     // as long as it responds.
                     let has_responded = match &response {
-                        Err(Failure::Rejected(_)) => wire.book.split().is_none(),
+                        Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
                         response => response.is_ok(),
                     };
                     if let Some(first) = first.take() {
@@ -138,7 +139,7 @@ impl Bootstrap<'_> {
         while let Ok(Some(response)) = tokio::time::timeout_at(end, greeted.recv()).await {
             if let Err(Failure::Rejected(reason)) = response {
                 rejections += 1;
-                if self.wire.book.reported_loss().is_some()
+                if self.peer_transport.registry.reported_loss().is_some()
                     || 2 * rejections > initial_voters.len()
                     || rejections > acceptances + 1
                 {
@@ -150,8 +151,8 @@ impl Bootstrap<'_> {
             }
         }
         // If two nodes were force-recovered separately, the running one continues and the starting one fails.
-        self.wire
-            .book
+        self.peer_transport
+            .registry
             .split()
             .filter(|_| acceptances == 0)
             .map_or(Ok(()), |it| Err(ReplicationError::Rejected(it)))
@@ -163,9 +164,9 @@ impl Bootstrap<'_> {
         let mut last_logged = None;
         loop {
             let mut reasons = Vec::new();
-            for address in self.wire.book.others() {
+            for address in self.peer_transport.registry.others() {
                 match self
-                    .wire
+                    .peer_transport
                     .send_request(&address, NodeRequest::Register, registration.clone(), TIMEOUT)
                     .await
                 {

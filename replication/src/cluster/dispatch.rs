@@ -59,15 +59,16 @@ impl Dispatcher {
             NodeRequest::Register | NodeRequest::Rejoin => {
                 // Forward to the controller: a new node may know only this node's address.
                 if !self.context.is_metadata_leader()
-                    && let Some(wire) = &self.context.wire
+                    && let Some(peer_transport) = &self.context.peer_transport
                     && let Ok(_one_at_a_time) = self.registering.try_lock()
                 {
-                    let leader = self.controller_client.controller_address(wire)?;
-                    let response = wire.send_request(&leader, node_request, body, TIMEOUT).await;
+                    let leader = self.controller_client.controller_address(peer_transport)?;
+                    let response = peer_transport.send_request(&leader, node_request, body, TIMEOUT).await;
                     if matches!(response, Err(Failure::Rejected(_))) {
                         // The controller may have rejected this node's connection rather than the registration. A
                         // heartbeat request tells the two apart.
-                        wire.send_request(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+                        peer_transport
+                            .send_request(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                             .await
                             .map_err(unreachable)?;
                     }
@@ -139,7 +140,7 @@ impl Dispatcher {
 
     /// Installs the handler for forwarded client requests.
     pub(crate) fn set_client_handler(&self, handler: ClientHandler) {
-        if self.context.wire.is_some() {
+        if self.context.peer_transport.is_some() {
             // Only the first call takes effect.
             let _ = self.clients.set(handler);
         }

@@ -185,7 +185,7 @@ impl Elections {
     /// Controlled shutdown: transfers leadership of all partitions and of the metadata to in-sync replicas where
     /// possible. Peers do not transfer any back.
     pub(crate) async fn resign_leadership(&self) {
-        if self.context.wire.is_none() {
+        if self.context.peer_transport.is_none() {
             return;
         }
         self.membership.begin_leaving();
@@ -310,7 +310,7 @@ impl Elections {
             true => tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok(),
             false => None,
         };
-        let wire = self.context.wire.clone();
+        let peer_transport = self.context.peer_transport.clone();
         let (runtime, is_unreachable) =
             (partition.lane().runtime().clone(), self.membership.is_unreachable());
         let moves = async move {
@@ -323,8 +323,8 @@ impl Elections {
             if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_ok() {
                 return;
             }
-            if let Some(wire) = wire
-                && let Some(address) = wire.book.address_of_node(node)
+            if let Some(peer_transport) = peer_transport
+                && let Some(address) = peer_transport.registry.address_of_node(node)
             {
                 tracing::warn!(
                     ?partition,
@@ -332,7 +332,9 @@ impl Elections {
                     "a leader transfer timed out; asking its target to start an election"
                 );
                 let replica = replica.0.to_be_bytes().to_vec().into();
-                let _ = wire.send_request(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT).await;
+                let _ = peer_transport
+                    .send_request(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT)
+                    .await;
             }
             if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
                 // After a transfer attempt, openraft rejects writes until the next election.
@@ -369,13 +371,13 @@ impl Elections {
             self.transfer_leadership(here, successor).await;
             return Ok(());
         }
-        let wire = self.context.wire.as_ref().ok_or(NotMoved::CannotLead)?;
-        let address = wire.book.address_of_node(leader.node).ok_or(NotMoved::CannotLead)?;
+        let peer_transport = self.context.peer_transport.as_ref().ok_or(NotMoved::CannotLead)?;
+        let address = peer_transport.registry.address_of_node(leader.node).ok_or(NotMoved::CannotLead)?;
         let mut body = BytesMut::with_capacity(24);
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
         body.put_i32(to);
-        let moved = wire
+        let moved = peer_transport
             .send_request(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT)
             .await;
         moved.map(drop).map_err(|_| NotMoved::CannotLead)
@@ -416,7 +418,7 @@ impl ElectionQueue {
             return None;
         }
         let later_term =
-            partition.pre_vote(elections.context.wire.as_deref()?).await.filter(|_| is_needed())?;
+            partition.pre_vote(elections.context.peer_transport.as_deref()?).await.filter(|_| is_needed())?;
         let has_campaigned = partition.campaign(later_term).await;
         has_campaigned.then_some(partition)
     }

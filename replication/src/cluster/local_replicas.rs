@@ -30,8 +30,8 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
             };
             match caught_up {
                 Ok(()) if context.metadata().gone.contains_key(&context.directory.meta().directory_id) => {
-                    if let Some(wire) = &context.wire {
-                        wire.book.leaves();
+                    if let Some(peer_transport) = &context.peer_transport {
+                        peer_transport.registry.leaves();
                     }
                 }
                 Ok(()) => {}

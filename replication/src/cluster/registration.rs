@@ -72,16 +72,20 @@ impl Registration {
     }
 
     /// Registers this node, waits for the local metadata to catch up, then reconciles the local replicas with it.
-    pub(crate) async fn join(&self, wire: &PeerTransport, own: BrokerInfo) -> Result<(), ReplicationError> {
+    pub(crate) async fn join(
+        &self,
+        peer_transport: &PeerTransport,
+        own: BrokerInfo,
+    ) -> Result<(), ReplicationError> {
         let registration = MetadataRecord::Broker(own).encode().freeze();
         let mut last_logged = None;
         let registered = loop {
-            match self.request_registration(wire, &registration).await {
+            match self.request_registration(peer_transport, &registration).await {
                 Ok(mut response) => break response.try_get_i64().unwrap_or(i64::MAX),
                 Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
                 Err(failure) => {
                     log_throttled(&mut last_logged, || {
-                        let unreachable = wire.unreachable_addresses().join(", ");
+                        let unreachable = peer_transport.unreachable_addresses().join(", ");
                         tracing::info!(
                             unreachable,
                             "waiting for a controller, which needs a majority of the metadata's voters: {failure}"
@@ -107,7 +111,7 @@ impl Registration {
             )));
         }
         self.context.directory.join(&image.cluster_id)?;
-        wire.book.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
+        peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
         if let Err(error) = self.context.replicas.reconcile(&image).await.serve().await {
             tracing::error!(%error, "failed to open a partition; will retry at the next start");
@@ -119,14 +123,14 @@ impl Registration {
     /// make itself known, so the request also goes to the other nodes.
     async fn request_registration(
         &self,
-        wire: &PeerTransport,
+        peer_transport: &PeerTransport,
         registration: &Bytes,
     ) -> Result<Bytes, Failure> {
         let requested = self
             .controller_client
-            .request_controller(wire, NodeRequest::Register, registration.clone(), TIMEOUT)
+            .request_controller(peer_transport, NodeRequest::Register, registration.clone(), TIMEOUT)
             .await;
-        let own = wire.book.own();
+        let own = peer_transport.registry.own();
         // a node that has rejoined does not know its registered address
         let may_have_moved = self
             .context
@@ -136,10 +140,10 @@ impl Registration {
         if !may_have_moved || matches!(requested, Ok(_) | Err(Failure::Rejected(_))) {
             return requested;
         }
-        let others = wire.book.others();
+        let others = peer_transport.registry.others();
         let mut responses: FuturesUnordered<_> = others
             .iter()
-            .map(|at| wire.send_request(at, NodeRequest::Register, registration.clone(), TIMEOUT))
+            .map(|at| peer_transport.send_request(at, NodeRequest::Register, registration.clone(), TIMEOUT))
             .collect();
         while let Some(response) = responses.next().await {
             if response.is_ok() {
@@ -208,7 +212,7 @@ impl Registration {
 
     /// This node's peer address, metadata replica ID and directory ID.
     fn own_peer(&self) -> Option<PeerInfo> {
-        let Hello { address, replica, directory, .. } = self.context.wire.as_ref()?.book.own();
+        let Hello { address, replica, directory, .. } = self.context.peer_transport.as_ref()?.registry.own();
         Some(PeerInfo { address, replica, directory })
     }
 }

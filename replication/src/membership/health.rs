@@ -141,7 +141,7 @@ impl Membership {
                     && !unclaimed(&*self.context.options.disk, &self.context.options.data_dir).is_empty(),
             ),
             (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
-            (NodeFault::CutOff, !is_stalled && self.is_out_of_touch()),
+            (NodeFault::CutOff, !is_stalled && self.has_stale_view()),
             (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
         ];
         faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()

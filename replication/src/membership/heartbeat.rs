@@ -95,14 +95,14 @@ impl ClusterView {
 
     /// The addresses of directly reachable nodes that can reach the node at `address`.
     pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
-        let Some(target) = self.wire.book.node_at(address) else { return Vec::new() };
+        let Some(target) = self.peer_transport.registry.node_at(address) else { return Vec::new() };
         let peer_status = self.peer_status();
         let relays = peer_status
             .iter()
             .filter(|(node, it)| **node != target && it.is_alive() && it.reaches.contains(&target));
         let mut relays: Vec<_> = relays.map(|(_, it)| Arc::clone(&it.address)).collect();
         drop(peer_status);
-        relays.retain(|relay| self.wire.relay_of(relay).is_none());
+        relays.retain(|relay| self.peer_transport.relay_of(relay).is_none());
         relays
     }
 }
@@ -155,11 +155,11 @@ impl Membership {
     async fn poll_heartbeat(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
         let requested = Instant::now();
         let response = cluster
-            .wire
+            .peer_transport
             .send_request(
                 address,
                 NodeRequest::NodeHeartbeat,
-                cluster.wire.durable_position(&self.context.replicas),
+                cluster.peer_transport.durable_position(&self.context.replicas),
                 LIVENESS_TIMEOUT,
             )
             .await;
@@ -223,7 +223,7 @@ impl Membership {
             return Ok(());
         }
         let mut reported =
-            cluster.wire.send_request(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
+            cluster.peer_transport.send_request(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
         let version = reported.try_get_u64().map_err(unreachable)?;
         let mut leads = HashMap::with_capacity(reported.len() / 16);
         while reported.len() >= 16 {
@@ -320,7 +320,8 @@ impl Membership {
     /// acknowledged with `acks=1`.
     pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
-        let is_congested = |node| self.cluster.as_ref().is_some_and(|it| it.wire.is_congested(node));
+        let is_congested =
+            |node| self.cluster.as_ref().is_some_and(|it| it.peer_transport.is_congested(node));
         image.topics_by_id.get(&partition.topic_id()).is_some_and(|topic| {
             let nodes = || topic.counted_nodes(partition.index());
             2 * nodes().filter(|node| self.is_alive(*node) && !is_congested(*node)).count() > nodes().count()
@@ -336,7 +337,7 @@ impl Membership {
             .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
         let works = |node: &i32| {
             self.peer_reports(*node, |reaches| !reaches.contains(&DISK_IS_SLOW))
-                && !cluster.wire.is_congested(*node)
+                && !cluster.peer_transport.is_congested(*node)
         };
         2 * nodes.filter(works).count() > voters.len()
     }
@@ -566,15 +567,17 @@ pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
             Some(membership) => {
                 let Some(cluster) = &membership.cluster else { return };
                 // Save on the background worker, so that a stalled disk does not block the thread that serves clients.
-                let (book, data) =
-                    (Arc::clone(&cluster.wire.book), membership.context.options.data_dir.clone());
+                let (registry, data) = (
+                    Arc::clone(&cluster.peer_transport.registry),
+                    membership.context.options.data_dir.clone(),
+                );
                 let commits = membership.context.replicas.last_commits();
                 membership
                     .context
                     .flusher
                     .files()
-                    .add(Job::Run(Box::new(move |disk| book.lost_writes.save(disk, &data, commits))));
-                cluster.wire.book.others()
+                    .add(Job::Run(Box::new(move |disk| registry.lost_writes.save(disk, &data, commits))));
+                cluster.peer_transport.registry.others()
             }
             None => return,
         };

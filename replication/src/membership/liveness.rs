@@ -144,7 +144,7 @@ impl Watch {
 
     fn check_controller(&mut self, membership: &Membership, cluster: &ClusterView) {
         let controller = membership.active_controller();
-        cluster.wire.book.set_has_controller(controller.is_some());
+        cluster.peer_transport.registry.set_has_controller(controller.is_some());
         let down = membership.down_nodes();
         // Do not log an ordinary election, which ends before any node counts as down.
         if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
@@ -166,8 +166,10 @@ impl Watch {
             cluster.liveness.set_fault(NodeFault::OfflineReplicas, membership.has_offline_replicas());
         }
         cluster.liveness.set_fault(NodeFault::StalledDisk, membership.disk_stall().is_some());
-        cluster.liveness.set_fault(NodeFault::CutOff, membership.is_out_of_touch());
-        cluster.liveness.set_fault(NodeFault::RecoveredApart, cluster.wire.book.split().is_some());
+        cluster.liveness.set_fault(NodeFault::CutOff, membership.has_stale_view());
+        cluster
+            .liveness
+            .set_fault(NodeFault::RecoveredApart, cluster.peer_transport.registry.split().is_some());
         let (progress, committed) = membership
             .context
             .metadata
@@ -192,7 +194,7 @@ impl Watch {
 pub(crate) async fn watch_nodes(membership: Weak<Membership>) {
     let mut watch = Watch::default();
     while let Some(membership) = membership.upgrade() {
-        if let Some(cluster) = membership.cluster.as_ref().filter(|it| !it.wire.is_stopped()) {
+        if let Some(cluster) = membership.cluster.as_ref().filter(|it| !it.peer_transport.is_stopped()) {
             watch.check_nodes(&membership, cluster);
             watch.check_controller(&membership, cluster);
             watch.check_faults(&membership, cluster);

@@ -128,7 +128,7 @@ impl Membership {
     }
 
     /// Whether this node has been cut off for a while or has suspended its heartbeats, so its metadata may be stale.
-    pub(crate) fn is_out_of_touch(&self) -> bool {
+    pub(crate) fn has_stale_view(&self) -> bool {
         self.has_withdrawn()
             || self.context.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
     }

@@ -71,11 +71,14 @@ impl Membership {
                 if node == self.context.node_id() {
                     return Some((node, self.encode_replica_stats(node_request)));
                 }
-                let wire = &self.cluster.as_ref()?.wire;
-                let address = wire.book.address_of_node(node)?;
+                let peer_transport = &self.cluster.as_ref()?.peer_transport;
+                let address = peer_transport.registry.address_of_node(node)?;
                 Some((
                     node,
-                    wire.send_request(&address, NodeRequest::Survey, node_request, TIMEOUT).await.ok()?,
+                    peer_transport
+                        .send_request(&address, NodeRequest::Survey, node_request, TIMEOUT)
+                        .await
+                        .ok()?,
                 ))
             },
         );

@@ -30,13 +30,13 @@ impl Router {
 
     /// Called after each heartbeat.
     pub(super) fn update(&mut self, cluster: &ClusterView, has_responded: bool) {
-        let (wire, now) = (&cluster.wire, Instant::now());
-        let relay = wire.relay_of(&self.address);
+        let (peer_transport, now) = (&cluster.peer_transport, Instant::now());
+        let relay = peer_transport.relay_of(&self.address);
         if has_responded {
             self.worked = now;
             if relay.is_some() && now - self.probed >= PROBE_INTERVAL {
                 self.probed = now;
-                tokio::spawn(Arc::clone(wire).try_direct(Arc::clone(&self.address)));
+                tokio::spawn(Arc::clone(peer_transport).try_direct(Arc::clone(&self.address)));
             }
             return;
         }
@@ -45,7 +45,8 @@ impl Router {
             self.worked = now;
         } else if now - self.worked >= REROUTE_AFTER {
             // Try each relay in turn, then the direct link again.
-            wire.route(&self.address, relays.into_iter().filter(|next| Some(next) > relay.as_ref()).min());
+            peer_transport
+                .route(&self.address, relays.into_iter().filter(|next| Some(next) > relay.as_ref()).min());
             (self.worked, self.probed) = (now, now);
         }
     }

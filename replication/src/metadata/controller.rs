@@ -364,7 +364,7 @@ impl Controller {
     /// Whether metadata changes are handled locally. If not, `Node::forward_to_controller` forwards them to the
     /// controller. Always true on a standalone node, even while its metadata log is unavailable.
     pub(crate) fn handles_metadata_changes(&self) -> bool {
-        self.context.wire.is_none() || self.context.is_metadata_leader()
+        self.context.peer_transport.is_none() || self.context.is_metadata_leader()
     }
 
     /// Like `Self::handles_metadata_changes`, but returns a guard that blocks a transfer of the controller role, so
@@ -373,7 +373,7 @@ impl Controller {
         let kept = self.controller_guard.read().await;
         // A controller without a quorum returns `None`, so the request waits for a quorum as it would on any other
         // node.
-        (self.context.wire.is_none() || self.membership.is_active_controller()).then_some(kept)
+        (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
 }
 

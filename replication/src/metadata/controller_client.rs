@@ -70,8 +70,8 @@ impl ControllerClient {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        let wire = self.context.wire.as_ref().ok_or(ReplicationError::NotLeader)?;
-        let address = wire.book.address_of_node(node).ok_or(ReplicationError::NotLeader)?;
+        let peer_transport = self.context.peer_transport.as_ref().ok_or(ReplicationError::NotLeader)?;
+        let address = peer_transport.registry.address_of_node(node).ok_or(ReplicationError::NotLeader)?;
         // Give up once the node counts as down: its partitions get new leaders, which the caller should try instead.
         let is_down = async {
             tokio::time::sleep(LIVENESS_TIMEOUT).await;
@@ -81,7 +81,7 @@ impl ControllerClient {
         };
         let mut response = tokio::select! {
             biased;
-            response = wire.send_request(&address, NodeRequest::Client, request, timeout) => {
+            response = peer_transport.send_request(&address, NodeRequest::Client, request, timeout) => {
                 response.map_err(|_| ReplicationError::NotLeader)?
             }
             () = is_down => return Err(ReplicationError::NotLeader),
@@ -124,10 +124,12 @@ impl ControllerClient {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        let Some(wire) = &self.context.wire else { return Err(ReplicationError::NotLeader) };
+        let Some(peer_transport) = &self.context.peer_transport else {
+            return Err(ReplicationError::NotLeader);
+        };
         let requested = async {
             loop {
-                match self.request_controller(wire, node_request, body.clone(), timeout).await {
+                match self.request_controller(peer_transport, node_request, body.clone(), timeout).await {
                     Ok(response) => return response,
                     Err(failure) => tracing::debug!(%failure, "controller request failed; retrying"),
                 }
@@ -140,15 +142,15 @@ impl ControllerClient {
     /// Sends a request to the controller, which may be this node.
     pub(crate) async fn request_controller(
         &self,
-        wire: &PeerTransport,
+        peer_transport: &PeerTransport,
         node_request: NodeRequest,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         if self.context.is_metadata_leader() {
-            return wire.handle_locally(node_request, body).await;
+            return peer_transport.handle_locally(node_request, body).await;
         }
-        let address = self.controller_address(wire)?;
+        let address = self.controller_address(peer_transport)?;
         // A client request must not run twice, so wait for the client's full timeout unless the controller is replaced.
         let timeout = if node_request == NodeRequest::Client { timeout } else { TIMEOUT };
         let leader = self.context.controller();
@@ -160,13 +162,13 @@ impl ControllerClient {
             }
         };
         tokio::select! {
-            response = wire.send_request(&address, node_request, body, timeout) => response,
+            response = peer_transport.send_request(&address, node_request, body, timeout) => response,
             () = is_replaced => Err(Failure::Unreachable("the controller is down and has been replaced".to_owned())),
         }
     }
 
     /// The controller's address. Fails if the controller is unknown or is this node.
-    pub(crate) fn controller_address(&self, wire: &PeerTransport) -> Result<Arc<str>, Failure> {
+    pub(crate) fn controller_address(&self, peer_transport: &PeerTransport) -> Result<Arc<str>, Failure> {
         let unknown = || Failure::Unreachable("no controller has been elected yet".to_owned());
         let (replica, _) = self
             .context
@@ -175,6 +177,6 @@ impl ControllerClient {
             .filter(|(it, _)| *it != self.context.metadata.replica())
             .ok_or_else(unknown)?;
         let target = Target { topic: METADATA_TOPIC_ID, partition: 0, replica };
-        wire.book.address_of(target).ok_or_else(unknown)
+        peer_transport.registry.address_of(target).ok_or_else(unknown)
     }
 }

@@ -191,7 +191,7 @@ impl Controller {
             if node == self.context.node_id() {
                 return Some(known());
             }
-            self.context.wire.as_ref()?.book.levels_of(node)
+            self.context.peer_transport.as_ref()?.registry.levels_of(node)
         };
         image.brokers.keys().map(|node| (*node, known_to(*node))).collect()
     }

@@ -59,7 +59,7 @@ pub(crate) struct Unopened {
     pub(crate) flusher: Arc<Flusher>,
     space: Arc<Space>,
     pub(crate) replicas: Arc<Replicas>,
-    wire: Option<Arc<PeerTransport>>,
+    peer_transport: Option<Arc<PeerTransport>>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
     /// After `alluvium recover`: the local metadata replica, if another survivor's metadata supersedes it. Not included
@@ -103,7 +103,7 @@ impl Unopened {
             (None, Some(_)) => NO_REPLICA,
             (None, None) => METADATA_REPLICA,
         };
-        let wire = options.cluster.as_ref().map(|cluster| {
+        let peer_transport = options.cluster.as_ref().map(|cluster| {
             let hello = Hello {
                 cluster: directory.meta().cluster_id.clone(),
                 node: options.broker.id,
@@ -120,7 +120,8 @@ impl Unopened {
             let (net, runtime) = (Arc::clone(&cluster.net), options.runtimes[0].clone());
             PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtime)
         });
-        let transport = wire.as_ref().map_or(transport, |wire| Arc::clone(wire) as _);
+        let transport =
+            peer_transport.as_ref().map_or(transport, |peer_transport| Arc::clone(peer_transport) as _);
         let space = Arc::new(Space::new(
             Arc::clone(&options.disk),
             options.data_dir.clone(),
@@ -153,7 +154,7 @@ impl Unopened {
             Arc::clone(&space),
             transport,
             restart_requests,
-            wire.as_ref().map(|it| it.book.lost_writes.saved_commits()).unwrap_or_default(),
+            peer_transport.as_ref().map(|it| it.registry.lost_writes.saved_commits()).unwrap_or_default(),
         )?;
         let (groups, lost) = (recovered.groups, recovered.lost);
         Ok(Self {
@@ -162,7 +163,7 @@ impl Unopened {
             flusher,
             space,
             replicas,
-            wire,
+            peer_transport,
             groups,
             lost,
             superseded,
@@ -178,15 +179,15 @@ impl Unopened {
     async fn contact_cluster(&mut self) -> Result<(), ReplicationError> {
         let is_new = self.groups.iter().find(is_metadata).is_none_or(|it| it.state.end.last.is_none());
         let has_partitions = self.groups.iter().any(|group| !is_metadata(&group));
-        let (Some(wire), Some(ClusterOptions { seeds, requires_all_seeds, .. })) =
-            (&self.wire, &self.options.cluster)
+        let (Some(peer_transport), Some(ClusterOptions { seeds, requires_all_seeds, .. })) =
+            (&self.peer_transport, &self.options.cluster)
         else {
             return if is_new && has_partitions { Err(needs_peers(&self.options)) } else { Ok(()) };
         };
-        wire.book.learn(&self.known);
-        wire.book.block_former_addresses(seeds);
-        wire.register_initial_voters();
-        wire.listen(&self.replicas);
+        peer_transport.registry.learn(&self.known);
+        peer_transport.registry.block_former_addresses(seeds);
+        peer_transport.register_initial_voters();
+        peer_transport.listen(&self.replicas);
         let bootstrap_quorum = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
             BootstrapQuorum::Never
         } else if *requires_all_seeds || self.options.cluster_id.is_some() {
@@ -194,7 +195,7 @@ impl Unopened {
         } else {
             BootstrapQuorum::Majority
         };
-        let bootstrap = Bootstrap { wire };
+        let bootstrap = Bootstrap { peer_transport };
         let contacted = if is_new {
             bootstrap.wait_for_quorum(bootstrap_quorum).await
         } else {
@@ -202,18 +203,18 @@ impl Unopened {
         };
         let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
         let contacted = contacted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
-        let contacted = wire.book.reported_loss().map_or(contacted, Err);
+        let contacted = peer_transport.registry.reported_loss().map_or(contacted, Err);
         if let Err(ReplicationError::Suspect(loss)) = contacted {
             tracing::warn!("{loss}. The node will rejoin and replicate its records from the others");
             known_loss::write(&self.options, self.own, &loss);
             self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
             recover::remove(&self.options, REJOINING)?;
             self.joins = true;
-        } else if contacted.map(|()| is_new)? && wire.book.has_found_cluster() {
-            let Hello { address, directory, .. } = wire.book.own();
+        } else if contacted.map(|()| is_new)? && peer_transport.registry.has_found_cluster() {
+            let Hello { address, directory, .. } = peer_transport.registry.own();
             let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
             let own = bootstrap.register_new_node(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
-            wire.book.update_hello(|hello| hello.replica = own);
+            peer_transport.registry.update_hello(|hello| hello.replica = own);
             (self.own, self.joins) = (own, true);
         }
         self.drop_superseded().await
@@ -238,8 +239,8 @@ impl Unopened {
 
     /// Cleans up after a rejected start, removing the data directory if this start created it.
     pub(crate) async fn close(self) {
-        if let Some(wire) = &self.wire {
-            wire.stop();
+        if let Some(peer_transport) = &self.peer_transport {
+            peer_transport.stop();
         }
         let flusher = self.flusher;
         // a panic was logged where it happened
@@ -259,7 +260,7 @@ impl Unopened {
             flusher,
             space,
             replicas,
-            wire,
+            peer_transport,
             groups,
             lost,
             own,
@@ -290,8 +291,17 @@ impl Unopened {
             ))
         })?;
         let events = Events::default();
-        let context =
-            NodeContext { options, directory, flusher, space, metadata, store, replicas, wire, events };
+        let context = NodeContext {
+            options,
+            directory,
+            flusher,
+            space,
+            metadata,
+            store,
+            replicas,
+            peer_transport,
+            events,
+        };
         Ok((Arc::new(Node::new(Arc::new(context))), revived))
     }
 }
@@ -430,24 +440,24 @@ impl Node {
         if image.gone.contains_key(&directory) {
             return Err(ReplicationError::Rejected(cannot_return(self.context.node_id())));
         }
-        let (Some(wire), Some(ClusterOptions { address, .. })) =
-            (&self.context.wire, &self.context.options.cluster)
+        let (Some(peer_transport), Some(ClusterOptions { address, .. })) =
+            (&self.context.peer_transport, &self.context.options.cluster)
         else {
             let has_peers = image.brokers.len() > 1
                 || !self.context.metadata.is_alone() && self.context.metadata.is_online();
             return if has_peers { Err(needs_peers(&self.context.options)) } else { self.settle().await };
         };
-        wire.attach_node(Arc::downgrade(&self.dispatcher) as _);
+        peer_transport.attach_node(Arc::downgrade(&self.dispatcher) as _);
         let peer = Some(PeerInfo { address: address.clone(), replica: own, directory });
         let joined = tokio::select! {
             biased;
-            reason = wire.book.disowned() => Err(reason),
-            () = wire.book.wait_until_decommissioned() => Err(ReplicationError::Rejected(cannot_return(self.context.node_id()))),
-            joined = self.registration.join(wire, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
+            reason = peer_transport.registry.disowned() => Err(reason),
+            () = peer_transport.registry.wait_until_decommissioned() => Err(ReplicationError::Rejected(cannot_return(self.context.node_id()))),
+            joined = self.registration.join(peer_transport, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
                 joined.map(|()| self.start_control_loops())
             }
         };
-        wire.book.reported_loss().map_or(joined, Err)
+        peer_transport.registry.reported_loss().map_or(joined, Err)
     }
 
     /// Writes this broker into the metadata if its entry is missing or different, and reconciles the recovered replicas
@@ -516,7 +526,7 @@ impl Opened {
                 now_ms: (options.now)(),
                 config: &|_| options.log_defaults.clone(),
                 progress: &mut progress,
-                vital: Some((METADATA_REPLICAS, "the cluster's metadata (the list of topics)")),
+                required: Some((METADATA_REPLICAS, "the cluster's metadata (the list of topics)")),
                 mutation: recovery::Mutation::None,
             },
         )?;

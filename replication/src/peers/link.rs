@@ -206,7 +206,7 @@ impl Link {
 /// Makes connections to one node.
 pub(super) struct Dialer {
     pub(super) address: Arc<str>,
-    pub(super) book: Arc<PeerRegistry>,
+    pub(super) registry: Arc<PeerRegistry>,
     pub(super) net: Arc<dyn Net>,
 }
 
@@ -231,7 +231,7 @@ impl Dialer {
 
     async fn open_tunnel(&self, relay: &str) -> io::Result<Box<dyn Stream>> {
         let mut stream = self.net.connect(relay).await?;
-        let own = Hello { relay_to: Some(self.address.to_string()), ..self.book.own() };
+        let own = Hello { relay_to: Some(self.address.to_string()), ..self.registry.own() };
         write_hello(&mut stream, &own).await?;
         let other = read_hello(&mut stream).await?;
         // Check the echo, because older versions ignore relay requests.
@@ -242,49 +242,49 @@ impl Dialer {
     }
 
     async fn handshake(&self, stream: &mut Box<dyn Stream>) -> Result<(), Failure> {
-        let own = self.book.own();
+        let own = self.registry.own();
         write_hello(stream, &own).await.map_err(unreachable)?;
         let other = read_hello(stream).await.map_err(unreachable)?;
         let rejection = read_rejection(stream).await.map_err(unreachable)?;
         if !rejection.is_empty() {
-            if other.address != *self.address && self.book.has_moved(&other) {
+            if other.address != *self.address && self.registry.has_moved(&other) {
                 // The peer may be a restored backup, so its rejection is not authoritative.
                 return Err(Failure::Unreachable(format!(
                     "the address leads to node {} at {}",
                     other.node, other.address
                 )));
             }
-            if self.book.is_foreign(&other) {
+            if self.registry.is_foreign(&other) {
                 // A rejection by a former member that became a separate cluster does not mean that this node's seeds
                 // are wrong.
-                return Err(match self.book.is_registered(&other) {
+                return Err(match self.registry.is_registered(&other) {
                     true => Failure::Unreachable(rejection),
                     false => Failure::Rejected(rejection),
                 });
             }
-            if (other.is_gone || other.lost > 0) && self.book.has_dropped(&other) {
+            if (other.is_gone || other.lost > 0) && self.registry.has_dropped(&other) {
                 // Split brain: each node has fenced the other, so neither rejection is authoritative.
-                return Err(Failure::Rejected(self.book.note_split(&other)));
+                return Err(Failure::Rejected(self.registry.note_split(&other)));
             }
             if other.is_gone {
                 // This node may have been decommissioned while offline, and has no other way to find out.
-                self.book.leaves();
+                self.registry.leaves();
             }
             if other.lost > 0 {
-                self.book.record_reported_loss(&own, &rejection, &other);
+                self.registry.record_reported_loss(&own, &rejection, &other);
             }
             return Err(Failure::Rejected(rejection));
         }
-        self.book.check_pin(&other).map_err(Failure::Rejected)?;
+        self.registry.check_pin(&other).map_err(Failure::Rejected)?;
         // The peer accepted this node, so a failed check is the peer's fault. Treat it as unreachable.
-        self.book.check(&other).map_err(Failure::Unreachable)?;
-        self.book.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
-        let rejoins = (other.is_suspect == Some(true) || self.book.is_claimant(&other))
+        self.registry.check(&other).map_err(Failure::Unreachable)?;
+        self.registry.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
+        let rejoins = (other.is_suspect == Some(true) || self.registry.is_claimant(&other))
             .then(|| "it is waiting to rejoin".to_owned());
-        if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
+        if let Some(loss) = rejoins.or_else(|| self.registry.loss(&other)) {
             return Err(Failure::Unreachable(loss));
         }
-        self.book.met(other);
+        self.registry.met(other);
         Ok(())
     }
 }

@@ -301,8 +301,8 @@ impl Cluster {
             };
             Duration::from_micros(50 + syncs.below(longest))
         }));
-        let wire = SimulatedTransport { node: member.id, network: Arc::clone(&self.network) };
-        let node = Node::start_with(options, faults, Arc::new(wire)).await?;
+        let peer_transport = SimulatedTransport { node: member.id, network: Arc::clone(&self.network) };
+        let node = Node::start_with(options, faults, Arc::new(peer_transport)).await?;
         self.network.join(member.id, &node.context.replicas);
         lock(&self.running).insert(member.id, Arc::downgrade(&node));
         tracing::info!(node = at + 1, "started");
@@ -323,8 +323,8 @@ impl Cluster {
         self.network.leave(member.id);
         let mut partitions = node.context.replicas.partitions();
         partitions.push(Arc::clone(&node.context.metadata));
-        if let Some(wire) = &node.context.wire {
-            wire.stop();
+        if let Some(peer_transport) = &node.context.peer_transport {
+            peer_transport.stop();
         }
         // nothing more reaches the disk from here on
         node.abandon();

@@ -59,18 +59,18 @@ impl Prober {
             ] {
                 let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
                 let topics = vec![DeleteRecordsTopic { name: topic.into(), partitions }];
-                let answer = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version);
-                let rows: Vec<_> = answer.topics.iter().flat_map(|topic| &topic.partitions).collect();
-                self.answers.note(format!("DeleteRecords v{version} of {what}"), rows);
+                let response = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, version);
+                let rows: Vec<_> = response.topics.iter().flat_map(|topic| &topic.partitions).collect();
+                self.responses.note(format!("DeleteRecords v{version} of {what}"), rows);
             }
         }
         let partitions =
             [1, 3, 2].map(|offset| DeleteRecordsPartition { partition_index: 0, offset }).to_vec();
         let topics = vec![DeleteRecordsTopic { name: name.as_str().into(), partitions }];
-        let answer = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, 2);
+        let response = self.wire.call(&DeleteRecordsRequest { topics, timeout_ms: 30_000 }, 2);
         let codes: Vec<_> =
-            answer.topics.iter().flat_map(|topic| &topic.partitions).map(|p| p.error_code).collect();
-        self.answers.note("DeleteRecords of a partition twice", codes.iter().all(|code| *code == 0));
+            response.topics.iter().flat_map(|topic| &topic.partitions).map(|p| p.error_code).collect();
+        self.responses.note("DeleteRecords of a partition twice", codes.iter().all(|code| *code == 0));
     }
 
     pub(super) fn listings(&mut self) {
@@ -87,8 +87,8 @@ impl Prober {
                 ("none", vec![]),
                 ("unknown ones", vec![named("no-such", &[0])]),
             ] {
-                let answer = self.wire.call(&DescribeLogDirsRequest { topics: Some(topics) }, version);
-                let rows: Vec<_> = answer
+                let response = self.wire.call(&DescribeLogDirsRequest { topics: Some(topics) }, version);
+                let rows: Vec<_> = response
                     .results
                     .iter()
                     .map(|result| {
@@ -99,14 +99,15 @@ impl Prober {
                         (result.error_code, result.log_dir.starts_with('/'), topics, disk)
                     })
                     .collect();
-                self.answers.note(format!("DescribeLogDirs v{version} of {what}"), (answer.error_code, rows));
+                self.responses
+                    .note(format!("DescribeLogDirs v{version} of {what}"), (response.error_code, rows));
             }
         }
         for (what, partitions) in [("known", &[0, 1][..]), ("unknown", &[3])] {
             let topics =
                 vec![TopicRequest { name: name.as_str().into(), partition_indexes: partitions.to_vec() }];
-            let answer = self.wire.call(&DescribeProducersRequest { topics }, 0);
-            let rows: Vec<_> = answer
+            let response = self.wire.call(&DescribeProducersRequest { topics }, 0);
+            let rows: Vec<_> = response
                 .topics
                 .iter()
                 .flat_map(|topic| &topic.partitions)
@@ -118,14 +119,14 @@ impl Prober {
                     (partition.partition_index, partition.error_code, producers)
                 })
                 .collect();
-            self.answers.note(format!("DescribeProducers of partitions that are {what}"), rows);
+            self.responses.note(format!("DescribeProducers of partitions that are {what}"), rows);
         }
         for name in ["no-such", "a b"] {
             let topics = vec![TopicRequest { name: name.into(), partition_indexes: vec![0] }];
-            let answer = self.wire.call(&DescribeProducersRequest { topics }, 0);
+            let response = self.wire.call(&DescribeProducersRequest { topics }, 0);
             let codes: Vec<_> =
-                answer.topics.iter().flat_map(|t| &t.partitions).map(|p| p.error_code).collect();
-            self.answers.note(format!("DescribeProducers of {name}"), codes);
+                response.topics.iter().flat_map(|t| &t.partitions).map(|p| p.error_code).collect();
+            self.responses.note(format!("DescribeProducers of {name}"), codes);
         }
         let cursor =
             |topic: &str, partition_index| Some(Cursor { topic_name: topic.into(), partition_index });
@@ -153,8 +154,8 @@ impl Prober {
                 response_partition_limit: limit,
                 cursor,
             };
-            let answer = self.wire.call(&request, 0);
-            let rows: Vec<_> = answer
+            let response = self.wire.call(&request, 0);
+            let rows: Vec<_> = response
                 .topics
                 .iter()
                 .map(|topic| {
@@ -170,7 +171,7 @@ impl Prober {
                     )
                 })
                 .collect();
-            self.answers.note(format!("DescribeTopicPartitions: {what}"), (rows, answer.next_cursor));
+            self.responses.note(format!("DescribeTopicPartitions: {what}"), (rows, response.next_cursor));
         }
         let named = |name: &str| ListPartitionReassignmentsTopics {
             name: name.into(),
@@ -182,8 +183,8 @@ impl Prober {
             ("some", Some(vec![named(&name), named("no-such"), named("a b")])),
         ] {
             let request = ListPartitionReassignmentsRequest { topics, ..Default::default() };
-            let answer = self.wire.call(&request, 0);
-            self.answers.note(format!("ListPartitionReassignments of {what}"), answer);
+            let response = self.wire.call(&request, 0);
+            self.responses.note(format!("ListPartitionReassignments of {what}"), response);
         }
         for (version, types) in [
             (0, vec![]),
@@ -196,13 +197,16 @@ impl Prober {
             (1, vec![0]),
         ] {
             let request = ListConfigResourcesRequest { resource_types: types.clone() };
-            let answer = self.wire.call(&request, version);
-            let mut found: Vec<(i8, Str)> =
-                answer.config_resources.iter().map(|r| (r.resource_type, r.resource_name.clone())).collect();
+            let response = self.wire.call(&request, version);
+            let mut found: Vec<(i8, Str)> = response
+                .config_resources
+                .iter()
+                .map(|r| (r.resource_type, r.resource_name.clone()))
+                .collect();
             found.retain(|(kind, found)| *kind != 2 || **found == *name || **found == *other);
             found.sort();
-            self.answers
-                .note(format!("ListConfigResources v{version} of {types:?}"), (answer.error_code, found));
+            self.responses
+                .note(format!("ListConfigResources v{version} of {types:?}"), (response.error_code, found));
         }
         let part = |entity_type: &str, match_type: i8, name: Option<&str>| ComponentData {
             entity_type: entity_type.into(),
@@ -225,9 +229,9 @@ impl Prober {
         .into_iter()
         .enumerate()
         {
-            let answer = self.wire.call(&DescribeClientQuotasRequest { components, strict: false }, 1);
-            let answer = (answer.error_code, answer.error_message.is_some(), answer.entries);
-            self.answers.note(format!("DescribeClientQuotas {number}"), answer);
+            let response = self.wire.call(&DescribeClientQuotasRequest { components, strict: false }, 1);
+            let response = (response.error_code, response.error_message.is_some(), response.entries);
+            self.responses.note(format!("DescribeClientQuotas {number}"), response);
         }
     }
 }

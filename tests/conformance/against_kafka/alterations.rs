@@ -59,9 +59,9 @@ impl Prober {
             configs: configs.collect(),
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-        let answer = self.wire.call(&request, 1).responses.remove(0);
-        assert_eq!((answer.resource_type, &*answer.resource_name), (kind, name));
-        (answer.error_code, answer.error_code != 0 && answer.error_message.is_some())
+        let response = self.wire.call(&request, 1).responses.remove(0);
+        assert_eq!((response.resource_type, &*response.resource_name), (kind, name));
+        (response.error_code, response.error_code != 0 && response.error_message.is_some())
     }
 
     pub(super) fn alterations(&mut self) {
@@ -99,9 +99,9 @@ impl Prober {
             ),
             ("nothing", "segment.ms", vec![]),
         ] {
-            let answer = self.change(TOPIC, &name, &changes);
+            let response = self.change(TOPIC, &name, &changes);
             let value = self.value(TOPIC, &name, key);
-            self.answers.note(format!("IncrementalAlterConfigs: {what}"), (answer, value));
+            self.responses.note(format!("IncrementalAlterConfigs: {what}"), (response, value));
         }
         let one = [("retention.ms", SET, Some("6000"))];
         for (what, kind, name) in [
@@ -113,8 +113,8 @@ impl Prober {
             ("an unknown type", 77, "x"),
             ("type 0", 0, "x"),
         ] {
-            let answer = self.change(kind, name, &one);
-            self.answers.note(format!("IncrementalAlterConfigs of {what}"), answer);
+            let response = self.change(kind, name, &one);
+            self.responses.note(format!("IncrementalAlterConfigs of {what}"), response);
         }
         self.alterations_of_brokers(&name);
         self.replacements(&name);
@@ -138,11 +138,11 @@ impl Prober {
             ("of a broker, delete", "1", vec![("log.segment.bytes", DELETE, None)]),
             ("of all brokers, delete", "", vec![("log.segment.bytes", DELETE, None)]),
         ] {
-            let answer = self.change(BROKER, broker, &changes);
+            let response = self.change(BROKER, broker, &changes);
             let seen = self.value(TOPIC, topic, "segment.bytes");
             let own = self.value(BROKER, "1", "log.segment.bytes");
             let default = self.value(BROKER, "", "log.segment.bytes");
-            self.answers.note(format!("IncrementalAlterConfigs {what}"), (answer, seen, own, default));
+            self.responses.note(format!("IncrementalAlterConfigs {what}"), (response, seen, own, default));
         }
     }
 
@@ -169,11 +169,11 @@ impl Prober {
                 configs: configs.collect(),
             };
             let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-            let answer = self.wire.call(&request, 2).responses.remove(0);
+            let response = self.wire.call(&request, 2).responses.remove(0);
             let values = (self.value(TOPIC, name, "segment.ms"), self.value(TOPIC, name, "retention.ms"));
-            let explained = answer.error_code != 0 && answer.error_message.is_some();
-            let answer = (answer.error_code, explained, values);
-            self.answers.note(format!("AlterConfigs: {what}"), answer);
+            let explained = response.error_code != 0 && response.error_message.is_some();
+            let response = (response.error_code, explained, values);
+            self.responses.note(format!("AlterConfigs: {what}"), response);
         }
         let (more, _) = self.made("more", 2, &[]);
         let assigned = |brokers: &[&[i32]]| -> Option<Vec<CreatePartitionsAssignment>> {
@@ -197,17 +197,17 @@ impl Prober {
         ] {
             let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments }];
             let request = CreatePartitionsRequest { topics, timeout_ms: 30_000, validate_only: false };
-            let answer = self.wire.call(&request, 3).results.remove(0);
+            let response = self.wire.call(&request, 3).results.remove(0);
             // Kafka returns no error message for an unknown topic.
-            let explained = answer.error_code == 3 || answer.error_message.is_some();
-            self.answers
-                .note(format!("CreatePartitions: {what}"), (answer.error_code, explained, answer.name));
+            let explained = response.error_code == 3 || response.error_message.is_some();
+            self.responses
+                .note(format!("CreatePartitions: {what}"), (response.error_code, explained, response.name));
         }
         let twice = CreatePartitionsTopic { name: more.as_str().into(), count: 7, assignments: None };
         let topics = vec![twice.clone(), twice];
         let request = CreatePartitionsRequest { topics, timeout_ms: 30_000, validate_only: false };
         let codes: Vec<_> =
             self.wire.call(&request, 3).results.iter().map(|topic| topic.error_code).collect();
-        self.answers.note("CreatePartitions: a topic twice", codes);
+        self.responses.note("CreatePartitions: a topic twice", codes);
     }
 }

@@ -94,8 +94,8 @@ impl Prober {
             eventually("a time-out", || {
                 &*producer.describe(&mut self.wire).transaction_state == "CompleteAbort"
             });
-            let answer = (self.step(&mut producer, step, topic), self.state(&producer));
-            self.answers.note(format!("Transaction: {step:?} after a time-out"), answer);
+            let response = (self.step(&mut producer, step, topic), self.state(&producer));
+            self.responses.note(format!("Transaction: {step:?} after a time-out"), response);
         }
     }
 
@@ -132,13 +132,13 @@ impl Prober {
             CommitOffset(version) => commit_offset(wire, version, producer, topic.0, 1),
             Produce(version) => {
                 let batch = producer.batch(producer.epoch, None, "value");
-                let answer = self.produce_as(Some(&producer.id), version, topic, batch);
-                producer.sequence += i32::from(answer.0 == 0);
-                return answer;
+                let response = self.produce_as(Some(&producer.id), version, topic, batch);
+                producer.sequence += i32::from(response.0 == 0);
+                return response;
             }
             Commit(version) | Abort(version) => {
-                let answer = wire.call(&producer.end_request(matches!(step, Commit(_))), version);
-                return (answer.error_code, adopt(producer, answer.producer_id, answer.producer_epoch));
+                let response = wire.call(&producer.end_request(matches!(step, Commit(_))), version);
+                return (response.error_code, adopt(producer, response.producer_id, response.producer_epoch));
             }
         };
         (code, String::new())
@@ -151,11 +151,11 @@ impl Prober {
             producer_id: producer.producer_id,
             producer_epoch: producer.epoch,
         };
-        let (code, answer) = retry_coordinator_errors(|| {
-            let answer = self.wire.call(&request, version);
-            (answer.error_code, answer)
+        let (code, response) = retry_coordinator_errors(|| {
+            let response = self.wire.call(&request, version);
+            (response.error_code, response)
         });
-        (code, adopt(producer, answer.producer_id, answer.producer_epoch))
+        (code, adopt(producer, response.producer_id, response.producer_epoch))
     }
 
     fn produce_as(
@@ -167,8 +167,8 @@ impl Prober {
     ) -> (i16, String) {
         let request =
             ProduceRequest { transactional_id: id.map(Str::from), ..produce_to(topic.0, topic.1, 0, batch) };
-        let answer = self.wire.call(&request, version).responses.remove(0).partitions.remove(0);
-        (answer.error_code, format!("{:?}", (answer.base_offset.min(0), answer.record_errors)))
+        let response = self.wire.call(&request, version).responses.remove(0).partitions.remove(0);
+        (response.error_code, format!("{:?}", (response.base_offset.min(0), response.record_errors)))
     }
 
     /// The DescribeTransactions result after the markers are written.
@@ -194,13 +194,13 @@ impl Prober {
                     let mut sender = producer.clone();
                     sender.producer_id += id_distance;
                     sender.epoch += epoch_distance;
-                    let answer = self.step(&mut sender, step, topic);
+                    let response = self.step(&mut sender, step, topic);
                     let after = self.state(&producer);
-                    if answer.0 == 0 || after != before {
+                    if response.0 == 0 || after != before {
                         producer = self.producer_after(steps, topic);
                     }
-                    self.answers
-                        .note(format!("Transaction: {step:?} when {state}, by {who}"), (answer, after));
+                    self.responses
+                        .note(format!("Transaction: {step:?} when {state}, by {who}"), (response, after));
                 }
             }
         }
@@ -217,14 +217,14 @@ impl Prober {
                 ("an empty id", stranger(String::new())),
                 ("a replaced producer", replaced.clone()),
             ] {
-                let answer = (self.step(&mut sender, step, topic), self.state(&sender));
-                self.answers.note(format!("Transaction: {step:?} by {who}"), answer);
+                let response = (self.step(&mut sender, step, topic), self.state(&sender));
+                self.responses.note(format!("Transaction: {step:?} by {who}"), response);
             }
         }
         let mut producer = self.producer();
         for (version, timeout_ms) in (0..).zip([1_000, 900_001, 900_000, -1, 0, 600_000]) {
-            let answer = (self.init(&mut producer, version, timeout_ms), self.state(&producer));
-            self.answers.note(format!("InitProducerId v{version} for {timeout_ms} ms"), answer);
+            let response = (self.init(&mut producer, version, timeout_ms), self.state(&producer));
+            self.responses.note(format!("InitProducerId v{version} for {timeout_ms} ms"), response);
         }
         for (what, other) in [
             ("an unknown topic", ("no-such-topic", 0)),
@@ -240,8 +240,8 @@ impl Prober {
             };
             let mut results = self.wire.call(&request, 3).results_by_topic_v3_and_below;
             results.sort_by_key(|result| result.name.to_string());
-            let answer = (results, self.state(&producer));
-            self.answers.note(format!("AddPartitionsToTxn with {what}"), answer);
+            let response = (results, self.state(&producer));
+            self.responses.note(format!("AddPartitionsToTxn with {what}"), response);
         }
         let id = Some(producer.id.as_str());
         let at =
@@ -254,8 +254,8 @@ impl Prober {
             ("after a gap", id, at(5)),
             ("without the transactional bit", id, of_producer(producer.producer_id, producer.epoch, 1, 1)),
         ] {
-            let answer = (self.produce_as(id, 13, topic, batch), self.state(&producer));
-            self.answers.note(format!("Transaction: a batch {what}"), answer);
+            let response = (self.produce_as(id, 13, topic, batch), self.state(&producer));
+            self.responses.note(format!("Transaction: a batch {what}"), response);
         }
     }
 
@@ -286,8 +286,8 @@ impl Prober {
                 ("no topics", changed(|it| it.topics.clear())),
                 ("an offset", right.clone()),
             ] {
-                let answer = self.wire.call(&request, version);
-                self.answers.note(format!("TxnOffsetCommit v{version} with {what}"), answer);
+                let response = self.wire.call(&request, version);
+                self.responses.note(format!("TxnOffsetCommit v{version} with {what}"), response);
             }
             let open = [false, true].map(|stable| stored_offset(&mut self.wire, &name, stable));
             let end = self.step(
@@ -297,7 +297,7 @@ impl Prober {
             );
             producer.ended(&mut self.wire);
             let ended = [false, true].map(|stable| stored_offset(&mut self.wire, &name, stable));
-            self.answers.note(format!("OffsetFetch around EndTxn v{version}"), (open, end, ended));
+            self.responses.note(format!("OffsetFetch around EndTxn v{version}"), (open, end, ended));
         }
     }
 
@@ -326,10 +326,10 @@ impl Prober {
                     let producer = (number(header.producer_id), header.producer_epoch, header.base_sequence);
                     (header.base_offset, header.batch_length, header.attributes, producer, record.key)
                 });
-                let asked = format!("at isolation {isolation_level} from {offset}, v{version}");
-                self.answers.note(format!("Fetched batches {asked}"), batches.collect::<Vec<_>>());
-                self.answers.note(
-                    format!("Fetch {asked}"),
+                let requested = format!("at isolation {isolation_level} from {offset}, v{version}");
+                self.responses.note(format!("Fetched batches {requested}"), batches.collect::<Vec<_>>());
+                self.responses.note(
+                    format!("Fetch {requested}"),
                     (it.error_code, it.last_stable_offset, it.high_watermark, aborted),
                 );
             }
@@ -344,7 +344,7 @@ impl Prober {
                 let topics = vec![ListOffsetsTopic { name: topic.0.into(), partitions }];
                 let request = ListOffsetsRequest { isolation_level, topics, ..Default::default() };
                 let it = self.wire.call(&request, 7).topics.remove(0).partitions.remove(0);
-                self.answers.note(
+                self.responses.note(
                     format!("ListOffsets of {what} at isolation {isolation_level}"),
                     (it.error_code, it.offset, it.timestamp.signum()),
                 );
@@ -352,14 +352,14 @@ impl Prober {
         }
         for index in 0..3 {
             let topics = vec![TopicRequest { name: topic.0.into(), partition_indexes: vec![index] }];
-            let answer =
+            let response =
                 self.wire.call(&DescribeProducersRequest { topics }, 0).topics.remove(0).partitions.remove(0);
-            self.answers.note(
+            self.responses.note(
                 format!("DescribeProducers of transactions in partition {index}"),
-                (answer.error_code, answer.active_producers.len()),
+                (response.error_code, response.active_producers.len()),
             );
-            for it in answer.active_producers {
-                self.answers.note(
+            for it in response.active_producers {
+                self.responses.note(
                     format!("DescribeProducers of transactional producer {:?}", number(it.producer_id)),
                     (
                         it.producer_epoch,
@@ -389,8 +389,8 @@ impl Prober {
                 duration_filter,
                 ..ListTransactionsRequest::default()
             };
-            let answer = self.wire.call(&request, version);
-            let listed = answer.transaction_states.iter().map(|it| {
+            let response = self.wire.call(&request, version);
+            let listed = response.transaction_states.iter().map(|it| {
                 let is_it = |known: &Transactional| {
                     (&*known.id, known.producer_id) == (&*it.transactional_id, it.producer_id)
                 };
@@ -398,9 +398,9 @@ impl Prober {
             });
             let mut listed: Vec<_> = listed.collect();
             listed.sort();
-            self.answers.note(
+            self.responses.note(
                 format!("ListTransactions of {what}"),
-                (answer.error_code, answer.unknown_state_filters, listed),
+                (response.error_code, response.unknown_state_filters, listed),
             );
         }
         for (what, pattern) in [("all", ".*"), ("nothing", ""), ("a part", "."), ("a wrong pattern", "(")] {
@@ -409,9 +409,9 @@ impl Prober {
                 transactional_id_pattern: Some(pattern.into()),
                 ..ListTransactionsRequest::default()
             };
-            let answer = self.wire.call(&request, 2);
-            let said = (answer.error_code, answer.transaction_states.len());
-            self.answers.note(format!("ListTransactions by {what}"), said);
+            let response = self.wire.call(&request, 2);
+            let said = (response.error_code, response.transaction_states.len());
+            self.responses.note(format!("ListTransactions by {what}"), said);
         }
     }
 }

@@ -4,7 +4,10 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use log_store::{RecordBatch, batch::RecordPlace, batch::compression::Codec, batch::record::Record};
+use log_store::{
+    RecordBatch,
+    batch::{OffsetAndTimestamp, compression::Codec, record::Record},
+};
 
 use super::json::ConsumedRecord;
 
@@ -14,7 +17,7 @@ pub const MAX_RECORD_BYTES: usize = 16 << 20;
 const OVERHEAD: usize = 200;
 
 /// A record, or just its offset and timestamp if it is too large.
-pub type Bounded<'a> = Result<Record<'a>, RecordPlace>;
+pub type Bounded<'a> = Result<Record<'a>, OffsetAndTimestamp>;
 
 /// Estimates the memory used by a copy of `record`.
 pub fn memory_of(record: &Record<'_>) -> usize {
@@ -42,7 +45,7 @@ pub fn for_each(
     let mut visit_within = |record: Bounded<'_>| {
         visit(record.and_then(|it| match memory_of(&it) <= limit {
             true => Ok(it),
-            false => Err(RecordPlace { offset: it.offset, timestamp: it.timestamp }),
+            false => Err(OffsetAndTimestamp { offset: it.offset, timestamp: it.timestamp }),
         }))
     };
     if batch.header().codec().is_ok_and(|codec| codec == Codec::None) {
@@ -57,7 +60,7 @@ pub fn for_each(
     while let Some(length) = records.next_length().map_err(|error| error.to_string())? {
         let record = match length <= limit {
             true => records.next_record().map(|it| it.map(Ok)),
-            false => records.next_place().map(|it| it.map(Err)),
+            false => records.next_offset_and_timestamp().map(|it| it.map(Err)),
         };
         let Some(record) = record.transpose().map_err(|error| error.to_string())? else { break };
         if visit_within(record).is_break() {

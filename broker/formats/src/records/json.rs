@@ -112,15 +112,18 @@ const MAX_RECORD_BYTES: usize = 100 << 20;
 /// memory than the text.
 const FIELD_BYTES: usize = 1 << 20;
 
+/// The warning for a record without a `value` field.
+pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; write \"value\":null if that is intended";
+
 /// An invalid record.
 struct RecordError {
-    why: String,
+    reason: String,
     hint: Option<Hint>,
 }
 
 impl From<String> for RecordError {
-    fn from(why: String) -> Self {
-        Self { why, hint: None }
+    fn from(reason: String) -> Self {
+        Self { reason, hint: None }
     }
 }
 
@@ -165,14 +168,14 @@ impl JsonReader {
     /// The error includes the line number. Reading can continue with the next record unless its `last` flag is set.
     pub fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut read = self.read(text);
-        let (number, why) = match &mut read {
+        let (number, reason) = match &mut read {
             _ if !matches!(self.layout, Some(Layout::Array(_))) => return read,
             Ok(None) => return read,
             Ok(Some((number, _))) => (number, None),
-            Err(InputError { number, why, .. }) => (number, Some(why)),
+            Err(InputError { number, reason, .. }) => (number, Some(reason)),
         };
-        if let Some(why) = why.filter(|_| *number <= self.number) {
-            why.insert_str(0, "counting each record as a line: ");
+        if let Some(reason) = reason.filter(|_| *number <= self.number) {
+            reason.insert_str(0, "counting each record as a line: ");
         }
         self.number = (self.number + 1).max(*number);
         *number = self.number;
@@ -223,8 +226,8 @@ impl JsonReader {
         };
         match parse_with_hint(&self.record) {
             Ok(record) => Ok(Some((number, record))),
-            Err(RecordError { why, hint }) => {
-                Err(InputError { number, why, hint: hint.map(|hint| hint.text(self.layout)), last: false })
+            Err(RecordError { reason, hint }) => {
+                Err(InputError { number, reason, hint: hint.map(|hint| hint.text(self.layout)), last: false })
             }
         }
     }
@@ -232,7 +235,7 @@ impl JsonReader {
     /// Reads the next line that is not blank.
     fn next_line(&mut self, text: &mut TextInput) -> Result<bool, InputError> {
         loop {
-            if !text.next_line(&mut self.record).map_err(|why| text.read_error(why))? {
+            if !text.next_line(&mut self.record).map_err(|reason| text.read_error(reason))? {
                 return Ok(false);
             }
             if !self.record.trim_ascii().is_empty() {
@@ -247,8 +250,8 @@ impl JsonReader {
             between = match (first_byte(text)?, between) {
                 (None, ArrayState::Closed) => return Ok(false),
                 (None, _) => {
-                    let why = "the array ends without its ']': is the file truncated?".to_owned();
-                    return Err(InputError { number: text.number() + 1, why, hint: None, last: true });
+                    let reason = "the array ends without its ']': is the file truncated?".to_owned();
+                    return Err(InputError { number: text.number() + 1, reason, hint: None, last: true });
                 }
                 (Some(b'{'), ArrayState::Record | ArrayState::RecordOrEnd) => return Ok(true),
                 (Some(b'['), ArrayState::Closed) => ArrayState::RecordOrEnd,
@@ -275,7 +278,7 @@ impl JsonReader {
 
     /// Reads up to the object's closing brace. The opening brace may already be in `self.record`.
     fn next_object(&mut self, text: &mut TextInput, number: u64) -> Result<(), InputError> {
-        let last = |why: String| InputError { number, why, hint: None, last: true };
+        let last = |reason: String| InputError { number, reason, hint: None, last: true };
         let mut depth = u32::from(!self.record.is_empty());
         let (mut quoted, mut escaped) = (false, false);
         loop {
@@ -314,7 +317,7 @@ impl JsonReader {
 fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
     loop {
         let number = text.number() + 1;
-        let piece = text.piece().map_err(|why| InputError { number, why, hint: None, last: true })?;
+        let piece = text.piece().map_err(|reason| InputError { number, reason, hint: None, last: true })?;
         let blanks = piece.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         let (first, ended) = (piece.get(blanks).copied(), piece.is_empty());
         text.consume(blanks);
@@ -325,8 +328,8 @@ fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
 }
 
 fn unexpected_byte(number: u64, found: u8, wanted: &str) -> InputError {
-    let why = format!("found '{}', expected {wanted}", found.escape_ascii());
-    InputError { number, why, hint: None, last: true }
+    let reason = format!("found '{}', expected {wanted}", found.escape_ascii());
+    InputError { number, reason, hint: None, last: true }
 }
 
 /// The known record fields, followed by the ignored ones, which include the extra fields of `kcat -J` and
@@ -339,14 +342,14 @@ const IGNORED_FIELDS: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"
 /// # Errors
 /// Returns a message that describes the problem and suggests a fix.
 pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
-    parse_with_hint(text).map_err(|error| error.why)
+    parse_with_hint(text).map_err(|error| error.reason)
 }
 
 fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     // Concatenating files can put a byte-order mark in the middle of the input.
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
-        true => RecordError { why: "it is not a JSON object".to_owned(), hint: Some(Hint::SendAsValue) },
+        true => RecordError { reason: "it is not a JSON object".to_owned(), hint: Some(Hint::SendAsValue) },
         false => not_json(text, &error),
     })?;
     let has = |field: &str| fields.iter().any(|(name, _)| name == field);
@@ -355,7 +358,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
         let present = if present.is_empty() { "braces".to_owned() } else { present.join(", ") };
         let hint = Some(if has("records") { Hint::UnwrapList } else { Hint::SendAsValue });
-        return Err(RecordError { why: format!("found neither 'value' nor 'key', only {present}"), hint });
+        return Err(RecordError { reason: format!("found neither 'value' nor 'key', only {present}"), hint });
     }
     let is_exported = has("offset");
     let mut record = ProducedRecord::default();
@@ -415,7 +418,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
 /// Explains why the input is not valid JSON, with hints for common mistakes.
 fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
     let trimmed = text.trim_ascii();
-    let why = if std::str::from_utf8(text).is_err() {
+    let reason = if std::str::from_utf8(text).is_err() {
         "it is not UTF-8; convert a Windows file with iconv -f WINDOWS-1252 -t UTF-8 FILE"
     } else if trimmed.starts_with(b"{\"v\":") {
         "this is the output of -O json; convert it to JSON Lines with jq -c '.data[]' FILE"
@@ -427,9 +430,9 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
         let problem = if error.is_eof() { "ends early" } else { "has a syntax error" };
         return format!("not JSON: it {problem} at column {}", error.column()).into();
     } else {
-        return RecordError { why: "not JSON".to_owned(), hint: Some(Hint::SendAsValue) };
+        return RecordError { reason: "not JSON".to_owned(), hint: Some(Hint::SendAsValue) };
     };
-    why.to_owned().into()
+    reason.to_owned().into()
 }
 
 /// A time in any of the forms of [`crate::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
@@ -577,7 +580,7 @@ mod tests {
 
     #[test]
     fn invalid_records_get_a_hint() {
-        for (line, why) in [
+        for (line, reason) in [
             ("", "not JSON"),
             ("[1]", "not a JSON object"),
             ("plain text", "not JSON"),
@@ -597,7 +600,7 @@ mod tests {
             (r#"{"timestamp":1}"#, "neither"),
         ] {
             let error = parse_record(line.as_bytes()).unwrap_err();
-            assert!(error.contains(why), "{line}: {error}");
+            assert!(error.contains(reason), "{line}: {error}");
         }
         let error = parse_record(b"{\"value\":\"Z\xfcrich\"}").unwrap_err();
         assert!(error.contains("iconv"), "{error}");
@@ -608,7 +611,7 @@ mod tests {
             (r#"{"records":[]}"#, ".records[]"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.hint.unwrap().contains(hint) && !error.why.contains(hint), "{error:?}");
+            assert!(error.hint.unwrap().contains(hint) && !error.reason.contains(hint), "{error:?}");
         }
     }
 

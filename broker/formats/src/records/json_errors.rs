@@ -12,13 +12,16 @@ pub fn explain(error: &serde_json::Error) -> String {
         Category::Syntax | Category::Io => format!("it is not valid JSON at {place}"),
         Category::Data => {
             let whole = error.to_string();
-            format!("{} ({place})", in_words(whole.rsplit_once(" at line ").map_or(&whole, |(what, _)| what)))
+            format!(
+                "{} ({place})",
+                reword_error(whole.rsplit_once(" at line ").map_or(&whole, |(what, _)| what))
+            )
         }
     }
 }
 
 /// Rewords a serde error, or an axum query or path error.
-pub fn in_words(message: &str) -> String {
+pub fn reword_error(message: &str) -> String {
     let message = ["Failed to deserialize query string: ", "Invalid URL: "]
         .iter()
         .fold(message, |rest, it| rest.trim_start_matches(it));

@@ -5,7 +5,7 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 /// Fields beyond this count are ignored. No valid record has this many.
-const MOST_FIELDS: usize = 32;
+const MAX_FIELDS: usize = 32;
 
 /// An object's fields with unparsed values, up to a fixed maximum count.
 pub(super) struct Fields<'a>(pub(super) Vec<(String, &'a RawValue)>);
@@ -26,7 +26,7 @@ impl<'a> Visitor<'a> for Fields<'a> {
     fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<Self, A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
             self.0.retain(|(earlier, _)| *earlier != name);
-            match self.0.len() < MOST_FIELDS {
+            match self.0.len() < MAX_FIELDS {
                 true => self.0.push((name, fields.next_value()?)),
                 false => _ = fields.next_value::<IgnoredAny>()?,
             }

@@ -26,6 +26,7 @@ use axum::{
     extract::{FromRequestParts, Path, Query, State},
     http::{HeaderMap, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
+    routing::{delete, get, post},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -20,7 +20,7 @@ use alluvium_service::{
         read::{Cursor, Positions, locate, rotate_randomly},
     },
 };
-use consumer_groups::assigned::{LEAVES, PartitionId};
+use consumer_groups::assigned::{LEAVE_GROUP_EPOCH, PartitionId};
 use serde::Deserialize;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -93,7 +93,7 @@ impl Instance {
     /// Releases the assigned partitions and leaves the group.
     pub(super) async fn leave(&mut self) {
         self.auto_commit().await;
-        self.member.1 = LEAVES;
+        self.member.1 = LEAVE_GROUP_EPOCH;
         // If this fails, the member is removed when its session times out.
         let _ = self.heartbeat().await;
         (self.member.1, self.cursors, self.subscription, self.memory) = Default::default();

@@ -4,7 +4,7 @@
 //! existing ACL succeeds.
 
 use alluvium_protocol::messages::{
-    create_acls::{AclCreation, AclCreationResult, CreateAclsRequest, CreateAclsResponse},
+    create_acls::{AclCreationResult, CreateAclsRequest, CreateAclsResponse},
     delete_acls::{DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse},
     describe_acls::{AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse},
 };

@@ -2,16 +2,16 @@
 
 /// Builds a list with one response entry per request item. Unlisted fields take their defaults.
 macro_rules! each {
-    ($item:pat in $items:expr => $answer:ident { $($field:ident $(: $value:expr)?),* }) => {
-        $items.iter().map(|$item| answer!($answer { $($field $(: $value)?),* })).collect()
+    ($item:pat in $items:expr => $response:ident { $($field:ident $(: $value:expr)?),* }) => {
+        $items.iter().map(|$item| response!($response { $($field $(: $value)?),* })).collect()
     };
 }
 
 /// Builds a message whose unlisted fields take their defaults.
-macro_rules! answer {
-    ($answer:ident { $($field:ident $(: $value:expr)?),* }) => {{
+macro_rules! response {
+    ($response:ident { $($field:ident $(: $value:expr)?),* }) => {{
         #[allow(clippy::needless_update, reason = "some messages have no other fields")]
-        $answer { $($field $(: $value)?,)* ..Default::default() }
+        $response { $($field $(: $value)?,)* ..Default::default() }
     }};
 }
 

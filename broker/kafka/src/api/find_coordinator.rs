@@ -7,9 +7,8 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode,
-    messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse},
+use alluvium_protocol::messages::find_coordinator::{
+    Coordinator, FindCoordinatorRequest, FindCoordinatorResponse,
 };
 use alluvium_service::{
     broker::{Broker, Context},

@@ -58,11 +58,11 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     access::{quotas, quotas::throttle_time_ms},
-    broker::{Broker, Context},
+    broker::Context,
 };
 use bytes::Bytes;
 use log_store::LogSlice;
-use replication::{ClientHandler, CompletionQueue};
+use replication::CompletionQueue;
 
 use crate::{KafkaBroker, connection::Close, output::Answer};
 
@@ -335,21 +335,21 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
         return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
     let completions = Arc::default();
-    let answer = match start(&broker, &mut context, frame, 0, &completions) {
+    let response = match start(&broker, &mut context, frame, 0, &completions) {
         Ok(Started::Task { future, .. }) => future.await.ok(),
         Ok(Started::Produce(mut produce)) => {
             produce.complete(&completions).await;
-            produce.into_answer(&broker).ok().flatten()
+            produce.into_response(&broker).ok().flatten()
         }
         Err(_) => None,
     };
-    let pieces = answer.map(|answer| answer.pieces).unwrap_or_default();
+    let pieces = response.map(|response| response.pieces).unwrap_or_default();
     if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
         return joined(pieces);
     }
-    let answer = Answer::from(pieces);
-    let Ok(memory) = broker.budget.reserve(answer.memory(false)).await else { return Bytes::new() };
-    let pieces = answer.pieces;
+    let response = Answer::from(pieces);
+    let Ok(memory) = broker.budget.reserve(response.memory(false)).await else { return Bytes::new() };
+    let pieces = response.pieces;
     let slice = |piece| match piece {
         Piece::Encoded(bytes) => LogSlice::Bytes(bytes),
         Piece::Slice(slice) => slice,

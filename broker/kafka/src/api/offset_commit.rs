@@ -37,7 +37,7 @@ pub async fn handle(
         member_id: request.member_id,
         instance_id: request.group_instance_id,
         generation: request.generation_id_or_member_epoch,
-        knows_group_not_found: context.version >= 9,
+        supports_group_not_found: context.version >= 9,
         retention_ms: (context.version <= 4 && request.retention_time_ms >= 0)
             .then_some(request.retention_time_ms),
         topics: topics.collect(),

@@ -43,7 +43,7 @@ use crate::{connection::Close, output::Answer};
 /// Validates and submits every batch of a request.
 ///
 /// # Errors
-/// Currently never fails. A failed acks=0 request closes the connection later, in `PendingProduce::into_answer`.
+/// Currently never fails. A failed acks=0 request closes the connection later, in `PendingProduce::into_response`.
 pub fn start(
     broker: &Arc<Broker>,
     context: &Context,
@@ -129,7 +129,7 @@ impl PendingProduce {
     ///
     /// # Errors
     /// A batch failed with acks=0, so the connection must be closed.
-    pub fn into_answer(mut self, broker: &Broker) -> Result<Option<Answer>, Close> {
+    pub fn into_response(mut self, broker: &Broker) -> Result<Option<Answer>, Close> {
         let mut leaders = BTreeSet::new();
         let partitions = self.response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
         for (partition, result) in

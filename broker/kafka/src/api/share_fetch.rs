@@ -25,7 +25,7 @@ use alluvium_service::{
         self, AckRanges, FetchLimits, LeaderEndpoint, Reader, SessionRequest, SessionResponse,
     },
 };
-use consumer_groups::share::queue::{Sighting, Verdict};
+use consumer_groups::share::queue::{AckType, RecordMeta};
 use log_store::LogSlice;
 
 pub(super) async fn fetch(
@@ -129,10 +129,10 @@ fn acknowledgements(batches: &[AcknowledgementBatch], may_renew: bool) -> Result
         for (offset, kind) in (first_offset..=last_offset).zip(types) {
             let ack_type = match kind {
                 // Type 0 (GAP) means that there is no record at this offset.
-                0 | 1 => Verdict::Accept,
-                2 => Verdict::Release,
-                3 => Verdict::Reject,
-                4 if may_renew => Verdict::Renew,
+                0 | 1 => AckType::Accept,
+                2 => AckType::Release,
+                3 => AckType::Reject,
+                4 if may_renew => AckType::Renew,
                 _ => {
                     return Err(ServiceError::invalid(format!(
                         "this request cannot have acknowledgements of type {kind}"
@@ -188,9 +188,9 @@ fn error_fields(error: Option<ServiceError>) -> (i16, Option<Str>) {
 
 /// Groups consecutive offsets with the same delivery count into ranges. Once a range has `size` records, it ends at the
 /// next batch boundary.
-fn ranges(records: &[(Sighting, i16)], size: i32) -> Vec<AcquiredRecords> {
+fn ranges(records: &[(RecordMeta, i16)], size: i32) -> Vec<AcquiredRecords> {
     let mut ranges: Vec<AcquiredRecords> = Vec::new();
-    for &(Sighting { offset, batch, .. }, delivery_count) in records {
+    for &(RecordMeta { offset, batch, .. }, delivery_count) in records {
         match ranges.last_mut() {
             Some(last)
                 if (last.last_offset + 1, last.delivery_count) == (offset, delivery_count)

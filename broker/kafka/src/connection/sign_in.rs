@@ -39,7 +39,7 @@ use super::{Close, other_protocol};
 use crate::{KafkaBroker, api, api::Started};
 
 /// Timeout for the whole SASL exchange.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between re-authentications.
 const MIN_REAUTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -90,9 +90,9 @@ impl Authentication<'_> {
                 if let Started::Task { future, .. } =
                     api::start(self.broker, self.context, frame, 0, &Arc::default())?
                 {
-                    let answer = api::joined(future.await?.pieces);
-                    has_versions = api_versions::is_granted(&answer);
-                    self.socket.send(&answer).await?;
+                    let response = api::joined(future.await?.pieces);
+                    has_versions = api_versions::is_granted(&response);
+                    self.socket.send(&response).await?;
                 }
                 frame = self.frame().await?;
             }
@@ -123,12 +123,12 @@ impl Authentication<'_> {
             let arrived = Instant::now();
             let access = listener::credentials(self.broker);
             let reason = match self.sasl.step(&access, self.context.peer.ip(), expected, &message).await {
-                Ok((answer, Next::Expect(next))) => {
+                Ok((reply, Next::Expect(next))) => {
                     expected = next;
-                    self.reply(header, answer, None).await?;
+                    self.reply(header, reply, None).await?;
                     continue;
                 }
-                Ok((answer, Next::Done(authenticated)))
+                Ok((reply, Next::Done(authenticated)))
                     if before.is_none_or(|before| before.user == authenticated.user) =>
                 {
                     self.context.principal = Principal::user(&authenticated.user);
@@ -136,7 +136,7 @@ impl Authentication<'_> {
                         StoredUser::find(&access, &authenticated.user).filter(|_| authenticated.is_stored);
                     audit::authenticated(self.broker, self.context, mechanism.name());
                     let lifetime = self.lifetime(&authenticated);
-                    self.reply(header, answer, lifetime).await?;
+                    self.reply(header, reply, lifetime).await?;
                     return Ok(Session {
                         mechanism,
                         user: authenticated.user,
@@ -148,12 +148,12 @@ impl Authentication<'_> {
                 Ok(_) => "the client signs in again as another user".to_owned(),
                 Err(reason) => reason,
             };
-            audit::refused(self.broker, self.context, mechanism.name(), &reason);
+            audit::rejected(self.broker, self.context, mechanism.name(), &reason);
             sleep_until(arrived + self.sasl.settings.failure_delay).await;
             if mechanism == Mechanism::OauthBearer {
                 // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628,
                 // 3.2.3).
-                self.reply(header, oauth::REFUSAL.to_owned(), None).await?;
+                self.reply(header, oauth::REJECTION.to_owned(), None).await?;
                 (header, _) = self.message(is_bare).await?;
             }
             if let Some(header) = header {
@@ -165,7 +165,7 @@ impl Authentication<'_> {
                     ))),
                     ..Default::default()
                 };
-                self.answer::<SaslAuthenticateRequest>(&header, &response).await?;
+                self.respond::<SaslAuthenticateRequest>(&header, &response).await?;
             }
             return Err(Close::Credentials);
         }
@@ -183,7 +183,7 @@ impl Authentication<'_> {
             response.error_code = ErrorCode::UnsupportedSaslMechanism.number();
             sleep(self.sasl.settings.failure_delay).await;
         }
-        self.answer::<SaslHandshakeRequest>(&header, &response).await?;
+        self.respond::<SaslHandshakeRequest>(&header, &response).await?;
         let unknown = || {
             Close::Authentication("the client's mechanism is not among sasl.enabled.mechanisms".to_owned())
         };
@@ -232,10 +232,10 @@ impl Authentication<'_> {
             session_lifetime_ms,
             ..Default::default()
         };
-        self.answer::<SaslAuthenticateRequest>(&header, &response).await
+        self.respond::<SaslAuthenticateRequest>(&header, &response).await
     }
 
-    async fn answer<R: Request>(
+    async fn respond<R: Request>(
         &mut self,
         header: &RequestHeader,
         response: &R::Response,
@@ -272,8 +272,8 @@ impl Authentication<'_> {
 
 async fn with_timeout(sign_in: impl Future<Output = Result<Session, Close>>) -> Result<Session, Close> {
     let late =
-        |_| Close::Authentication(format!("the client did not authenticate within {} s", PATIENCE.as_secs()));
-    timeout(PATIENCE, sign_in).await.map_err(late)?
+        |_| Close::Authentication(format!("the client did not authenticate within {} s", TIMEOUT.as_secs()));
+    timeout(TIMEOUT, sign_in).await.map_err(late)?
 }
 
 /// Decodes the request that the SASL exchange expects next. Any other request is an error.

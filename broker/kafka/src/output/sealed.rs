@@ -40,8 +40,8 @@ impl Output {
             if self.collected.is_empty() {
                 self.collected = ready!(self.poll_collect(context, rounds))?;
             }
-            let most = turn.min(self.collected.len());
-            let sent = ready!(Pin::new(&mut *stream).poll_write(context, &self.collected[..most]))?;
+            let max = turn.min(self.collected.len());
+            let sent = ready!(Pin::new(&mut *stream).poll_write(context, &self.collected[..max]))?;
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }

@@ -18,11 +18,11 @@ use super::{AUTHZID_MISMATCH, Authenticated, gs2_header};
 use crate::tls::provider;
 
 /// The error challenge sent for a rejected token.
-pub const REFUSAL: &str = r#"{"status":"invalid_token"}"#;
+pub const REJECTION: &str = r#"{"status":"invalid_token"}"#;
 /// Minimum time between key reloads, however many tokens have unknown key IDs.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for downloading the keys.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings `sasl.oauthbearer.*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl Issuer {
             .flatten()
         {
             Ok(keys) => self.keys.store(Arc::new(keys)),
-            Err(why) => tracing::warn!("failed to reload the JWKS; keeping the current keys: {why}"),
+            Err(reason) => tracing::warn!("failed to reload the JWKS; keeping the current keys: {reason}"),
         }
         *read_at = Some(Instant::now());
     }
@@ -106,7 +106,8 @@ impl Issuer {
         let mut claims = Err("the issuer has no key with the token's id".to_owned());
         for (_, key) in self.keys.load().iter().filter(matches_key_id) {
             claims = claims.or_else(|_| {
-                let key = key.as_ref().map_err(|why| format!("the issuer's key cannot be used: {why}"))?;
+                let key =
+                    key.as_ref().map_err(|reason| format!("the issuer's key cannot be used: {reason}"))?;
                 key.claims_of(token).ok_or("the token is malformed, or not signed by the issuer".to_owned())
             });
         }
@@ -159,7 +160,7 @@ fn token(message: &str) -> Option<(Option<String>, &str)> {
 
 /// Loads the JWKS, skipping encryption keys.
 fn read(url: &str) -> Result<Keys, String> {
-    let failed = |why: String| format!("sasl.oauthbearer.jwks.endpoint.url: {why}");
+    let failed = |reason: String| format!("sasl.oauthbearer.jwks.endpoint.url: {reason}");
     let bytes = match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {
         Some(path) => std::fs::read(path).map_err(|error| format!("{path}: {error}")),
         None => download(url).map_err(|error| error.to_string()),
@@ -172,8 +173,8 @@ fn read(url: &str) -> Result<Keys, String> {
     if keys.iter().any(|(_, key)| key.is_ok()) {
         return Ok(keys);
     }
-    let why = keys.into_iter().find_map(|(_, key)| key.err()).map(|why| format!(" ({why})"));
-    Err(failed(format!("it has no public key for signatures{}", why.unwrap_or_default())))
+    let reason = keys.into_iter().find_map(|(_, key)| key.err()).map(|reason| format!(" ({reason})"));
+    Err(failed(format!("it has no public key for signatures{}", reason.unwrap_or_default())))
 }
 
 fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {
@@ -183,7 +184,7 @@ fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {
         .unversioned_rustls_crypto_provider(provider())
         .root_certs(RootCerts::new_with_certs(&roots));
     let config = ureq::Agent::config_builder().tls_config(tls.build()).https_only(url.starts_with("https:"));
-    config.timeout_global(Some(PATIENCE)).build().new_agent().get(url).call()?.body_mut().read_to_vec()
+    config.timeout_global(Some(TIMEOUT)).build().new_agent().get(url).call()?.body_mut().read_to_vec()
 }
 
 #[cfg(test)]

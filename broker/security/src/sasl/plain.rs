@@ -147,12 +147,12 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_jaas_line_is_read_or_refused(noise in r#"(user_|[a-cé=;"'\\/* \n])*"#, password in "[^\\n\\r]*") {
+        fn any_jaas_line_is_read_or_rejected(noise in r#"(user_|[a-cé=;"'\\/* \n])*"#, password in "[^\\n\\r]*") {
             let _ = FixedUsers::parse(&noise);
             let quoted = password.replace('\\', r"\\").replace('"', r#"\""#);
             match FixedUsers::parse(&format!(r#"M required user_ann="{quoted}";"#)) {
                 Ok(users) => assert_eq!(users.0.into_values().collect::<Vec<_>>(), [Secret(password.into_bytes())]),
-                Err(why) => assert!(password.contains("${") && why.contains("placeholder"), "{why}"),
+                Err(reason) => assert!(password.contains("${") && reason.contains("placeholder"), "{reason}"),
             }
         }
 

@@ -137,10 +137,10 @@ impl Challenge {
         }
         let (Credential { salt, iterations, .. }, _) = look_up(access, &user, scram);
         let nonce = format!("{nonce}{own_nonce}");
-        let answer = format!("r={nonce},s={},i={iterations}", BASE64.encode(salt.0));
+        let response = format!("r={nonce},s={},i={iterations}", BASE64.encode(salt.0));
         let (header, transcript) =
-            (BASE64.encode(&first[..first.len() - bare.len()]), format!("{bare},{answer}"));
-        Ok((answer, Self { scram, user, header, nonce, transcript }))
+            (BASE64.encode(&first[..first.len() - bare.len()]), format!("{bare},{response}"));
+        Ok((response, Self { scram, user, header, nonce, transcript }))
     }
 
     /// Verifies the client-final message. Returns the server-final message and the user name.

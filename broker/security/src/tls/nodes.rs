@@ -5,7 +5,7 @@
 use std::{io, sync::Arc};
 
 use futures_util::{FutureExt, future::BoxFuture};
-use replication::{Sealing, Stream};
+use replication::{PeerEncryption, Stream};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     time::Instant,
@@ -32,7 +32,7 @@ impl NodeTls {
     }
 }
 
-impl Sealing for NodeTls {
+impl PeerEncryption for NodeTls {
     fn call<'a>(
         &'a self,
         stream: Box<dyn Stream>,
@@ -41,9 +41,9 @@ impl Sealing for NodeTls {
         let config = self.tls.loaded.load().caller.clone();
         async move {
             let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
-            let encrypted = call(config, stream, address).await.inspect_err(|why| {
+            let encrypted = call(config, stream, address).await.inspect_err(|reason| {
                 if let Some(more) = self.warnings.pass(self.begun.elapsed()) {
-                    tracing::warn!(more, "the node at {address}: {why}");
+                    tracing::warn!(more, "the node at {address}: {reason}");
                 }
             });
             Ok(Box::new(encrypted.map_err(io::Error::other)?) as Box<dyn Stream>)
@@ -51,7 +51,7 @@ impl Sealing for NodeTls {
         .boxed()
     }
 
-    fn answer(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+    fn respond(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         async move {
             // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
             let mut stream = BufReader::with_capacity(1, stream);

@@ -51,7 +51,7 @@ pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
     }
     match key {
         Some(key) if !chain.is_empty() => {
-            certified(chain, key).map_err(|why| format!("{}: {why}", names(files)))
+            certified(chain, key).map_err(|reason| format!("{}: {reason}", names(files)))
         }
         Some(_) => Err(format!("{}: there is no certificate", names(files))),
         None => Err(format!("{}: there is no private key", names(files))),

@@ -61,7 +61,7 @@ impl MappingRules {
             };
             let pattern = part(1, "(?s).*");
             let pattern = alluvium_formats::patterns::whole(pattern)
-                .map_err(|why| format!("the pattern {pattern}: {why}"))?;
+                .map_err(|reason| format!("the pattern {pattern}: {reason}"))?;
             rules.push(Rule { pattern, replacement: replacement.into_owned(), case });
             text = &text[found[0].len()..];
         }

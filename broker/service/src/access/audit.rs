@@ -32,7 +32,7 @@ pub fn authenticated(broker: &Broker, context: &Context, mechanism: &str) {
 }
 
 /// Records a failed authentication.
-pub fn refused(broker: &Broker, context: &Context, mechanism: &str, reason: &str) {
+pub fn rejected(broker: &Broker, context: &Context, mechanism: &str, reason: &str) {
     static LIMIT: LineLimit = LineLimit::new(LINES);
     broker.metrics.authentications.with_label_values(&[mechanism, "failed"]).inc();
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
@@ -81,7 +81,7 @@ pub fn decided(
 
 /// Records an authorized request to change a user, ACL or quota. It is logged up front, because the change proceeds
 /// even if the client disconnects.
-pub fn asked(context: &Context, change: &str, subject: impl Display) {
+pub fn requested(context: &Context, change: &str, subject: impl Display) {
     if !context.is_forwarded {
         let (principal, peer, subject) = (context.principal.as_str(), context.peer, subject.to_string());
         tracing::info!(target: "audit", principal, %peer, subject, "asks to {change}");

@@ -56,9 +56,9 @@ impl Place {
     /// Acquires a connection slot. The error names the limit that was reached and the setting to change.
     fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
         let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
-        let most = broker.config.max_connections;
-        if open >= most {
-            return Err(format!("max.connections={most} reached"));
+        let max = broker.config.max_connections;
+        if open >= max {
+            return Err(format!("max.connections={max} reached"));
         }
         let by_descriptors = broker.limits.connections();
         if open as u64 >= by_descriptors {
@@ -70,9 +70,9 @@ impl Place {
         }
         let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
-        let most = broker.config.max_connections_per_ip;
-        if *count >= most {
-            return Err(format!("max.connections.per.ip={most} reached for this address"));
+        let max = broker.config.max_connections_per_ip;
+        if *count >= max {
+            return Err(format!("max.connections.per.ip={max} reached for this address"));
         }
         *count += 1;
         broker.metrics.connections.inc();
@@ -101,8 +101,8 @@ impl Drop for Place {
 pub type ByUser = Mutex<HashMap<String, usize>>;
 
 /// The share of a broker-wide limit that a single user may use: 90%.
-pub fn per_user_limit(most: usize) -> usize {
-    most - most / 10
+pub fn per_user_limit(max: usize) -> usize {
+    max - max / 10
 }
 
 /// Counts one connection of an authenticated user until it is dropped.

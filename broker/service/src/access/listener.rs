@@ -38,8 +38,8 @@ impl Entrance {
         stream: TcpStream,
         context: &mut Context,
     ) -> Result<Socket, HandshakeError> {
-        let refused = |reason: String| {
-            audit::refused(broker, context, "SSL", &reason);
+        let rejected = |reason: String| {
+            audit::rejected(broker, context, "SSL", &reason);
             HandshakeError::Rejected(reason)
         };
         let stream = tokio::io::BufReader::with_capacity(32 << 10, stream);
@@ -49,12 +49,12 @@ impl Entrance {
             Ok(Err(error)) if error.kind() != std::io::ErrorKind::InvalidData => {
                 return Err(HandshakeError::Socket(error));
             }
-            Ok(Err(error)) => return Err(refused(tls::reason(&error))),
-            Err(_) => return Err(refused(format!("it took longer than {} s", HANDSHAKE_TIME.as_secs()))),
+            Ok(Err(error)) => return Err(rejected(tls::reason(&error))),
+            Err(_) => return Err(rejected(format!("it took longer than {} s", HANDSHAKE_TIME.as_secs()))),
         };
         if let (None, Some([certificate, ..])) = (&self.sasl, stream.get_ref().1.peer_certificates()) {
             let rules = &broker.config.listeners[context.listener].security.principals;
-            context.principal = Principal::user(&rules.user(certificate).map_err(refused)?);
+            context.principal = Principal::user(&rules.user(certificate).map_err(rejected)?);
             audit::authenticated(broker, context, "SSL");
         }
         Ok(Socket::Tls(Box::new(stream)))

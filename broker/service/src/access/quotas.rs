@@ -70,7 +70,7 @@ impl Quotas {
 
 impl<'a> TokenBucket<'a> {
     /// The requesting client's token bucket for this quota type, if it has such a quota.
-    pub fn of(broker: &'a Broker, context: &Context, quota: Quota) -> Option<Self> {
+    pub(crate) fn of(broker: &'a Broker, context: &Context, quota: Quota) -> Option<Self> {
         let access = &broker.node.metadata().access;
         if access.quotas.is_empty() || context.is_forwarded {
             return None;
@@ -94,12 +94,12 @@ impl<'a> TokenBucket<'a> {
     }
 
     /// The number of tokens in a full bucket.
-    pub fn capacity(&self) -> f64 {
+    pub(crate) fn capacity(&self) -> f64 {
         self.rate * self.quotas.burst.as_secs_f64()
     }
 
     /// Consumes `amount` tokens. Returns the throttle time needed to cover any deficit.
-    pub fn take(&self, amount: f64) -> Duration {
+    pub(crate) fn take(&self, amount: f64) -> Duration {
         self.take_within(amount, Duration::MAX).unwrap_or(MAX_THROTTLE)
     }
 
@@ -108,7 +108,7 @@ impl<'a> TokenBucket<'a> {
     ///
     /// # Errors
     /// Nothing was consumed. The error is how long the client should wait before retrying.
-    pub fn take_within(&self, amount: f64, patience: Duration) -> Result<Duration, Duration> {
+    pub(crate) fn take_within(&self, amount: f64, timeout: Duration) -> Result<Duration, Duration> {
         let now = Instant::now();
         let buckets = &mut *self.quotas.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         if buckets.full_at.len() >= buckets.sweep_at {
@@ -120,7 +120,7 @@ impl<'a> TokenBucket<'a> {
             |amount: f64| Duration::from_secs_f64((amount / self.rate).min(MAX_THROTTLE.as_secs_f64()));
         let used = (*full_at - now).as_secs_f64() * *rate;
         let debt = time_for(used + amount).saturating_sub(self.quotas.burst);
-        let is_taken = debt <= patience || used == 0.0;
+        let is_taken = debt <= timeout || used == 0.0;
         (*full_at, *rate) = (now + time_for(if is_taken { used + amount } else { used }), self.rate);
         if is_taken { Ok(debt) } else { Err(debt.min(time_for(used))) }
     }

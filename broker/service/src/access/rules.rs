@@ -1,11 +1,6 @@
 //! The ACL operations that each kind of request requires.
 
-use std::time::Duration;
-
-use alluvium_protocol::{
-    ErrorCode,
-    messages::{delete_topics::DeleteTopicState, fetch::FetchRequest},
-};
+use alluvium_protocol::ErrorCode;
 use replication::metadata::access::{
     Quota,
     acl::{
@@ -18,49 +13,47 @@ use uuid::Uuid;
 use super::{AccessCheck, CLUSTER, Resource};
 use crate::{
     access::quotas::{TokenBucket, throttle_time_ms},
-    error::HasErrorCode,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
-    topics::MOST_PARTITIONS,
 };
 
 impl AccessCheck<'_> {
     /// Requires WRITE on the topic.
-    pub fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Write, (Topic, topic))
     }
 
     /// Requires DESCRIBE on a topic that the client explicitly requested.
-    pub fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Describe, (Topic, topic))
     }
 
     /// Whether the client may see this topic in listings. The check is not audited.
-    pub fn sees(&self, topic: &str) -> bool {
+    pub(crate) fn sees(&self, topic: &str) -> bool {
         self.may(Describe, (Topic, topic))
     }
 
     /// Requires CREATE on the topic or the cluster, for CreateTopics and auto-creation.
-    pub fn creates(&self, topic: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn creates(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs_or(Create, (Topic, topic), Create)
     }
 
-    pub fn partitions_of(&self, topic: &str) -> Option<i64> {
+    pub(crate) fn partitions_of(&self, topic: &str) -> Option<i64> {
         self.broker.node.metadata().topics.get(topic).map(|topic| topic.partitions.len() as i64)
     }
 
     /// The client's current throttle time under the mutation quota, in milliseconds.
-    pub fn mutation_throttle_ms(&self) -> i32 {
+    pub(crate) fn mutation_throttle_ms(&self) -> i32 {
         TokenBucket::of(self.broker, self.context, Quota::Mutation)
             .map_or(0, |it| throttle_time_ms(it.take(0.0)))
     }
 
     /// Requires READ on the group.
-    pub fn joins(&self, group: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn joins(&self, group: &str) -> Result<(), ErrorCode> {
         self.needs(Read, (Group, group))
     }
 
     /// Requires READ on the topic, for ShareFetch and ShareAcknowledge.
-    pub fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
+    pub(crate) fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
         let topic = self.broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
         self.needs(Read, (Topic, &topic.info.name))
     }
@@ -68,7 +61,7 @@ impl AccessCheck<'_> {
     /// Authorizes a config change. The broker writes dead-letter records itself, so a client that sets a group's
     /// dead-letter topic must be allowed to move those records: READ on the group and WRITE on the topic. Enabling
     /// record copying also requires READ on the group.
-    pub fn alters<'a>(
+    pub(crate) fn alters<'a>(
         &self,
         resource: Resource<'_>,
         changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
@@ -91,7 +84,7 @@ impl AccessCheck<'_> {
 
     /// Authorizes an ACL request. Without an authorizer it fails with SECURITY_DISABLED, so that clients do not assume
     /// that ACLs are enforced.
-    pub fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
+    pub(crate) fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
         match self.is_checked() || self.context.is_forwarded {
             true => self.needs(operation, CLUSTER),
             false => Err(ErrorCode::SecurityDisabled),

@@ -218,8 +218,8 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
             );
             contents.errors_if_secured.push(ConfigError::Invalid { origin: origin(), name, value, reason });
         }
-        let refusal = ENFORCED.iter().find(|(enforced, asks, _)| *enforced == name && asks(&value));
-        if let Some((_, _, reason)) = refusal {
+        let rejection = ENFORCED.iter().find(|(enforced, asks, _)| *enforced == name && asks(&value));
+        if let Some((_, _, reason)) = rejection {
             let reason = (*reason).to_owned();
             contents.errors.push(ConfigError::Invalid { origin: origin(), name, value, reason });
         } else if name == "queued.max.request.bytes" && value == "-1" {

@@ -174,7 +174,7 @@ fn server_ignores_the_client_table() {
 
 /// This test must also pass in release builds, where the debug and trace levels are compiled out.
 #[test]
-fn levels_that_a_build_lacks_are_refused() {
+fn levels_that_a_build_lacks_are_rejected() {
     for (filter, needed) in [
         ("info", LevelFilter::INFO),
         ("debug", LevelFilter::DEBUG),

@@ -9,7 +9,7 @@ use std::{collections::HashMap, sync::Mutex, time::Duration};
 use alluvium_security::log_limit::LineLimit;
 use tokio::time::Instant;
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     broker::{Broker, Context},
     lock,
@@ -19,7 +19,7 @@ use crate::{
 /// measurement.
 const RECOUNT: Duration = Duration::from_secs(1);
 
-pub struct StateMemory {
+pub(crate) struct StateMemory {
     limit: usize,
     usage: Mutex<Usage>,
 }
@@ -46,16 +46,16 @@ impl Usage {
 }
 
 impl StateMemory {
-    pub fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { limit, usage: Mutex::default() }
     }
 
-    pub fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         self.limit
     }
 
     /// Admits `bytes` of new state if the limits allow. `count` measures the current total.
-    pub fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
         if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT) {
             usage.recount(count());
@@ -75,7 +75,7 @@ impl StateMemory {
 }
 
 /// Checks whether a client may add `bytes` of coordinator state.
-pub fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Refusal> {
+pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Rejection> {
     static LINES: LineLimit = LineLimit::new(5);
     let count = || broker.groups.memory() + broker.transactions.memory();
     if bytes == 0 || broker.state_memory.try_add(&context.user_or_address(), bytes, count) {
@@ -90,7 +90,7 @@ pub fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Ref
              it, is exhausted. Delete unused groups, or raise queued.max.request.bytes and the memory limit"
         );
     }
-    Err(Refusal::Unavailable)
+    Err(Rejection::Unavailable)
 }
 
 #[cfg(test)]

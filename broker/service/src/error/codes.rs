@@ -3,7 +3,10 @@
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{GroupError, transactions::TransactionError};
 use log_store::batch::BatchError;
-use replication::{ReplicationError, metadata::access::acl::ResourceType, metadata::MetadataError};
+use replication::{
+    ReplicationError,
+    metadata::{MetadataError, access::acl::ResourceType},
+};
 
 pub trait HasErrorCode {
     fn code(&self) -> ErrorCode;
@@ -12,7 +15,7 @@ pub trait HasErrorCode {
 impl HasErrorCode for ReplicationError {
     fn code(&self) -> ErrorCode {
         match self {
-            Self::NotLeader | Self::Stopping | Self::Refused(_) | Self::Suspect(_) => {
+            Self::NotLeader | Self::Stopping | Self::Rejected(_) | Self::Suspect(_) => {
                 ErrorCode::NotLeaderOrFollower
             }
             Self::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
@@ -37,9 +40,9 @@ impl HasErrorCode for BatchError {
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::LargerThanSegment { .. } => ErrorCode::RecordListTooLarge,
             Self::Transactional { has_producer: true } => ErrorCode::TransactionalIdAuthorizationFailed,
-            Self::ZstdTooEarly => ErrorCode::UnsupportedCompressionType,
+            Self::ZstdUnsupported => ErrorCode::UnsupportedCompressionType,
             Self::TimestampOverflow { .. } => ErrorCode::InvalidTimestamp,
-            Self::Refused(records) if records.iter().any(|record| record.reason.is_timestamp()) => {
+            Self::Rejected(records) if records.iter().any(|record| record.reason.is_timestamp()) => {
                 ErrorCode::InvalidTimestamp
             }
             Self::Truncated { .. }
@@ -55,7 +58,7 @@ impl HasErrorCode for BatchError {
             | Self::Record(_)
             | Self::RecordCount { .. }
             | Self::OffsetDeltas
-            | Self::Refused(_) => ErrorCode::InvalidRecord,
+            | Self::Rejected(_) => ErrorCode::InvalidRecord,
         }
     }
 }
@@ -121,7 +124,7 @@ impl HasErrorCode for MetadataError {
             Self::Feature(_) | Self::FeatureUnconfirmed(_) => ErrorCode::InvalidUpdateVersion,
             Self::Limit(_) => ErrorCode::PolicyViolation,
             Self::Assignment(_) => ErrorCode::InvalidReplicaAssignment,
-            Self::NothingMoves => ErrorCode::NoReassignmentInProgress,
+            Self::NotReassigning => ErrorCode::NoReassignmentInProgress,
             Self::Replication(error) => error.code(),
         }
     }

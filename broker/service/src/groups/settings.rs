@@ -18,7 +18,7 @@ use crate::{config::Config, error::ServiceError};
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
 /// The setting that controls whether dead-letter records include the original record's contents.
-pub const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
+pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
 /// The setting for a new queue's start offset.
 pub const RESET: &str = "share.auto.offset.reset";
 
@@ -29,7 +29,7 @@ const fn bounded(name: &'static str) -> TopicSetting {
     TopicSetting::new(name, NUMBER, "", "")
 }
 
-pub const GROUP_SETTINGS: &[TopicSetting] = &[
+pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
     bounded("consumer.session.timeout.ms"),
     bounded("consumer.heartbeat.interval.ms"),
     bounded("consumer.assignment.interval.ms"),
@@ -96,7 +96,7 @@ pub const GROUP_SETTINGS: &[TopicSetting] = &[
 ];
 
 /// Looks up a group setting by name.
-pub fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
+pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
     GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
         let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
         let near =
@@ -111,34 +111,34 @@ fn invalid(reason: String) -> ServiceError {
 
 /// The settings of one group.
 #[derive(Clone, Copy)]
-pub struct GroupSettings<'a> {
+pub(crate) struct GroupSettings<'a> {
     config: &'a Config,
     own: Option<&'a Configs>,
 }
 
 impl<'a> GroupSettings<'a> {
-    pub fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
+    pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
         Self { config, own: image.group_configs.get(group) }
     }
 
-    pub fn is_set(self, name: &str) -> bool {
+    pub(crate) fn is_set(self, name: &str) -> bool {
         self.own.is_some_and(|own| own.contains_key(name))
     }
 
-    pub fn text(self, name: &str) -> &'a str {
+    pub(crate) fn text(self, name: &str) -> &'a str {
         let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
         let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
         value.map_or_else(|| find(name).map_or("", |setting| setting.default), String::as_str)
     }
 
     /// Parses a setting that has already been validated as a number.
-    pub fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
+    pub(crate) fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
         self.text(name).trim().parse().unwrap_or_default()
     }
 }
 
 /// Validates and normalizes the settings in `next` that differ from `before`, and returns the full set.
-pub fn checked(
+pub(crate) fn checked(
     config: &Config,
     image: &MetadataImage,
     before: &Configs,
@@ -177,7 +177,7 @@ pub fn checked(
 
 /// Whether a topic can be used as a dead-letter topic. It must opt in, because brokers write dead-letter records
 /// without ACL checks. It must not be compacted, since that would reject records without a key and discard others.
-pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
+pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
     let has = |name, word| {
         image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
     };
@@ -188,7 +188,7 @@ pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
 
 /// The start offset policy for a new queue (`share.auto.offset.reset`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reset {
+pub(crate) enum Reset {
     Earliest,
     Latest,
     /// Start at the timestamp this many milliseconds in the past.
@@ -196,7 +196,7 @@ pub enum Reset {
 }
 
 impl Reset {
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         match text.to_ascii_lowercase().as_str() {
             "earliest" => Some(Self::Earliest),
             "latest" => Some(Self::Latest),

@@ -1,42 +1,29 @@
 use std::{net::SocketAddr, time::Instant};
 
-use bytes::{Bytes, BytesMut};
-use consumer_groups::request::{OffsetCommit, PartitionCommit};
-use log_store::{LogSlice, disk::RealDisk};
+use consumer_groups::request::{
+    Heartbeat, JoinGroup, LeaveGroup, LeavingMember, ListGroups, OffsetCommit, PartitionCommit, SyncGroup,
+};
+use log_store::disk::RealDisk;
 use replication::metadata::Configs;
 
 use super::*;
-use alluvium_kafka::api;
-use alluvium_kafka::api::Started;
-use crate::broker::Context;
-use crate::config::Sources;
-use alluvium_http::admin::Admin;
-use crate::limits::Limits;
-use crate::metrics;
-use crate::metrics::Metrics;
-use alluvium_protocol::Piece;
-use alluvium_protocol::messages::delete_groups::DeleteGroupsRequest;
-use alluvium_protocol::messages::delete_topics::DeleteTopicsRequest;
-use alluvium_protocol::messages::describe_groups::DescribeGroupsRequest;
-use alluvium_protocol::messages::heartbeat::HeartbeatRequest;
-use alluvium_protocol::messages::join_group::JoinGroupRequest;
-use alluvium_protocol::messages::join_group::JoinGroupRequestProtocol;
-use alluvium_protocol::messages::leave_group::LeaveGroupRequest;
-use alluvium_protocol::messages::leave_group::MemberIdentity;
-use alluvium_protocol::messages::list_groups::ListGroupsRequest;
-use alluvium_protocol::messages::offset_commit::OffsetCommitRequest;
-use alluvium_protocol::messages::offset_commit::OffsetCommitRequestPartition;
-use alluvium_protocol::messages::offset_commit::OffsetCommitRequestTopic;
-use alluvium_protocol::messages::offset_fetch::OffsetFetchRequest;
-use alluvium_protocol::messages::offset_fetch::OffsetFetchRequestGroup;
-use alluvium_protocol::messages::sync_group::SyncGroupRequest;
-use alluvium_top::server;
-use crate::stopping::Stopping;
-use crate::topics;
+use crate::{
+    broker::{Context, node_options},
+    config::Sources,
+    error::HasErrorCode,
+    limits::Limits,
+    metrics::{self, Metrics},
+    operations::{
+        groups::{self as operations, Commit, FetchOptions, OffsetQuery, OperationError, PartitionOffset},
+        topics::{MutationOptions, TopicRef, delete_topics},
+    },
+    stopping::Stopping,
+    topics,
+};
 
 /// Runs a test against a fresh broker on a single thread, so spawned tasks run only when the test awaits. The first
 /// argument is how long requests wait for a coordinator to load.
-fn with_broker(patience: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
+fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
     let data = tempfile::tempdir().expect("a data directory");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
@@ -45,20 +32,14 @@ fn with_broker(patience: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
         config.wal_file_bytes = 4 << 20;
         let (clock, limits) = (Clock::system(), Limits::raise());
         let fsync_seconds = metrics::fsync_seconds().expect("a histogram");
-        let options = server::node_options(
-            &config,
-            Arc::new(RealDisk),
-            &clock,
-            &[],
-            &Admin::new(clock.clone()),
-            &limits,
-            fsync_seconds.clone(),
-        );
+        let options =
+            node_options(&config, Arc::new(RealDisk), &clock, &[], |_| {}, &limits, fsync_seconds.clone());
         let node = Node::start(options).await.expect("a node");
         let stopping = Arc::new(Stopping::default());
-        let metrics = Metrics::new(&api::names(), fsync_seconds).expect("metrics");
+        let metrics = Metrics::new(&[], fsync_seconds).expect("metrics");
         let mut broker = Broker::new(config, clock, node, Vec::new(), limits, stopping, metrics);
-        broker.groups.patience = patience;
+        broker.groups.load_timeout = timeout;
+        broker.groups.coordinators.panic_delay = Duration::from_millis(10);
         let broker = Arc::new(broker);
         test(&broker).await;
         broker.node.shutdown().await;
@@ -74,36 +55,24 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Sends a request through the API dispatcher, as a connection would.
-async fn call<R: alluvium_protocol::Request>(broker: &Arc<Broker>, request: &R, version: i16) -> R::Response {
-    let frame = alluvium_protocol::encode_request(request, version, 1, &"test".into());
-    let frame = Bytes::copy_from_slice(&frame[4..]);
-    let mut context = Context::new(SocketAddr::from(([127, 0, 0, 1], 1)), 0);
-    let started = api::start(broker, &mut context, frame, 0, &Arc::default());
-    let Ok(Started::Task { future, .. }) = started else { panic!("a task") };
-    let Ok(answer) = future.await else { panic!("an answer") };
-    let mut bytes = BytesMut::new();
-    for piece in answer.pieces {
-        match piece {
-            Piece::Encoded(piece) | Piece::Slice(LogSlice::Bytes(piece)) => bytes.extend_from_slice(&piece),
-            Piece::Slice(file) => panic!("{file:?}"),
-        }
-    }
-    alluvium_protocol::decode_response::<R>(bytes.split_off(4).freeze(), version).expect("an answer").1
-}
-
 /// Commits an offset for partition 0 of topic `t` in the empty group `g`, and returns the error code.
 async fn commit(broker: &Arc<Broker>, committed_offset: i64) -> i16 {
-    let request = OffsetCommitRequest {
+    let offset =
+        PartitionOffset { partition: 0, offset: committed_offset, leader_epoch: -1, metadata: "".into() };
+    let commit = Commit {
         group_id: "g".into(),
-        generation_id_or_member_epoch: -1,
-        topics: vec![OffsetCommitRequestTopic {
-            name: "t".into(),
-            partitions: vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }],
-        }],
-        ..Default::default()
+        member_id: "".into(),
+        instance_id: None,
+        generation: -1,
+        supports_group_not_found: false,
+        retention_ms: None,
+        topics: vec![("t".into(), vec![offset])],
     };
-    call(broker, &request, 8).await.topics[0].partitions[0].error_code
+    operations::commit_offsets(broker, &client(), commit).await[0].1[0].1.number()
+}
+
+fn client() -> Context {
+    Context::new(SocketAddr::from(([127, 0, 0, 1], 1)), 0)
 }
 
 /// Builds the state machine request equivalent to `commit`, with the given topic ID.
@@ -121,7 +90,7 @@ fn committing(topic_id: Uuid, offset: i64) -> OffsetCommit {
         member_id: "".into(),
         instance_id: None,
         generation: -1,
-        knows_group_not_found: true,
+        supports_group_not_found: true,
         retention_ms: None,
         offsets: vec![offset],
     }
@@ -129,60 +98,88 @@ fn committing(topic_id: Uuid, offset: i64) -> OffsetCommit {
 
 /// Fetches all committed offsets of group `g`. Returns the error code and the first offset.
 async fn fetch(broker: &Arc<Broker>) -> (i16, Option<i64>) {
-    let request = OffsetFetchRequest { group_id: "g".into(), topics: None, ..Default::default() };
-    let fetched = call(broker, &request, 7).await;
-    (fetched.error_code, fetched.topics.first().map(|topic| topic.partitions[0].committed_offset))
+    let fetched =
+        &operations::fetch_offsets(broker, &client(), vec![all_offsets("g")], FetchOptions::default()).await
+            [0];
+    (fetched.error.number(), fetched.topics.first().map(|(_, partitions)| partitions[0].0.offset))
+}
+
+fn all_offsets(group: &str) -> OffsetQuery {
+    OffsetQuery { group_id: group.into(), member: None, topics: None }
+}
+
+async fn join(broker: &Broker, group: &str, session_timeout_ms: i32) -> i16 {
+    let join = JoinGroup {
+        group_id: group.into(),
+        member_id: "".into(),
+        instance_id: None,
+        client_id: "test".into(),
+        client_host: "".into(),
+        session_timeout_ms,
+        rebalance_timeout_ms: 30_000,
+        protocol_type: "consumer".into(),
+        protocols: vec![("p".into(), Default::default())],
+        requires_known_member_id: true,
+        supports_skip_assignment: true,
+        reason: None,
+    };
+    match operations::join(broker, &client(), join).await {
+        Ok(_) => 0,
+        Err(OperationError::Denied(code)) => code.number(),
+        Err(OperationError::Failed(error)) => error.code().number(),
+    }
+}
+
+/// The error codes of a sync, a heartbeat and a leave of the unknown member `m`.
+async fn member_codes(broker: &Broker, group: &str) -> [i16; 3] {
+    let sync = SyncGroup {
+        group_id: group.into(),
+        member_id: "m".into(),
+        instance_id: None,
+        generation: 0,
+        protocol_type: None,
+        protocol: None,
+        assignments: Vec::new(),
+    };
+    let heartbeat =
+        Heartbeat { group_id: group.into(), member_id: "m".into(), instance_id: None, generation: 0 };
+    let member = LeavingMember { member_id: "m".into(), instance_id: None, reason: None };
+    let leave = LeaveGroup { group_id: group.into(), members: vec![member] };
+    let errors = [
+        operations::sync(broker, &client(), sync).await.err(),
+        operations::heartbeat(broker, &client(), heartbeat).await.err(),
+        operations::leave(broker, &client(), leave).await.err(),
+    ];
+    errors.map(|error| error.map_or(0, ErrorCode::number))
 }
 
 /// Calls every group API for group `g`, and returns (API name, error code) pairs.
 async fn codes(broker: &Arc<Broker>) -> Vec<(&'static str, i16)> {
-    let g = || alluvium_protocol::Str::from("g");
-    let protocol = JoinGroupRequestProtocol { name: "p".into(), ..Default::default() };
-    let join = JoinGroupRequest {
-        group_id: g(),
-        session_timeout_ms: 30_000,
-        rebalance_timeout_ms: 30_000,
-        protocol_type: "consumer".into(),
-        protocols: vec![protocol],
-        ..Default::default()
-    };
-    let sync = SyncGroupRequest { group_id: g(), member_id: "m".into(), ..Default::default() };
-    let beat = HeartbeatRequest { group_id: g(), member_id: "m".into(), ..Default::default() };
-    let leaving = MemberIdentity { member_id: "m".into(), ..Default::default() };
-    let leave = LeaveGroupRequest { group_id: g(), members: vec![leaving], ..Default::default() };
-    let asked = OffsetFetchRequestGroup { group_id: g(), topics: None, ..Default::default() };
-    let fetch_many = OffsetFetchRequest { groups: vec![asked], ..Default::default() };
-    let describe = DescribeGroupsRequest { groups: vec![g()], ..Default::default() };
-    let delete = DeleteGroupsRequest { groups_names: vec![g()] };
+    let (joined, [sync, heartbeat, leave]) =
+        (join(broker, "g", 30_000).await, member_codes(broker, "g").await);
+    let (context, many) = (&client(), vec![all_offsets("g"), all_offsets("h")]);
+    let describe = operations::describe_classic(broker, context, vec!["g".into()], false);
     vec![
-        ("join", call(broker, &join, 9).await.error_code),
-        ("sync", call(broker, &sync, 5).await.error_code),
-        ("heartbeat", call(broker, &beat, 4).await.error_code),
-        ("leave", call(broker, &leave, 5).await.error_code),
+        ("join", joined),
+        ("sync", sync),
+        ("heartbeat", heartbeat),
+        ("leave", leave),
         ("commit", commit(broker, 0).await),
         ("fetch", fetch(broker).await.0),
-        ("fetch of many", call(broker, &fetch_many, 8).await.groups[0].error_code),
-        ("describe", call(broker, &describe, 5).await.groups[0].error_code),
-        ("delete", call(broker, &delete, 2).await.results[0].error_code),
-        ("list", call(broker, &ListGroupsRequest::default(), 4).await.error_code),
+        (
+            "fetch of many",
+            operations::fetch_offsets(broker, context, many, FetchOptions::default()).await[0].error.number(),
+        ),
+        ("describe", describe.await.remove(0).result.err().map_or(0, |it| it.code().number())),
+        ("delete", operations::delete(broker, context, vec!["g".into()]).await[0].1.number()),
+        ("list", operations::list(broker, context, ListGroups::default()).await.1.number()),
     ]
 }
 
 /// The error codes for requests that are invalid regardless of the group's state.
 async fn codes_of_wrong_requests(broker: &Arc<Broker>) -> [i16; 5] {
-    let nameless = JoinGroupRequest { session_timeout_ms: 30_000, ..Default::default() };
-    let impatient = JoinGroupRequest { group_id: "g".into(), session_timeout_ms: 1, ..Default::default() };
-    let sync = SyncGroupRequest { member_id: "m".into(), ..Default::default() };
-    let beat = HeartbeatRequest { member_id: "m".into(), ..Default::default() };
-    let leaving = MemberIdentity { member_id: "m".into(), ..Default::default() };
-    let leave = LeaveGroupRequest { members: vec![leaving], ..Default::default() };
-    [
-        call(broker, &nameless, 9).await.error_code,
-        call(broker, &impatient, 9).await.error_code,
-        call(broker, &sync, 5).await.error_code,
-        call(broker, &beat, 4).await.error_code,
-        call(broker, &leave, 5).await.error_code,
-    ]
+    let [sync, heartbeat, leave] = member_codes(broker, "").await;
+    [join(broker, "", 30_000).await, join(broker, "g", 1).await, sync, heartbeat, leave]
 }
 
 /// The error codes that `codes` returns once the coordinator is loaded.
@@ -211,7 +208,7 @@ fn a_loading_coordinator_reports_load_in_progress() {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         // Force a loaded coordinator to reload. The reload starts after a delay.
         let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
-        host.wait_until_loaded(PATIENCE).await;
+        host.wait_until_loaded(LOAD_TIMEOUT).await;
         host.end();
         for (api, code) in codes(broker).await {
             assert_eq!(code, if api == "heartbeat" { 0 } else { 14 }, "{api}, while it loads");
@@ -227,7 +224,7 @@ fn a_loading_coordinator_reports_load_in_progress() {
 /// A request to a coordinator that has just started loading succeeds without a retry.
 #[test]
 fn requests_wait_for_a_load() {
-    with_broker(PATIENCE, async |broker| {
+    with_broker(LOAD_TIMEOUT, async |broker| {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         let served = codes(broker).await;
@@ -238,10 +235,10 @@ fn requests_wait_for_a_load() {
 /// The maximum group record size follows the offsets topic's configuration, including dynamic changes.
 #[test]
 fn record_limit_follows_max_message_bytes() {
-    with_broker(PATIENCE, async |broker| {
+    with_broker(LOAD_TIMEOUT, async |broker| {
         let topic = topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
-        host.wait_until_loaded(PATIENCE).await;
+        host.wait_until_loaded(LOAD_TIMEOUT).await;
         let limit = || {
             let mut limit = 0;
             host.read(|groups| limit = groups.max_record_bytes());
@@ -321,7 +318,7 @@ fn a_failed_append_throws_the_state_away() {
 /// Proves: O11.
 #[test]
 fn a_topic_does_not_inherit_offsets() {
-    with_broker(PATIENCE, async |broker| {
+    with_broker(LOAD_TIMEOUT, async |broker| {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         assert_eq!(commit(broker, 7).await, 0);
@@ -344,12 +341,10 @@ fn coordinators_stop_when_their_topic_is_deleted() {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         broker.groups.load(broker);
         assert_eq!(broker.groups.coordinators.len(), 50);
-        let delete = DeleteTopicsRequest {
-            topic_names: vec![CONSUMER_OFFSETS.into()],
-            timeout_ms: 30_000,
-            ..Default::default()
-        };
-        assert_eq!(call(broker, &delete, 5).await.responses[0].error_code, 0);
+        let topics = vec![TopicRef::named(CONSUMER_OFFSETS.into())];
+        assert!(
+            delete_topics(broker, &client(), topics, MutationOptions::default()).await.results[0].1.is_ok()
+        );
         until("an end of the coordinators", async || broker.groups.coordinators.len() == 0).await;
     });
 }

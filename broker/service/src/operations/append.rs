@@ -24,7 +24,10 @@ pub use error::AppendError;
 use log_store::RecordBatch;
 pub use pending::PendingAppend;
 pub use records::{MAX_RECORDS, RecordResults, append, single_use_producer_id};
-use replication::{Acks, metadata::access::Quota, metadata::TopicInfo};
+use replication::{
+    Acks,
+    metadata::{TopicInfo, access::Quota},
+};
 pub use submission::{AppendOptions, Submission};
 pub use transactions::Transaction;
 use uuid::Uuid;

@@ -16,7 +16,7 @@ use consumer_groups::{
     share::{
         Progress,
         ledger::Lease,
-        queue::{Room, receipts::Settlement},
+        queue::{FetchLimit, receipts::Settlement},
     },
 };
 use futures_util::{
@@ -41,7 +41,7 @@ const KEY: [u8; 2] = (-1_i16).to_be_bytes();
 const HTTP_DEFAULT_RESET: Reset = Reset::Earliest;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Call {
+pub(crate) enum Call {
     /// Fallback for an older group coordinator that does not support `Call::Open`. Returns the queue's `Progress`.
     Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
     /// Asks the group coordinator to persist a change to a queue's progress.
@@ -51,7 +51,7 @@ pub enum Call {
     /// Long-polls the partitions' leader until one of them has records available.
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
     /// Acquires records from the partitions' leader. Returns (partition, `Taken`) for each partition that had records.
-    Take { reader: Reader, partitions: Vec<PartitionId>, room: Room },
+    Take { reader: Reader, partitions: Vec<PartitionId>, room: FetchLimit },
     /// Fallback for an older partition leader that does not support `Call::Settle`.
     Acknowledge { reader: Reader, partition: PartitionId, verdicts: AckRanges },
     /// Loads a queue's `Progress` from the group coordinator. Returns `None` if the queue is not initialized.
@@ -73,35 +73,36 @@ pub enum Call {
 
 impl Call {
     /// Decodes a call, and the user on whose behalf it is made.
-    pub fn in_frame(frame: &[u8]) -> Option<(Self, Principal)> {
+    pub(crate) fn in_frame(frame: &[u8]) -> Option<(Self, Principal)> {
         let (call, rest) = postcard::take_from_bytes(frame.strip_prefix(&KEY)?).ok()?;
         Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
     }
 
     /// Sends the call to `node`, which may be the local node.
-    pub async fn send<T: DeserializeOwned>(self, broker: &Arc<Broker>, node: i32) -> Result<T, ServiceError> {
+    pub(crate) async fn send<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+        node: i32,
+    ) -> Result<T, ServiceError> {
         self.send_as(broker, node, &Principal::anonymous()).await
     }
 
     /// Sends the call on behalf of `user`, whose per-user limits apply.
-    pub async fn send_as<T: DeserializeOwned>(
+    pub(crate) async fn send_as<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
         node: i32,
         user: &Principal,
     ) -> Result<T, ServiceError> {
         let response = match node == broker.config.node_id {
-            true => on_handler_runtime(broker, self.answer(Arc::clone(broker), user.clone())).await,
-            false => {
-                Some(broker.node.ask_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?)
-                    .filter(|response| !response.is_empty())
-                    .ok_or_else(|| {
-                        ServiceError::new(
-                            ErrorCode::UnsupportedVersion,
-                            format!("node {node} runs an older version"),
-                        )
-                    })?
-            }
+            true => on_handler_runtime(broker, self.respond(Arc::clone(broker), user.clone())).await,
+            false => Some(
+                broker.node.forward_to_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?,
+            )
+            .filter(|response| !response.is_empty())
+            .ok_or_else(|| {
+                ServiceError::new(ErrorCode::UnsupportedVersion, format!("node {node} runs an older version"))
+            })?,
         };
         let response: Result<T, (i16, String)> =
             postcard::from_bytes(&response).map_err(|_| ErrorCode::NetworkException)?;
@@ -110,7 +111,7 @@ impl Call {
         })
     }
 
-    pub async fn send_to<T: DeserializeOwned>(
+    pub(crate) async fn send_to<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
         target: RouteTarget<'_>,
@@ -133,7 +134,7 @@ impl Call {
         }
     }
 
-    pub fn answer(self, broker: Arc<Broker>, user: Principal) -> BoxFuture<'static, Bytes> {
+    pub(crate) fn respond(self, broker: Arc<Broker>, user: Principal) -> BoxFuture<'static, Bytes> {
         async move {
             self.handle(&broker, &user)
                 .await
@@ -245,7 +246,7 @@ impl Call {
 
 /// Notifies all nodes that a group's queue offsets were reset or deleted. A node that misses this finds out within
 /// seconds, at its next lease check.
-pub async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
+pub(crate) async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
     let image = broker.node.metadata();
     let nodes = image
         .brokers

@@ -25,7 +25,7 @@ pub struct Counted {
 }
 
 /// Fetches the counts from the partition leaders. Partitions whose leader does not respond are omitted.
-pub async fn of(
+pub(crate) async fn of(
     broker: &Arc<Broker>,
     group: &str,
     topic: &TopicInfo,

@@ -133,7 +133,7 @@ pub fn redrive_group(group: &str) -> String {
 }
 
 /// What a redrive does with one dead-letter record.
-pub enum Return {
+pub(crate) enum Return {
     /// Produce the record to this topic, marked so that other share groups skip it.
     To(String, ProducedRecord),
     /// Skip it: the original record's contents were not stored.
@@ -147,7 +147,7 @@ pub enum Return {
 /// Decides how to redrive a dead-letter record. `takes` must accept only non-compacted topics that the group consumes.
 /// Otherwise a user could write to other topics by forging dead-letter records, or an old record could replace newer
 /// values for its key.
-pub fn redrive_action(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
+pub(crate) fn redrive_action(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
     let fact = |fact: &str| {
         let (_, value) = letter
             .headers

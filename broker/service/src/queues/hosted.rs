@@ -16,7 +16,7 @@ use consumer_groups::{
     assigned::PartitionId,
     share::{
         ledger::Lease,
-        queue::{Policy, Queue, Room, Verdict},
+        queue::{AckType, FetchLimit, Policy, Queue},
     },
 };
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
@@ -255,7 +255,7 @@ impl HostedQueue {
         broker: &Broker,
         budget: &Budget,
         member: &str,
-        room: &mut Room,
+        room: &mut FetchLimit,
         memory: &mut Share,
     ) -> Result<Option<Taken>, ServiceError> {
         // Return an error if loading is slow, so that the queue does not appear empty.
@@ -293,7 +293,7 @@ impl HostedQueue {
         };
         if !missing.is_empty() {
             let verdicts: Vec<_> =
-                missing.iter().map(|offset| (*offset..=*offset, Verdict::Accept)).collect();
+                missing.iter().map(|offset| (*offset..=*offset, AckType::Accept)).collect();
             self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &verdicts, now_ms))?;
             records.retain(|(record, _)| missing.binary_search(&record.offset).is_err());
         }
@@ -351,7 +351,7 @@ impl HostedQueue {
         }
         let (now_ms, correction_ms) = broker.clock.now_and_correction_ms();
         if correction_ms != state.correction_ms {
-            queue.clock_was_set(correction_ms - std::mem::replace(&mut state.correction_ms, correction_ms));
+            queue.on_clock_jump(correction_ms - std::mem::replace(&mut state.correction_ms, correction_ms));
         }
         queue.tick(now_ms);
         Ok(Some(act(queue, &state.settings, now_ms)))
@@ -539,7 +539,7 @@ impl HostedQueue {
                 Ok(letters) => {
                     let count = letters.unwrap_or(dead.len());
                     self.change(broker, |queue, _, _| {
-                        dead[..count].iter().for_each(|it| queue.bury(it.offset, letters.is_some()))
+                        dead[..count].iter().for_each(|it| queue.archive_failed(it.offset, letters.is_some()))
                     })?;
                     self.storing.notify_one();
                 }

@@ -61,11 +61,11 @@ impl Memory {
 
     /// Whether the user has reached its limit, so that the remaining memory is reserved for other users.
     fn is_at_user_limit(&self, broker: &Broker, user: &Principal) -> bool {
-        let most = broker.budget.total() / 2;
+        let max = broker.budget.total() / 2;
         let queues = || lock(&self.tickets).get(user.as_str()).map_or(0, Weak::strong_count);
         !user.is_anonymous()
-            && self.used.load(Ordering::Relaxed) >= per_user_limit(most)
-            && queues() * QUEUE_BYTES >= most / 20
+            && self.used.load(Ordering::Relaxed) >= per_user_limit(max)
+            && queues() * QUEUE_BYTES >= max / 20
     }
 
     /// Fails if memory does not allow loading another queue. `user` is `None` if the queue would only be loaded to

@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::share::ledger::Standing;
+use consumer_groups::share::ledger::ShareProgressSummary;
 use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 
@@ -50,7 +50,7 @@ pub(crate) async fn describe(
     with_counts: bool,
 ) -> Result<Vec<ShareTopic>, ServiceError> {
     let stored = broker.groups.act(broker, group, |groups, _, _| {
-        let (ledger, states) = (groups.ledger(), groups.ledger().standings(group));
+        let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
         let topics = BTreeSet::from_iter(states.keys().map(|(topic, _)| *topic));
         Ok((states, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))
     });
@@ -61,7 +61,7 @@ pub(crate) async fn describe(
         for (index, start) in caller.offsets(topic, added.collect(), START, false).await {
             states.insert(
                 (topic.id, index),
-                Standing { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
+                ShareProgressSummary { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
             );
         }
     }
@@ -96,7 +96,7 @@ const CONCURRENT_TOPICS: usize = 32;
 
 fn described(
     partition: i32,
-    state: &Standing,
+    state: &ShareProgressSummary,
     ends: &BTreeMap<i32, i64>,
     counted: &BTreeMap<i32, counts::Counted>,
 ) -> SharePartition {

@@ -11,7 +11,7 @@ use alluvium_formats::{
     time::{Instant, parse_duration},
 };
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::queue::Sighting;
+use consumer_groups::share::queue::RecordMeta;
 use log_store::{RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 
@@ -39,7 +39,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 }
 
 /// The error for records that cannot be decoded.
-pub fn damaged(reason: impl ToString) -> ServiceError {
+pub(crate) fn damaged(reason: impl ToString) -> ServiceError {
     ServiceError::new(ErrorCode::KafkaStorageError, reason.to_string())
 }
 
@@ -80,7 +80,10 @@ pub(super) struct Scan {
 
 impl Scan {
     /// Returns the range that was actually scanned, and the metadata of the group's records in it.
-    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), ServiceError> {
+    pub(super) fn run(
+        self,
+        partition: &Arc<Partition>,
+    ) -> Result<(Range<i64>, Vec<RecordMeta>), ServiceError> {
         let Range { start, mut end } = self.range;
         let isolation = self.settings.isolation;
         end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
@@ -111,7 +114,7 @@ impl Scan {
 
     /// Extracts a record's delivery metadata, or returns `None` if it targets another group. Malformed headers are
     /// ignored, as are all headers of a record that is too large to load.
-    fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<Sighting> {
+    fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
         let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
@@ -128,7 +131,7 @@ impl Scan {
         }
         // Without a delay the record is due immediately, even if the producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
-        Some(Sighting {
+        Some(RecordMeta {
             offset,
             due_ms,
             priority,
@@ -139,14 +142,17 @@ impl Scan {
 }
 
 /// A delivery option set by a record header.
-pub enum DeliveryOption {
+pub(crate) enum DeliveryOption {
     Delay(i64),
     At(i64),
     Priority(u8),
 }
 
 /// Parses a queue header. Returns `None` for other headers. The error describes the expected format.
-pub fn parse_delivery_header(name: &[u8], value: &[u8]) -> Result<Option<DeliveryOption>, &'static str> {
+pub(crate) fn parse_delivery_header(
+    name: &[u8],
+    value: &[u8],
+) -> Result<Option<DeliveryOption>, &'static str> {
     let text = || str::from_utf8(value).unwrap_or_default().trim();
     match name {
         DELAY => text()
@@ -171,7 +177,7 @@ pub fn parse_delivery_header(name: &[u8], value: &[u8]) -> Result<Option<Deliver
 /// retention or compaction.
 pub(super) fn batches_of(
     partition: &Arc<Partition>,
-    mut wanted: &[Sighting],
+    mut wanted: &[RecordMeta],
 ) -> Result<(Vec<u8>, Vec<i64>), ServiceError> {
     let (mut bytes, mut gone) = (Vec::new(), Vec::new());
     while let Some(run) =

@@ -18,8 +18,8 @@ use crate::{
 };
 
 /// The session epochs that open and close a session.
-pub const INITIAL_EPOCH: i32 = 0;
-pub const FINAL_EPOCH: i32 = -1;
+pub(crate) const INITIAL_EPOCH: i32 = 0;
+pub(crate) const FINAL_EPOCH: i32 = -1;
 /// Maximum number of partitions in a session.
 const MAX_PARTITIONS: usize = 20_000;
 /// (per session, total): a session may grow beyond the first partition count only while all sessions together stay
@@ -35,11 +35,11 @@ struct Session {
 }
 
 #[derive(Default)]
-pub struct Sessions(Mutex<HashMap<Reader, Session>>);
+pub(crate) struct Sessions(Mutex<HashMap<Reader, Session>>);
 
 impl Sessions {
     /// Validates and advances the session epoch, applies `change` to the session's partitions, and returns them.
-    pub fn advance(
+    pub(crate) fn advance(
         &self,
         broker: &Broker,
         context: &Context,
@@ -91,7 +91,7 @@ impl Sessions {
     }
 
     /// Whether the consumer's session has moved to another connection.
-    pub fn has_moved(&self, context: &Context, reader: &Reader) -> bool {
+    pub(crate) fn has_moved(&self, context: &Context, reader: &Reader) -> bool {
         lock(&self.0).get(reader).is_some_and(|it| it.connection != (context.peer, context.listener))
     }
 

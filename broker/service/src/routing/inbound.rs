@@ -35,12 +35,12 @@ impl Broker {
             return;
         }
         let broker = Arc::downgrade(self);
-        self.node.answer_clients(Arc::new(move |frame| {
+        self.node.set_client_handler(Arc::new(move |frame| {
             let (broker, handler) = (broker.upgrade(), handler.clone());
             Box::pin(async move {
                 let broker = broker?;
                 if let Some((call, user)) = Call::in_frame(&frame) {
-                    return Some(call.answer(broker, user).await);
+                    return Some(call.respond(broker, user).await);
                 }
                 let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
                 let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
@@ -49,7 +49,7 @@ impl Broker {
                 // ElectLeaders is forwarded only for unclean elections, which need the controller.
                 let needs_controller = |(key, _)| is_controller_api(key) || key == ElectLeadersRequest::KEY;
                 let _guard = match key_and_version(&frame).is_some_and(needs_controller) {
-                    true => Some(broker.node.deciding().await?),
+                    true => Some(broker.node.controller_guard().await?),
                     false => None,
                 };
                 Some(handler(context, frame)?.await)

@@ -17,7 +17,7 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
-use crate::{broker::Broker, error::HasErrorCode, routing::ask_node, topics::TRANSACTION_STATE};
+use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node, topics::TRANSACTION_STATE};
 
 /// How long a leader retries on CONCURRENT_TRANSACTIONS, while the producer's previous transaction completes.
 const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ pub enum Joins {
 ///
 /// # Errors
 /// The coordinator's error, which is TRANSACTION_ABORTABLE if a partition is not in the transaction.
-pub async fn join(
+pub(crate) async fn join(
     broker: &Broker,
     id: &str,
     producer: Producer,
@@ -85,7 +85,8 @@ async fn join_once(
         topics: topics.collect(),
     };
     let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-    let response = ask_node(broker, leader.node, &request, 5, REQUEST_TIMEOUT).await.map_err(|_| unknown)?;
+    let response =
+        forward_to_node(broker, leader.node, &request, 5, REQUEST_TIMEOUT).await.map_err(|_| unknown)?;
     let results = response.results_by_transaction.iter().flat_map(|it| &it.topic_results);
     let codes = results.flat_map(|topic| &topic.results_by_partition).map(|it| it.partition_error_code);
     match codes.chain([response.error_code]).find(|code| *code != 0) {
@@ -95,7 +96,7 @@ async fn join_once(
 }
 
 /// Handles a producer's own AddPartitionsToTxn request at the local coordinator.
-pub async fn add(
+pub(crate) async fn add(
     broker: &Broker,
     id: &str,
     producer: Producer,
@@ -111,7 +112,7 @@ pub async fn add(
 }
 
 /// Like `join`, when this node is the coordinator. Returns the partitions that are not in the transaction.
-pub async fn join_here(
+pub(crate) async fn join_here(
     broker: &Broker,
     id: &str,
     producer: Producer,

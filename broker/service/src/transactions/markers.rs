@@ -13,7 +13,8 @@ use replication::{Completion, Partition, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use crate::{
-    broker::Broker, error::HasErrorCode, partitions::Lookup, routing::ask_node, topics::CONSUMER_OFFSETS,
+    broker::Broker, error::HasErrorCode, partitions::Lookup, routing::forward_to_node,
+    topics::CONSUMER_OFFSETS,
 };
 
 /// The initial and maximum backoff between attempts to write markers.
@@ -44,7 +45,7 @@ pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, i32>>;
 
 /// Writes a transaction's marker to all of its partitions, retrying until each has one. Returns false if this node
 /// stops being the coordinator.
-pub async fn write_all(
+pub(crate) async fn write_all(
     broker: &Arc<Broker>,
     decision: &Decision,
     coordinator_epoch: i32,
@@ -157,7 +158,9 @@ async fn write_at(
         is_first_attempt: end.is_first_attempt,
     };
     let request = WriteTxnMarkersRequest { markers: vec![marker] };
-    let Ok(response) = ask_node(broker, node, &request, 2, REQUEST_TIMEOUT).await else { return Vec::new() };
+    let Ok(response) = forward_to_node(broker, node, &request, 2, REQUEST_TIMEOUT).await else {
+        return Vec::new();
+    };
     let topics = response.markers.into_iter().flat_map(|marker| marker.topics);
     let written = topics.flat_map(|topic| {
         let name: Arc<str> = Arc::from(&*topic.name);
@@ -168,7 +171,7 @@ async fn write_at(
 }
 
 /// Writes markers into partitions that this node leads.
-pub async fn write_here(
+pub(crate) async fn write_here(
     broker: &Arc<Broker>,
     end: End,
     partitions: Targets,
@@ -193,7 +196,7 @@ async fn write(
     let topic = broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = match broker.partitions.partition(&topic, index) {
         Lookup::Here(partition) => partition,
-        Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
+        Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
     let fence = &broker.transactions.fence;

@@ -51,9 +51,9 @@ async fn elect(
     let response = client
         .request_admin(&ElectLeadersRequest { election_type, topic_partitions, ..Default::default() })
         .await?;
-    let why = (response.error_code == ErrorCode::InvalidRequest.number())
+    let reason = (response.error_code == ErrorCode::InvalidRequest.number())
         .then_some("the controller's version does not support this command");
-    succeeded(response.error_code, "unclean election", why)?;
+    succeeded(response.error_code, "unclean election", reason)?;
     let topics = response.replica_election_results.into_iter();
     Ok(topics
         .flat_map(|it| it.partition_result.into_iter().map(move |result| (it.topic.clone(), result)))
@@ -119,7 +119,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     }
     // It is an error if none of the named partitions needs recovery. With `--all`, that just means the cluster is
     // healthy.
-    let is_refused = results.is_empty();
+    let is_rejected = results.is_empty();
     for (topic, it) in results.into_iter().chain(others) {
         let (partition, item) = (it.partition_id, format!("{topic}-{}", it.partition_id));
         if it.error_code == 0 {
@@ -131,7 +131,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
                 "loss": &*it.loss,
                 "result": if arguments.consent.is_dry_run() { "would be recovered" } else { "recovered" },
             }));
-        } else if it.error_code != ErrorCode::ElectionNotNeeded.number() || is_refused {
+        } else if it.error_code != ErrorCode::ElectionNotNeeded.number() || is_rejected {
             report.fail(kafka_failure(
                 it.error_code,
                 &item,

@@ -9,7 +9,7 @@ use std::{
 use alluvium_client::{
     BACKOFF, Client,
     connection::{Connection, ConnectionError, is_retriable, succeeded, wait_for_throttle},
-    consumer::PATIENCE,
+    consumer::TIMEOUT,
     failure::{Exit, Failure},
     millis,
 };
@@ -38,7 +38,7 @@ use crate::cli::{
 
 /// Total fetch wait per poll, divided among the brokers, which are polled in turn.
 const WAIT: Duration = Duration::from_millis(300);
-const MOST_RECORDS: u64 = 500;
+const MAX_RECORDS: u64 = 500;
 
 /// A share session with one broker. Closing the connection ends the session and releases its acquired records.
 struct Session {
@@ -132,7 +132,7 @@ impl Member<'_> {
                     (wait, last_response) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
                 }
                 Err(CommandError::Failure(failure))
-                    if is_recoverable(&failure) && last_response.elapsed() < PATIENCE =>
+                    if is_recoverable(&failure) && last_response.elapsed() < TIMEOUT =>
                 {
                     if self.has_unconfirmed_acks && reading.left == Some(0) {
                         return Err(failure.into());
@@ -173,18 +173,19 @@ impl Member<'_> {
 
     async fn send_heartbeat(&mut self) -> Result<(), Failure> {
         let group = &*self.heartbeat.group_id;
-        let answer = self
+        let response = self
             .client
             .request_coordinator(group, &self.heartbeat, |it| {
                 if is_retriable(it.error_code) { it.error_code } else { 0 }
             })
             .await?;
-        self.heartbeat.member_epoch = answer.member_epoch;
-        succeeded(answer.error_code, &format!("group '{group}'"), answer.error_message.as_deref())?;
+        self.heartbeat.member_epoch = response.member_epoch;
+        succeeded(response.error_code, &format!("group '{group}'"), response.error_message.as_deref())?;
         self.next_heartbeat =
-            Instant::now() + Duration::from_millis(answer.heartbeat_interval_ms.unsigned_abs().into());
-        let assigned =
-            answer.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+            Instant::now() + Duration::from_millis(response.heartbeat_interval_ms.unsigned_abs().into());
+        let assigned = response
+            .assignment
+            .map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
         if let Some(assigned) = assigned.filter(|assigned| *assigned != self.assigned) {
             (self.assigned, self.sessions) = (assigned, Vec::new());
         }
@@ -231,7 +232,7 @@ impl Member<'_> {
         reading: &mut ConsumeState<'_>,
         wait: Duration,
     ) -> Result<usize, CommandError> {
-        let max_records = reading.left.unwrap_or(MOST_RECORDS).min(MOST_RECORDS) as i32;
+        let max_records = reading.left.unwrap_or(MAX_RECORDS).min(MAX_RECORDS) as i32;
         let request = ShareFetchRequest {
             group_id: Some(self.heartbeat.group_id.clone()),
             member_id: Some(self.heartbeat.member_id.clone()),
@@ -245,34 +246,35 @@ impl Member<'_> {
             ..Default::default()
         };
         let sent_at = Instant::now();
-        let answer = session
+        let response = session
             .connection
             .request_with_wait(&request, 10 * WAIT)
             .await
             .map_err(ConnectionError::into_failure)?;
         // A response this slow means that the broker is still scanning past delayed records, so more may follow.
-        self.may_have_more |= answer.throttle_time_ms > 0 || sent_at.elapsed() >= CATCH_UP_TIMEOUT;
+        self.may_have_more |= response.throttle_time_ms > 0 || sent_at.elapsed() >= CATCH_UP_TIMEOUT;
         let item = format!("group '{}'", self.heartbeat.group_id);
-        succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
+        succeeded(response.error_code, &item, response.error_message.as_deref())?;
         session.epoch += 1;
         let (mut topics, mut fetched, mut count) = (Vec::new(), Ok(()), 0);
-        for topic in answer.responses {
+        for topic in response.responses {
             let mut partitions = Vec::new();
-            for answer in topic.partitions {
-                fetched = fetched.and(succeeded(answer.error_code, &item, answer.error_message.as_deref()));
-                if !answer.acquired_records.is_empty() {
-                    count += answer
+            for response in topic.partitions {
+                fetched =
+                    fetched.and(succeeded(response.error_code, &item, response.error_message.as_deref()));
+                if !response.acquired_records.is_empty() {
+                    count += response
                         .acquired_records
                         .iter()
                         .map(|it| (it.first_offset..=it.last_offset).count())
                         .sum::<usize>();
-                    partitions.push(self.print(topic.topic_id, answer, reading)?);
+                    partitions.push(self.print(topic.topic_id, response, reading)?);
                 }
             }
             topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
         }
         reading.sink.flush()?;
-        wait_for_throttle(answer.throttle_time_ms).await;
+        wait_for_throttle(response.throttle_time_ms).await;
         if count > 0 {
             self.has_unconfirmed_acks = true;
             let ShareFetchRequest { group_id, member_id, .. } = request;
@@ -283,9 +285,10 @@ impl Member<'_> {
                 topics,
                 is_renew_ack: false,
             };
-            let answer = session.connection.request(&request).await.map_err(ConnectionError::into_failure)?;
-            succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
-            answer
+            let response =
+                session.connection.request(&request).await.map_err(ConnectionError::into_failure)?;
+            succeeded(response.error_code, &item, response.error_message.as_deref())?;
+            response
                 .responses
                 .iter()
                 .flat_map(|topic| &topic.partitions)
@@ -299,19 +302,19 @@ impl Member<'_> {
     fn print(
         &self,
         topic: Uuid,
-        answer: PartitionData,
+        response: PartitionData,
         reading: &mut ConsumeState<'_>,
     ) -> Result<FetchPartition, CommandError> {
-        let PartitionData { partition_index, records, acquired_records: ranges, .. } = answer;
+        let PartitionData { partition_index, records, acquired_records: ranges, .. } = response;
         let name = self.names.get(&topic).cloned().unwrap_or_default();
         let is_acquired =
             |offset| ranges.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset));
-        let damaged = |why| {
+        let damaged = |reason| {
             Failure::local(
                 Exit::Failed,
                 "DAMAGED_RECORDS",
                 &*name,
-                format!("records of {name}-{partition_index}: {why}"),
+                format!("records of {name}-{partition_index}: {reason}"),
             )
         };
         let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(damaged)?;

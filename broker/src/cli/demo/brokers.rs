@@ -137,11 +137,11 @@ impl Brokers {
         let BrokerHandle::Process(killed) = &member.handle else { return Ok(()) };
         let (handle, ready) = process(&member.set, Arc::clone(&killed.sockets))?;
         member.handle = handle;
-        ready.await.map(drop).map_err(|_| failed("a broker did not restart", self.why(index)))
+        ready.await.map(drop).map_err(|_| failed("a broker did not restart", self.reason(index)))
     }
 
     /// Returns the startup error of a broker that has exited.
-    pub(super) fn why(&mut self, index: usize) -> String {
+    pub(super) fn reason(&mut self, index: usize) -> String {
         let error = match std::mem::replace(&mut self.members[index].handle, BrokerHandle::Ended) {
             BrokerHandle::Process(Process { mut child, error, .. }) => {
                 let _ = child.wait();
@@ -167,8 +167,8 @@ impl Brokers {
         }
         let mut exit = exit;
         for handle in handles {
-            if let Err(why) = handle.join() {
-                eprintln!("error: a broker did not stop cleanly: {why}");
+            if let Err(reason) = handle.join() {
+                eprintln!("error: a broker did not stop cleanly: {reason}");
                 exit = Exit::Failed;
             }
         }

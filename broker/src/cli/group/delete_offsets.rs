@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
     to_delete.retain(|partition, _| {
         let is_read = read.contains(&partition.topic);
         if is_read {
-            report.fail(refused(ErrorCode::GroupSubscribedToTopic.number(), group, partition));
+            report.fail(rejected(ErrorCode::GroupSubscribedToTopic.number(), group, partition));
         }
         !is_read
     });
@@ -89,7 +89,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
     };
     for (partition, offset) in to_delete {
         if let Some(code) = codes.get(&partition).copied().filter(|code| *code != 0) {
-            report.fail(refused(code, group, &partition));
+            report.fail(rejected(code, group, &partition));
             continue;
         }
         report.row(json!({
@@ -102,11 +102,11 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
     report.print(&context.terminal)
 }
 
-fn refused(code: i16, group: &str, partition: &TopicPartition) -> Failure {
-    let why = (code == ErrorCode::GroupSubscribedToTopic.number())
+fn rejected(code: i16, group: &str, partition: &TopicPartition) -> Failure {
+    let reason = (code == ErrorCode::GroupSubscribedToTopic.number())
         .then_some("a member of the group reads this topic");
     let what = format!("the offset of {partition} was not deleted");
-    let failure = kafka_failure(code, &partition.to_string(), &what, why);
+    let failure = kafka_failure(code, &partition.to_string(), &what, reason);
     match ErrorCode::from_number(code) {
         Some(ErrorCode::GroupSubscribedToTopic) => {
             failure.hint(format!("stop its members: alluvium group describe {group}"))

@@ -92,8 +92,8 @@ async fn watermarks(
 ) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
     let partitions: Vec<TopicPartition> = partitions.into_iter().collect();
     let mut found = BTreeMap::new();
-    for (partition, answer) in client.each_watermarks(&partitions).await? {
-        match answer {
+    for (partition, response) in client.each_watermarks(&partitions).await? {
+        match response {
             Ok(watermarks) => drop(found.insert(partition, watermarks)),
             Err(failure) if failure.exit() == Exit::NotFound => {}
             Err(failure) => report.fail(failure),

@@ -73,15 +73,15 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
             Count::More(more) => (name, partitions.saturating_add(more)),
         });
     }
-    let answers = match wanted.is_empty() {
+    let responses = match wanted.is_empty() {
         true => Vec::new(),
         false => client.add_partitions(&wanted, arguments.dry_run).await?,
     };
     for ((name, then), now) in wanted.into_iter().zip(now) {
-        let answer = answers.iter().find(|answer| *answer.name == *name);
-        if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
+        let response = responses.iter().find(|response| *response.name == *name);
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
             let what = format!("no partitions were added to topic '{name}'");
-            report.fail(kafka_failure(answer.error_code, &name, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
             continue;
         }
         report.row(json!({

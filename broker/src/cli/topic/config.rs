@@ -175,7 +175,7 @@ async fn settings_of(
 fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -> Failure {
     let failure = Failure::usage(key, format!("topic '{topic}' has no setting '{key}'"));
     // If `key` is a broker config, suggest its topic-level equivalent instead of the closest spelling.
-    if let Err(of_broker @ SettingError::OfBroker { .. }) = TopicSetting::find(key) {
+    if let Err(of_broker @ SettingError::BrokerSetting { .. }) = TopicSetting::find(key) {
         return failure.hint(of_broker.to_string());
     }
     match closest(key.trim_start_matches("log."), settings.iter().map(|setting| &*setting.name)) {
@@ -235,7 +235,7 @@ async fn change(
         wrong.is_none()
     });
     let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
-    let answers = match topics.is_empty() {
+    let responses = match topics.is_empty() {
         true => Vec::new(),
         false => client.change_settings(&topics, changes, dry_run).await?,
     };
@@ -254,13 +254,13 @@ async fn change(
         (false, true) => "would be unset",
     };
     for (topic, settings) in before {
-        let answer = answers.iter().find(|answer| *answer.resource_name == *topic);
-        if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
+        let response = responses.iter().find(|response| *response.resource_name == *topic);
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
             let what = format!("settings of topic '{topic}' were not changed");
-            report.fail(kafka_failure(answer.error_code, &topic, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(response.error_code, &topic, &what, response.error_message.as_deref()));
             continue;
         }
-        if let Some(notice) = answer.and_then(|answer| answer.error_message.as_deref()) {
+        if let Some(notice) = response.and_then(|response| response.error_message.as_deref()) {
             context.terminal.warn(&format!("topic '{topic}': {notice}"));
         }
         for (key, value) in changes {

@@ -106,15 +106,15 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         );
         confirm(list.collect(), question, "topics").await?;
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     if !arguments.dry_run && !to_delete.is_empty() {
-        answers = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
+        responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
     }
     for TopicToDelete { name, partitions, records } in to_delete {
-        let answer = answers.iter().find(|answer| answer.name.as_deref() == Some(&name));
-        if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
+        let response = responses.iter().find(|response| response.name.as_deref() == Some(&name));
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
             let what = format!("topic '{name}' was not deleted");
-            report.fail(kafka_failure(answer.error_code, &name, &what, answer.error_message.as_deref()));
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
             continue;
         }
         report.row(json!({

@@ -92,12 +92,12 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         );
         confirm(list.collect(), question, "records").await?;
     }
-    let mut answers = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     if !to_delete.is_empty() && !arguments.dry_run {
-        answers = client.delete_records(&to_delete).await?;
+        responses = client.delete_records(&to_delete).await?;
     }
     for (partition, then) in then {
-        let then = match answers.remove(&partition) {
+        let then = match responses.remove(&partition) {
             Some(Err(failure)) => {
                 report.fail(failure);
                 continue;
@@ -132,19 +132,19 @@ async fn partitions(
     let (mut topics, missing) = resolve_topics(client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     let mut partitions = Vec::new();
-    let mut refused = BTreeSet::new();
+    let mut rejected = BTreeSet::new();
     for settings in client.settings_of(&topics).await? {
         let policy = settings.configs.iter().find(|setting| &*setting.name == "cleanup.policy");
         let policy = policy.and_then(|policy| policy.value.as_deref());
         if policy.is_some_and(|policy| !policy.split(',').any(|one| one.trim() == "delete")) {
             let topic = &*settings.resource_name;
-            let why = "its cleanup.policy is 'compact', which keeps the last record of each key";
+            let reason = "its cleanup.policy is 'compact', which keeps the last record of each key";
             let what = format!("records of topic '{topic}' cannot be deleted");
-            report.fail(kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some(why)));
-            refused.insert(topic.to_owned());
+            report.fail(kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some(reason)));
+            rejected.insert(topic.to_owned());
         }
     }
-    topics.retain(|topic| !refused.contains(&**topic));
+    topics.retain(|topic| !rejected.contains(&**topic));
     for topic in client.metadata(Some(&topics)).await?.topics {
         let name = topic.name.as_deref().unwrap_or_default();
         let what = format!("records of topic '{name}' cannot be deleted");

@@ -60,12 +60,12 @@ async fn list_open_transactions(client: &Client) -> Result<(BTreeSet<Open>, Vec<
                     .push(partition.partition_index);
             } else if *name == *TRANSACTION_STATE {
                 let item = format!("{name}-{}", partition.partition_index);
-                let why = Some("its transactions would seem to hang");
+                let reason = Some("its transactions would seem to hang");
                 return Err(kafka_failure(
                     ErrorCode::LeaderNotAvailable.number(),
                     &item,
                     &format!("{item} is offline"),
-                    why,
+                    reason,
                 ));
             } else {
                 offline.push(format!("{name}-{}", partition.partition_index));

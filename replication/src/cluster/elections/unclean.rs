@@ -270,7 +270,9 @@ impl UncleanElections {
         replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
         let timeout = if node_request == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
         let send_request = async |node: i32, body: Bytes| {
-            let Some(wire) = self.context.wire.as_ref().filter(|_| node != self.context.node_id()) else {
+            let Some(peer_transport) =
+                self.context.peer_transport.as_ref().filter(|_| node != self.context.node_id())
+            else {
                 return match node_request {
                     NodeRequest::LeadAlone => {
                         self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
@@ -278,8 +280,8 @@ impl UncleanElections {
                     _ => Ok(self.log_ends(body)),
                 };
             };
-            let address = wire.book.address_of_node(node).ok_or(Failure::Down)?;
-            wire.send_request(&address, node_request, body, timeout).await
+            let address = peer_transport.registry.address_of_node(node).ok_or(Failure::Down)?;
+            peer_transport.send_request(&address, node_request, body, timeout).await
         };
         join_all(
             bodies

@@ -30,13 +30,14 @@ impl Registration {
     /// Checks a registration that would take a node ID from another directory or address.
     pub(super) async fn check_claim(&self, broker: &BrokerInfo) -> Result<(), Failure> {
         let image = self.context.metadata();
-        let (Some(wire), Some(known), Some(new)) = (&self.context.wire, image.peer(broker.id), &broker.peer)
+        let (Some(peer_transport), Some(known), Some(new)) =
+            (&self.context.peer_transport, image.peer(broker.id), &broker.peer)
         else {
             return Ok(());
         };
         let is_accepted = broker.id == self.context.node_id()
             || known.address == new.address
-            || wire.book.address_of_node(broker.id).is_some_and(|at| *at == *new.address);
+            || peer_transport.registry.address_of_node(broker.id).is_some_and(|at| *at == *new.address);
         if known.directory == new.directory && is_accepted {
             return Ok(());
         }
@@ -65,10 +66,10 @@ impl Registration {
         if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
         }
-        if let Some(wire) = &self.context.wire
+        if let Some(peer_transport) = &self.context.peer_transport
             && let Some(known) = self.context.metadata().peer(node).filter(|it| !it.address.is_empty())
         {
-            let response = wire
+            let response = peer_transport
                 .send_request(
                     &Arc::from(&*known.address),
                     NodeRequest::NodeHeartbeat,
@@ -131,12 +132,11 @@ impl Registration {
     /// For a cluster restored from backup at new addresses: returns records that clear the addresses of nodes that have
     /// not re-registered. The old addresses may still point to the original cluster.
     pub(super) fn forget_former_addresses(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
-        let Some(wire) = &self.context.wire else { return Vec::new() };
+        let Some(peer_transport) = &self.context.peer_transport else { return Vec::new() };
         let forget = |broker: &BrokerInfo| {
-            let peer = broker
-                .peer
-                .clone()
-                .filter(|it| !it.address.is_empty() && wire.book.is_address_blocked(&it.address))?;
+            let peer = broker.peer.clone().filter(|it| {
+                !it.address.is_empty() && peer_transport.registry.is_address_blocked(&it.address)
+            })?;
             let peer = Some(PeerInfo { address: String::new(), ..peer });
             Some(MetadataRecord::Broker(BrokerInfo { peer, endpoints: Vec::new(), ..broker.clone() }))
         };

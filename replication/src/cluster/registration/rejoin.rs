@@ -68,9 +68,9 @@ impl Bootstrap<'_> {
         replicas: &Replicas,
         groups: &mut Vec<RecoveredGroup>,
     ) -> Result<ReplicaId, ReplicationError> {
-        self.wire.update_hello_and_reconnect(|own| own.is_suspect = Some(true));
+        self.peer_transport.update_hello_and_reconnect(|own| own.is_suspect = Some(true));
         let held: Vec<_> = groups.iter().map(|group| replicas.unopened(group)).collect();
-        let own = self.wire.book.own();
+        let own = self.peer_transport.registry.own();
         let alone = held.iter().filter(|it| it.is_alone()).map(|it| it.replica()).collect();
         let node_request =
             RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
@@ -87,7 +87,8 @@ impl Bootstrap<'_> {
                 .collect();
             futures_util::future::try_join_all(ends).await?;
         }
-        self.wire.update_hello_and_reconnect(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
+        self.peer_transport
+            .update_hello_and_reconnect(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
         Ok(metadata)
     }
 
@@ -97,10 +98,11 @@ impl Bootstrap<'_> {
     ) -> Result<RejoinMessage, ReplicationError> {
         let mut last_logged = None;
         loop {
-            let (mut reasons, others, mut rejections) = (BTreeSet::new(), self.wire.book.others(), 0);
+            let (mut reasons, others, mut rejections) =
+                (BTreeSet::new(), self.peer_transport.registry.others(), 0);
             for address in &others {
                 let response = self
-                    .wire
+                    .peer_transport
                     .send_request(address, NodeRequest::Rejoin, node_request.encode(), TIMEOUT)
                     .await;
                 match response.and_then(RejoinMessage::decode) {

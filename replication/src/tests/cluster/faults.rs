@@ -104,9 +104,11 @@ impl Cluster {
     }
 
     fn drop_metadata(&self, at: usize, drops: bool) {
-        if let Some(wire) = self.members[at].node.as_ref().and_then(|node| node.context.wire.as_ref()) {
-            let replica = if drops { wire.book.own().replica.0 } else { 0 };
-            wire.rejects_entries_of.store(replica, std::sync::atomic::Ordering::Relaxed);
+        if let Some(peer_transport) =
+            self.members[at].node.as_ref().and_then(|node| node.context.peer_transport.as_ref())
+        {
+            let replica = if drops { peer_transport.registry.own().replica.0 } else { 0 };
+            peer_transport.rejects_entries_of.store(replica, std::sync::atomic::Ordering::Relaxed);
         }
     }
 

@@ -113,7 +113,14 @@ fn an_unreachable_busy_leader_transfers_leadership() {
         cluster.network.corrupt_no_frames();
         for other in [second, third] {
             cluster.network.block_calls(cluster.members[other].id, id);
-            cluster.node(other).context.wire.as_ref().unwrap().delays_votes.store(true, Ordering::Relaxed);
+            cluster
+                .node(other)
+                .context
+                .peer_transport
+                .as_ref()
+                .unwrap()
+                .delays_votes
+                .store(true, Ordering::Relaxed);
         }
         let busy = async {
             loop {
@@ -209,7 +216,7 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
                     cluster
                         .node(at)
                         .context
-                        .wire
+                        .peer_transport
                         .as_ref()
                         .unwrap()
                         .rejects_entries_of
@@ -361,10 +368,10 @@ fn nodes_that_reach_the_metadata_quorum_are_not_cut_off() {
             cluster.crash_node(at, CrashKind::Killed).await;
         }
         sleep_ms(5000).await;
-        assert!(!cluster.node(0).is_out_of_touch());
+        assert!(!cluster.node(0).has_stale_view());
         cluster.crash_node(1, CrashKind::Killed).await;
         sleep_ms(3000).await;
-        assert!(cluster.node(0).is_out_of_touch());
+        assert!(cluster.node(0).has_stale_view());
         cluster.end().await;
     });
 }
@@ -388,7 +395,7 @@ fn a_cut_link_is_relayed() {
         assert!(far.confirmed_metadata().await.unwrap().topics.contains_key("new"));
         assert_eq!(far.leader(&topic, 0).map(|leader| leader.node), Some(ids[0]));
         assert!(controller.is_alive(ids[1]) && controller.is_metadata_leader());
-        let relay = || far.context.wire.as_ref().unwrap().relay_of(&super::address(ids[0]));
+        let relay = || far.context.peer_transport.as_ref().unwrap().relay_of(&super::address(ids[0]));
         assert!(relay().is_some());
         cluster.network.heal_all();
         sleep_ms(8000).await;
@@ -420,9 +427,9 @@ fn stale_names_split_no_cluster() {
         for at in 0..3 {
             let node = cluster.node(at);
             assert_eq!(node.membership.live_peers().len(), 2);
-            assert!(
-                (1..=3).all(|id| node.context.wire.as_ref().unwrap().relay_of(&super::address(id)).is_none())
-            );
+            assert!((1..=3).all(|id| {
+                node.context.peer_transport.as_ref().unwrap().relay_of(&super::address(id)).is_none()
+            }));
         }
         cluster.end().await;
     });
@@ -601,7 +608,7 @@ fn a_follower_catches_up_although_retention_runs_often() {
                 cluster
                     .node(offline)
                     .context
-                    .wire
+                    .peer_transport
                     .as_ref()
                     .unwrap()
                     .rejects_entries_of

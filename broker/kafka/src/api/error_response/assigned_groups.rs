@@ -1,34 +1,27 @@
 //! Error responses of the consumer group and share group APIs.
 
-use std::collections::HashSet;
-
-use alluvium_protocol::{
-    ErrorCode,
-    messages::{
-        alter_share_group_offsets::{
-            AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
-            ResponsePartition as AlteredPartition, ResponseTopic as AlteredTopic,
-        },
-        consumer_group_describe::{
-            ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as ConsumerGroup,
-        },
-        consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse},
-        delete_share_group_offsets::{
-            DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, ResponseTopic as DeletedTopic,
-        },
-        describe_share_group_offsets::{
-            DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, ResponseGroup,
-            ResponsePartition,
-        },
-        share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse},
-        share_fetch::{ShareFetchRequest, ShareFetchResponse},
-        share_group_describe::{
-            DescribedGroup as ShareGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
-        },
-        share_group_heartbeat::ShareGroupHeartbeatRequest,
+use alluvium_protocol::messages::{
+    alter_share_group_offsets::{
+        AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, ResponsePartition as AlteredPartition,
+        ResponseTopic as AlteredTopic,
     },
+    consumer_group_describe::{
+        ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as ConsumerGroup,
+    },
+    consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse},
+    delete_share_group_offsets::{
+        DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, ResponseTopic as DeletedTopic,
+    },
+    describe_share_group_offsets::{
+        DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, ResponseGroup,
+    },
+    share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse},
+    share_fetch::{ShareFetchRequest, ShareFetchResponse},
+    share_group_describe::{
+        DescribedGroup as ShareGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+    },
+    share_group_heartbeat::ShareGroupHeartbeatRequest,
 };
-use uuid::Uuid;
 
 use super::ErrorResponse;
 
@@ -36,7 +29,7 @@ macro_rules! heartbeats {
     ($($request:ident),*) => {$(
         impl ErrorResponse for $request {
             fn error_response(&self, error_code: i16) -> Self::Response {
-                answer!(ConsumerGroupHeartbeatResponse { error_code })
+                response!(ConsumerGroupHeartbeatResponse { error_code })
             }
         }
     )*};
@@ -47,7 +40,7 @@ macro_rules! fetches {
     ($($request:ident => $response:ident),*) => {$(
         impl ErrorResponse for $request {
             fn error_response(&self, error_code: i16) -> Self::Response {
-                answer!($response { error_code })
+                response!($response { error_code })
             }
         }
     )*};
@@ -58,7 +51,7 @@ macro_rules! description {
     ($request:ident, $response:ident, $group:ident) => {
         impl ErrorResponse for $request {
             fn error_response(&self, error_code: i16) -> Self::Response {
-                answer!($response { groups: each!(it in self.group_ids => $group { group_id: it.clone(), error_code }) })
+                response!($response { groups: each!(it in self.group_ids => $group { group_id: it.clone(), error_code }) })
             }
         }
     };
@@ -69,7 +62,7 @@ description!(ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroup);
 impl ErrorResponse for DescribeShareGroupOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let groups = each!(it in self.groups => ResponseGroup { group_id: it.group_id.clone(), error_code });
-        answer!(DescribeShareGroupOffsetsResponse { groups })
+        response!(DescribeShareGroupOffsetsResponse { groups })
     }
 }
 
@@ -79,7 +72,7 @@ impl ErrorResponse for AlterShareGroupOffsetsRequest {
             topic_name: topic.topic_name.clone(),
             partitions: each!(it in topic.partitions => AlteredPartition { partition_index: it.partition_index, error_code })
         });
-        answer!(AlterShareGroupOffsetsResponse { error_code, responses })
+        response!(AlterShareGroupOffsetsResponse { error_code, responses })
     }
 }
 
@@ -87,6 +80,6 @@ impl ErrorResponse for DeleteShareGroupOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let responses =
             each!(it in self.topics => DeletedTopic { topic_name: it.topic_name.clone(), error_code });
-        answer!(DeleteShareGroupOffsetsResponse { error_code, responses })
+        response!(DeleteShareGroupOffsetsResponse { error_code, responses })
     }
 }

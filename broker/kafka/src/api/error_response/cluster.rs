@@ -40,7 +40,7 @@ macro_rules! top_level_error {
     ($($request:ident, $response:ident;)*) => {$(
         impl ErrorResponse for $request {
             fn error_response(&self, error_code: i16) -> Self::Response {
-                answer!($response { error_code })
+                response!($response { error_code })
             }
         }
     )*};
@@ -63,7 +63,7 @@ top_level_error! {
 
 impl ErrorResponse for DescribeClusterRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(DescribeClusterResponse { error_code })
+        response!(DescribeClusterResponse { error_code })
     }
 }
 
@@ -75,7 +75,7 @@ impl ErrorResponse for ElectLeadersRequest {
                 partition_id: *it, error_code
             })
         });
-        answer!(ElectLeadersResponse { replica_election_results: results, error_code })
+        response!(ElectLeadersResponse { replica_election_results: results, error_code })
     }
 }
 
@@ -84,7 +84,7 @@ impl ErrorResponse for DescribeConfigsRequest {
         let results = each!(it in self.resources => DescribeConfigsResult {
             resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
         });
-        answer!(DescribeConfigsResponse { results })
+        response!(DescribeConfigsResponse { results })
     }
 }
 
@@ -93,7 +93,7 @@ impl ErrorResponse for AlterConfigsRequest {
         let responses = each!(it in self.resources => AlterConfigsResourceResponse {
             resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
         });
-        answer!(AlterConfigsResponse { responses })
+        response!(AlterConfigsResponse { responses })
     }
 }
 
@@ -102,27 +102,27 @@ impl ErrorResponse for IncrementalAlterConfigsRequest {
         let responses = each!(it in self.resources => Altered {
             resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
         });
-        answer!(IncrementalAlterConfigsResponse { responses })
+        response!(IncrementalAlterConfigsResponse { responses })
     }
 }
 
 impl ErrorResponse for DescribeAclsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(DescribeAclsResponse { error_code })
+        response!(DescribeAclsResponse { error_code })
     }
 }
 
 impl ErrorResponse for CreateAclsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let results = each!(_ in self.creations => AclCreationResult { error_code });
-        answer!(CreateAclsResponse { results })
+        response!(CreateAclsResponse { results })
     }
 }
 
 impl ErrorResponse for DeleteAclsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let filter_results = each!(_ in self.filters => DeleteAclsFilterResult { error_code });
-        answer!(DeleteAclsResponse { filter_results })
+        response!(DeleteAclsResponse { filter_results })
     }
 }
 
@@ -133,7 +133,7 @@ impl ErrorResponse for AlterUserScramCredentialsRequest {
         let results = each!(it in users => AlterUserScramCredentialsResult {
             user: it.clone(), error_code
         });
-        answer!(AlterUserScramCredentialsResponse { results })
+        response!(AlterUserScramCredentialsResponse { results })
     }
 }
 
@@ -142,6 +142,6 @@ impl ErrorResponse for AlterClientQuotasRequest {
         let entries = each!(it in self.entries => QuotaAlterationResult {
             entity: it.entity.clone(), error_code
         });
-        answer!(AlterClientQuotasResponse { entries })
+        response!(AlterClientQuotasResponse { entries })
     }
 }

@@ -1,7 +1,5 @@
 //! Error responses of the classic group and offset APIs.
 
-use std::collections::HashSet;
-
 use alluvium_protocol::{
     Str,
     messages::{
@@ -22,7 +20,7 @@ use alluvium_protocol::{
         },
         offset_fetch::{
             OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
-            OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+            OffsetFetchResponseTopic,
         },
         sync_group::{SyncGroupRequest, SyncGroupResponse},
     },
@@ -35,31 +33,31 @@ impl ErrorResponse for FindCoordinatorRequest {
         let coordinators = each!(it in self.coordinator_keys => Coordinator {
             key: it.clone(), node_id: -1, port: -1, error_code
         });
-        answer!(FindCoordinatorResponse { coordinators, node_id: -1, port: -1, error_code })
+        response!(FindCoordinatorResponse { coordinators, node_id: -1, port: -1, error_code })
     }
 }
 
 impl ErrorResponse for JoinGroupRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(JoinGroupResponse { error_code })
+        response!(JoinGroupResponse { error_code })
     }
 }
 
 impl ErrorResponse for SyncGroupRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(SyncGroupResponse { error_code })
+        response!(SyncGroupResponse { error_code })
     }
 }
 
 impl ErrorResponse for HeartbeatRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(HeartbeatResponse { error_code })
+        response!(HeartbeatResponse { error_code })
     }
 }
 
 impl ErrorResponse for LeaveGroupRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(LeaveGroupResponse { error_code })
+        response!(LeaveGroupResponse { error_code })
     }
 }
 
@@ -71,7 +69,7 @@ impl ErrorResponse for OffsetCommitRequest {
                 partition_index: it.partition_index, error_code
             })
         });
-        answer!(OffsetCommitResponse { topics })
+        response!(OffsetCommitResponse { topics })
     }
 }
 
@@ -83,7 +81,7 @@ impl ErrorResponse for OffsetDeleteRequest {
                 partition_index: it.partition_index, error_code
             })
         });
-        answer!(OffsetDeleteResponse { topics, error_code })
+        response!(OffsetDeleteResponse { topics, error_code })
     }
 }
 
@@ -98,7 +96,7 @@ impl ErrorResponse for OffsetFetchRequest {
                 partition_index: *it, error_code, committed_offset: -1, metadata: Some(Str::default())
             })
         });
-        answer!(OffsetFetchResponse { topics, groups, error_code })
+        response!(OffsetFetchResponse { topics, groups, error_code })
     }
 }
 
@@ -107,13 +105,13 @@ impl ErrorResponse for DescribeGroupsRequest {
         let groups = each!(it in self.groups => DescribedGroup {
             group_id: it.clone(), error_code
         });
-        answer!(DescribeGroupsResponse { groups })
+        response!(DescribeGroupsResponse { groups })
     }
 }
 
 impl ErrorResponse for ListGroupsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(ListGroupsResponse { error_code })
+        response!(ListGroupsResponse { error_code })
     }
 }
 
@@ -122,6 +120,6 @@ impl ErrorResponse for DeleteGroupsRequest {
         let results = each!(it in self.groups_names => DeletableGroupResult {
             group_id: it.clone(), error_code
         });
-        answer!(DeleteGroupsResponse { results })
+        response!(DeleteGroupsResponse { results })
     }
 }

@@ -41,7 +41,7 @@ impl ErrorResponse for ProduceRequest {
                 index: it.index, error_code
             })
         });
-        answer!(ProduceResponse { responses })
+        response!(ProduceResponse { responses })
     }
 }
 
@@ -53,7 +53,7 @@ impl ErrorResponse for FetchRequest {
                 partition_index: it.partition, error_code
             })
         });
-        answer!(FetchResponse { responses, error_code })
+        response!(FetchResponse { responses, error_code })
     }
 }
 
@@ -62,7 +62,7 @@ impl ErrorResponse for MetadataRequest {
         let topics = each!(it in self.topics.as_deref().unwrap_or_default() => MetadataTopic {
             name: it.name.clone(), topic_id: it.topic_id, error_code
         });
-        answer!(MetadataResponse { topics, error_code })
+        response!(MetadataResponse { topics, error_code })
     }
 }
 
@@ -71,7 +71,7 @@ impl ErrorResponse for DescribeTopicPartitionsRequest {
         let topics = each!(it in self.topics => DescribeTopicPartitionsResponseTopic {
             name: Some(it.name.clone()), error_code
         });
-        answer!(DescribeTopicPartitionsResponse { topics })
+        response!(DescribeTopicPartitionsResponse { topics })
     }
 }
 
@@ -83,7 +83,7 @@ impl ErrorResponse for ListOffsetsRequest {
                 partition_index: it.partition_index, error_code
             })
         });
-        answer!(ListOffsetsResponse { topics })
+        response!(ListOffsetsResponse { topics })
     }
 }
 
@@ -95,7 +95,7 @@ impl ErrorResponse for OffsetForLeaderEpochRequest {
                 partition: it.partition, error_code
             })
         });
-        answer!(OffsetForLeaderEpochResponse { topics })
+        response!(OffsetForLeaderEpochResponse { topics })
     }
 }
 
@@ -107,7 +107,7 @@ impl ErrorResponse for DeleteRecordsRequest {
                 partition_index: it.partition_index, error_code, low_watermark: -1
             })
         });
-        answer!(DeleteRecordsResponse { topics })
+        response!(DeleteRecordsResponse { topics })
     }
 }
 
@@ -119,7 +119,7 @@ impl ErrorResponse for DescribeProducersRequest {
                 partition_index: *it, error_code
             })
         });
-        answer!(DescribeProducersResponse { topics })
+        response!(DescribeProducersResponse { topics })
     }
 }
 
@@ -128,7 +128,7 @@ impl ErrorResponse for CreateTopicsRequest {
         let topics = each!(it in self.topics => CreatableTopicResult {
             name: it.name.clone(), error_code, configs: Some(Vec::new())
         });
-        answer!(CreateTopicsResponse { topics })
+        response!(CreateTopicsResponse { topics })
     }
 }
 
@@ -137,7 +137,7 @@ impl ErrorResponse for CreatePartitionsRequest {
         let results = each!(it in self.topics => CreatePartitionsTopicResult {
             name: it.name.clone(), error_code
         });
-        answer!(CreatePartitionsResponse { results })
+        response!(CreatePartitionsResponse { results })
     }
 }
 
@@ -147,10 +147,10 @@ impl ErrorResponse for DeleteTopicsRequest {
         let responses = each!(it in topics => DeletableTopicResult {
             name: it.name.clone(), topic_id: it.topic_id, error_code
         });
-        answer!(DeleteTopicsResponse { responses })
+        response!(DeleteTopicsResponse { responses })
     }
 }
 
 fn by_name(name: &Str) -> DeleteTopicState {
-    answer!(DeleteTopicState { name: Some(name.clone()) })
+    response!(DeleteTopicState { name: Some(name.clone()) })
 }

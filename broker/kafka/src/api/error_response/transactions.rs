@@ -26,7 +26,7 @@ use super::ErrorResponse;
 
 impl ErrorResponse for InitProducerIdRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(InitProducerIdResponse { error_code, producer_epoch: -1 })
+        response!(InitProducerIdResponse { error_code, producer_epoch: -1 })
     }
 }
 
@@ -38,19 +38,19 @@ impl ErrorResponse for AddPartitionsToTxnRequest {
                 partition_index: *it, partition_error_code: error_code
             })
         });
-        answer!(AddPartitionsToTxnResponse { results_by_topic_v3_and_below: topics, error_code })
+        response!(AddPartitionsToTxnResponse { results_by_topic_v3_and_below: topics, error_code })
     }
 }
 
 impl ErrorResponse for AddOffsetsToTxnRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(AddOffsetsToTxnResponse { error_code })
+        response!(AddOffsetsToTxnResponse { error_code })
     }
 }
 
 impl ErrorResponse for EndTxnRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(EndTxnResponse { error_code })
+        response!(EndTxnResponse { error_code })
     }
 }
 
@@ -62,7 +62,7 @@ impl ErrorResponse for TxnOffsetCommitRequest {
                 partition_index: it.partition_index, error_code
             })
         });
-        answer!(TxnOffsetCommitResponse { topics })
+        response!(TxnOffsetCommitResponse { topics })
     }
 }
 
@@ -77,7 +77,7 @@ impl ErrorResponse for WriteTxnMarkersRequest {
                 })
             })
         });
-        answer!(WriteTxnMarkersResponse { markers })
+        response!(WriteTxnMarkersResponse { markers })
     }
 }
 
@@ -86,12 +86,12 @@ impl ErrorResponse for DescribeTransactionsRequest {
         let transaction_states = each!(it in self.transactional_ids => TransactionDescription {
             transactional_id: it.clone(), error_code
         });
-        answer!(DescribeTransactionsResponse { transaction_states })
+        response!(DescribeTransactionsResponse { transaction_states })
     }
 }
 
 impl ErrorResponse for ListTransactionsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        answer!(ListTransactionsResponse { error_code })
+        response!(ListTransactionsResponse { error_code })
     }
 }

@@ -12,7 +12,7 @@ use log_store::{
     RecordBatch,
     batch::{BatchError, BatchHeader, LongBatch},
 };
-use replication::{Acks, Completion, Partition, Question};
+use replication::{Acks, Completion, Partition, VerificationGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -26,7 +26,7 @@ static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 pub(super) struct Checked {
     pub(super) batch: RecordBatch,
     /// Set if the batch needed transaction verification; see `Partition::question`.
-    pub(super) verification: Option<Question>,
+    pub(super) verification: Option<VerificationGuard>,
 }
 
 /// The reason a batch was rejected.
@@ -77,7 +77,7 @@ impl Check {
 /// Validates a large batch on a blocking thread. Stops early if the result's receiver is dropped.
 pub(super) async fn check_long(
     batch: LongBatch,
-    verification: Option<Question>,
+    verification: Option<VerificationGuard>,
     mut check_result: oneshot::Sender<Result<Checked, Rejection>>,
 ) {
     let permit = tokio::select! {

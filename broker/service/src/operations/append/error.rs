@@ -2,7 +2,7 @@
 
 use alluvium_formats::time::Rfc3339;
 use alluvium_protocol::{ErrorCode, Str};
-use log_store::batch::{BatchError, RefusalReason};
+use log_store::batch::{BatchError, RejectionReason};
 
 use crate::error::{HasErrorCode, ServiceError};
 
@@ -30,7 +30,7 @@ impl AppendError {
 
 impl From<BatchError> for AppendError {
     fn from(error: BatchError) -> Self {
-        let BatchError::Refused(records) = &error else { return Self::new(error.code(), error.to_string()) };
+        let BatchError::Rejected(records) = &error else { return Self::new(error.code(), error.to_string()) };
         let records: Vec<_> =
             records.iter().map(|it| (it.index, Str::from(format_reason(it.reason)))).collect();
         let (index, reason) = &records[0];
@@ -46,9 +46,9 @@ impl From<AppendError> for ServiceError {
 }
 
 /// Formats the reason for rejecting a record, showing timestamps as dates.
-fn format_reason(reason: RefusalReason) -> String {
+fn format_reason(reason: RejectionReason) -> String {
     match reason {
-        RefusalReason::Timestamp { timestamp, earliest, latest } => {
+        RejectionReason::Timestamp { timestamp, earliest, latest } => {
             let (side, limit, setting) =
                 if timestamp > latest { ("ahead", latest, "after") } else { ("back", earliest, "before") };
             format!(

@@ -124,7 +124,7 @@ impl PendingAppend {
                 Some(Err(Rejection::Batch(error))) => error.into(),
                 Some(Err(Rejection::Transaction(code, header))) => {
                     if matches!(code, ErrorCode::NotEnoughReplicas | ErrorCode::ConcurrentTransactions) {
-                        check.partition.note_refusal(&header);
+                        check.partition.note_rejection(&header);
                     }
                     AppendError::from_static(code, "the partition is not part of the producer's transaction")
                 }
@@ -159,7 +159,7 @@ impl PendingAppend {
             let error = match quorum_partition {
                 _ if has_timed_out => timed_out(),
                 // A former leader with a stalled disk would never receive the result of the append.
-                Some(partition) if partition.is_led_elsewhere() => AppendError::from_static(
+                Some(partition) if partition.has_remote_leader() => AppendError::from_static(
                     ErrorCode::NotLeaderOrFollower,
                     "this broker no longer leads the partition",
                 ),

@@ -10,7 +10,7 @@ use alluvium_protocol::ErrorCode;
 use aws_lc_rs::digest::{self, SHA256};
 use bytes::Buf;
 use futures_util::future::join_all;
-use log_store::producer_state::{FIRST_SINGLE_USE, REMEMBERED_BATCHES};
+use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
 use super::{authorize_append, quota::charge, validation::validate_record};
@@ -55,9 +55,9 @@ pub async fn append(
         .values()
         .map(|positions| pack(positions.iter().map(|at| &records[*at]), max_bytes, producer, now_ms))
         .collect();
-    if producer.is_some() && batches.iter().any(|batches| batches.len() > REMEMBERED_BATCHES) {
+    if producer.is_some() && batches.iter().any(|batches| batches.len() > RECENT_BATCHES) {
         let reason = format!(
-            "with an idempotency key, a request is limited to {REMEMBERED_BATCHES} times max.message.bytes per partition"
+            "with an idempotency key, a request is limited to {RECENT_BATCHES} times max.message.bytes per partition"
         );
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }

@@ -195,7 +195,7 @@ impl<'a> Submission<'a> {
         };
         if let Err(error) = self.check_writable(topic, &partition, acks) {
             if let Ok(header) = BatchHeader::parse(&records) {
-                partition.note_refusal(&header);
+                partition.note_rejection(&header);
             }
             return Err(error);
         }
@@ -205,10 +205,10 @@ impl<'a> Submission<'a> {
             return reject(ErrorCode::MessageTooLarge, message);
         }
         let header = batch.header();
-        if !partition.is_led_elsewhere()
+        if !partition.has_remote_leader()
             && !producer_memory::admits(self.broker, self.context, &partition, header.producer_id)
         {
-            partition.note_refusal(&header);
+            partition.note_rejection(&header);
             return reject(ErrorCode::KafkaStorageError, producer_memory::EXHAUSTED);
         }
         Ok((partition, batch))
@@ -229,7 +229,7 @@ impl<'a> Submission<'a> {
             // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
             let message = "this broker has lost contact with a majority of the partition's replicas";
             reject(ErrorCode::NotLeaderOrFollower, message)
-        } else if node.followers_are_full(partition) && !partition.is_led_elsewhere() {
+        } else if node.followers_are_full(partition) && !partition.has_remote_leader() {
             reject(
                 ErrorCode::KafkaStorageError,
                 "the disks of the partition's other replicas are nearly full",
@@ -252,7 +252,7 @@ impl<'a> Submission<'a> {
         let header = batch.header();
         let producer = (header.producer_id, header.producer_epoch);
         if header.is_transactional()
-            && let Some(verification) = partition.question(producer.0, producer.1)
+            && let Some(verification) = partition.start_verification(producer.0, producer.1)
         {
             let (sender, check_result) = oneshot::channel();
             self.unverified.push(UnverifiedBatch {
@@ -288,7 +288,7 @@ pub(super) fn min_isr_error(topic: &Topic, partition: &Partition) -> Option<Stri
     let replicas =
         topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
     let factor = replicas.max(topic.info.former_factor(partition.index()));
-    if factor == 1 || partition.is_led_elsewhere() {
+    if factor == 1 || partition.has_remote_leader() {
         return None;
     }
     let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);

@@ -7,7 +7,7 @@ use std::{collections::HashMap, sync::Arc};
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::transactions::{Partitions, Producer};
 use log_store::batch::Validated;
-use replication::Question;
+use replication::VerificationGuard;
 use tokio::sync::oneshot;
 
 use super::checks::{Checked, Rejection, check_long};
@@ -33,7 +33,7 @@ pub(super) struct UnverifiedBatch {
     pub(super) partition: i32,
     pub(super) producer: Producer,
     pub(super) batch: Validated,
-    pub(super) verification: Question,
+    pub(super) verification: VerificationGuard,
     pub(super) check_result: oneshot::Sender<Result<Checked, Rejection>>,
 }
 

@@ -2,7 +2,7 @@
 
 use alluvium_formats::{records::json::ProducedRecord, time::Rfc3339};
 use alluvium_protocol::ErrorCode;
-use log_store::batch::{self, BatchBuilder, BatchError, ProduceRules, RefusalReason};
+use log_store::batch::{ProduceRules, RejectionReason};
 
 use crate::{error::ServiceError, partitions::Topic, queues::reading::parse_delivery_header};
 
@@ -24,12 +24,12 @@ pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> R
     })
 }
 
-fn error_for(reason: RefusalReason) -> ServiceError {
+fn error_for(reason: RejectionReason) -> ServiceError {
     match reason {
-        RefusalReason::NullKey => {
+        RejectionReason::NullKey => {
             ServiceError::new(ErrorCode::InvalidRecord, "a compacted topic needs a key")
         }
-        RefusalReason::Timestamp { timestamp, latest, .. } => {
+        RejectionReason::Timestamp { timestamp, latest, .. } => {
             let (side, setting) = if timestamp > latest { ("ahead", "after") } else { ("back", "before") };
             let message = format!(
                 "timestamp {} is further {side} than message.timestamp.{setting}.max.ms allows",
@@ -37,6 +37,6 @@ fn error_for(reason: RefusalReason) -> ServiceError {
             );
             ServiceError::new(ErrorCode::InvalidTimestamp, message)
         }
-        RefusalReason::LogAppendTime => ServiceError::new(ErrorCode::InvalidTimestamp, reason.to_string()),
+        RejectionReason::LogAppendTime => ServiceError::new(ErrorCode::InvalidTimestamp, reason.to_string()),
     }
 }

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
-use replication::{Loss, NotElected, NotMoved, UncleanElection, metadata::access::acl::Operation, metadata::TopicInfo};
+use replication::{
+    Loss, NotElected, NotMoved, UncleanElection,
+    metadata::{TopicInfo, access::acl::Operation},
+};
 
 use super::{ByTopic, remote};
 use crate::{
@@ -43,7 +46,7 @@ pub async fn elect_leaders(
     let is_preview = kind == ElectionType::UncleanPreview;
     if kind != ElectionType::Preferred
         && !context.is_forwarded
-        && broker.node.deciding().await.is_none()
+        && broker.node.controller_guard().await.is_none()
         && let Some(results) = remote::elect_unclean(broker, topics.clone(), is_preview, timeout).await
     {
         return results;
@@ -99,7 +102,7 @@ async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partiti
     };
     match broker.node.move_leader(topic, partition, *preferred).await {
         Ok(()) => Ok(None),
-        Err(NotMoved::LeadsAlready) => {
+        Err(NotMoved::AlreadyLeader) => {
             failed(ErrorCode::ElectionNotNeeded, "the preferred replica is already the leader")
         }
         Err(NotMoved::CannotLead) => {

@@ -1,7 +1,7 @@
 //! Updates feature levels (KIP-584, KIP-1022).
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::{metadata::access::acl::Operation, metadata::features::FeatureChange};
+use replication::metadata::{access::acl::Operation, features::FeatureChange};
 
 use super::remote;
 use crate::{

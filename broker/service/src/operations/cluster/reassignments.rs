@@ -2,9 +2,8 @@
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
-    metadata::access::acl::Operation,
-    metadata::{MetadataError, TopicInfo},
     cluster::placement::{Move, Pinning},
+    metadata::{MetadataError, TopicInfo, access::acl::Operation},
 };
 
 use super::{ByTopic, remote};

@@ -17,7 +17,7 @@ use alluvium_protocol::{
         update_features::{self, UpdateFeaturesRequest, UpdateFeaturesResponse},
     },
 };
-use replication::{Loss, UncleanElection, metadata::METADATA_TOPIC, cluster::placement::Pinning};
+use replication::{Loss, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
 
 use super::{
     ByTopic, ElectionResult, FeatureUpdate, QuorumDescription, QuorumMember, Reassignment,

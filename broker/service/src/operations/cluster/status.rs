@@ -9,7 +9,10 @@ use log_store::{
     disk::RealDisk,
     recovery::{self, UNCLAIMED},
 };
-use replication::{Assessment, Event, metadata::features::FeatureLevels, metadata::TopicInfo};
+use replication::{
+    Assessment, Event,
+    metadata::{TopicInfo, features::FeatureLevels},
+};
 
 pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
 use crate::{
@@ -66,7 +69,7 @@ pub async fn health_checks(broker: &Broker) -> Vec<HealthCheck> {
     checks.extend(unclaimed(broker));
     let mut failed: Vec<_> =
         health::checks(&assessment, |_| true).iter().filter_map(Check::failure).collect();
-    if broker.node.is_out_of_touch() {
+    if broker.node.has_stale_view() {
         failed.push("this broker is cut off from the others, and its metadata may be stale".to_owned());
     }
     checks.extend((!failed.is_empty()).then(|| check("cluster", false, &failed.join("; "))));
@@ -107,7 +110,7 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
         .iter()
         .filter_map(|(topic, index, partition)| {
             let reason = match partition.offsets() {
-                Err(_) if partition.is_led_elsewhere() => match broker.node.leader(topic, *index) {
+                Err(_) if partition.has_remote_leader() => match broker.node.leader(topic, *index) {
                     Some(_) => partition.damage()?,
                     None => "no replica leads".to_owned(),
                 },
@@ -163,6 +166,6 @@ pub fn has_withdrawn(broker: &Broker) -> bool {
 }
 
 /// Whether this node's view of the cluster may be stale, so that clients should look up leaders on another one.
-pub fn is_out_of_touch(broker: &Broker) -> bool {
-    broker.node.is_out_of_touch()
+pub fn has_stale_view(broker: &Broker) -> bool {
+    broker.node.has_stale_view()
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
-    metadata::{Configs, MetadataImage},
     cluster::placement::NODE_SETTINGS,
+    metadata::{Configs, MetadataImage},
 };
 
 use super::{BROKER, GROUP, ResourceKind, TOPIC};
@@ -97,7 +97,7 @@ pub(super) async fn update(
 ///
 /// # Errors
 /// The broker cannot be decommissioned.
-pub async fn set_node_state(
+pub(crate) async fn set_node_state(
     broker: &Arc<Broker>,
     node: i32,
     state: &'static str,

@@ -11,12 +11,12 @@ use consumer_groups::{
     assigned::{Description, Kind},
     request::{GroupDescription, ListGroups, ListedGroup},
 };
-use replication::{
-    metadata::access::acl::{
+use replication::metadata::{
+    MetadataImage,
+    access::acl::{
         Operation::{Delete, Describe},
         ResourceType::Group,
     },
-    metadata::MetadataImage,
 };
 use uuid::Uuid;
 

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::assigned::{Assignor, Beat, COMES_BACK, Kind, MemberHeartbeat};
+use consumer_groups::assigned::{
+    Assignor, Kind, MemberHeartbeat, MemberHeartbeatResponse, STATIC_LEAVE_EPOCH,
+};
 use regex::Regex;
 use replication::metadata::features::{GROUPS, QUEUES};
 use uuid::Uuid;
@@ -61,7 +63,7 @@ pub async fn member_heartbeat(
     context: &Context,
     kind: Kind,
     update: MemberUpdate,
-) -> Result<Beat, OperationError> {
+) -> Result<MemberHeartbeatResponse, OperationError> {
     let access = AccessCheck::new(broker, context);
     access.joins(&update.group_id).map_err(Denied)?;
     update.topics.iter().flatten().try_for_each(|name| access.describes(name)).map_err(Denied)?;
@@ -73,7 +75,7 @@ async fn apply(
     context: &Context,
     kind: Kind,
     update: MemberUpdate,
-) -> Result<Beat, ServiceError> {
+) -> Result<MemberHeartbeatResponse, ServiceError> {
     validate(kind, &update)?;
     let assignor = update.assignor.as_deref().map(assignor).transpose()?;
     let (group, member) = (&*update.group_id, &*update.member_id);
@@ -138,8 +140,8 @@ fn validate(kind: Kind, update: &MemberUpdate) -> Result<(), ServiceError> {
         _ if ids.into_iter().flatten().any(|id| id.trim().is_empty()) => {
             "the group ID, member ID and instance ID must not be empty"
         }
-        (Kind::Consumer, COMES_BACK) if update.instance_id.is_some() => return Ok(()),
-        (_, ..=COMES_BACK) => "invalid member epoch: use -1 to leave; only static members may use -2",
+        (Kind::Consumer, STATIC_LEAVE_EPOCH) if update.instance_id.is_some() => return Ok(()),
+        (_, ..=STATIC_LEAVE_EPOCH) => "invalid member epoch: use -1 to leave; only static members may use -2",
         (Kind::Share, 0) if names.as_ref().is_none_or(Vec::is_empty) => {
             "a joining member must list its subscribed topics"
         }

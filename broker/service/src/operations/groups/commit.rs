@@ -7,12 +7,12 @@ use consumer_groups::{
     GroupError, Request, Response,
     request::{OffsetCommit, OffsetDelete, PartitionCommit},
 };
-use replication::{
-    metadata::access::acl::{
+use replication::metadata::{
+    TopicInfo,
+    access::acl::{
         Operation::{Delete, Read},
         ResourceType::{Group, Topic},
     },
-    metadata::TopicInfo,
 };
 
 use super::{
@@ -36,7 +36,7 @@ pub struct Commit {
     /// The generation or member epoch; -1 from a client that is not a member.
     pub generation: i32,
     /// Whether the client supports the errors of KIP-848.
-    pub knows_group_not_found: bool,
+    pub supports_group_not_found: bool,
     /// Overrides the broker's offset retention.
     pub retention_ms: Option<i64>,
     pub topics: ByTopic<PartitionOffset>,
@@ -75,7 +75,7 @@ pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) 
         member_id: Arc::from(&*commit.member_id),
         instance_id: commit.instance_id.as_deref().map(Arc::from),
         generation: commit.generation,
-        knows_group_not_found: commit.knows_group_not_found,
+        supports_group_not_found: commit.supports_group_not_found,
         retention_ms: commit.retention_ms,
         offsets,
     });

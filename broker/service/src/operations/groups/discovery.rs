@@ -2,12 +2,12 @@
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::partition_for;
-use replication::{
-    metadata::access::acl::{
+use replication::metadata::{
+    MetadataImage,
+    access::acl::{
         Operation::Describe,
         ResourceType::{Group, TransactionalId},
     },
-    metadata::MetadataImage,
 };
 
 use super::{

@@ -99,14 +99,15 @@ async fn fetch_group(broker: &Broker, query: OffsetQuery, options: FetchOptions)
 async fn read(
     broker: &Broker,
     query: &OffsetQuery,
-    names_unstable: bool,
+    report_unstable: bool,
 ) -> Result<ByTopic<(PartitionOffset, ErrorCode)>, GroupError> {
     let group_id = &*query.group_id;
     let topics = query
         .topics
         .as_ref()
         .map(|topics| topics.iter().map(|(name, indexes)| (Arc::from(&**name), indexes.clone())).collect());
-    let request = Request::OffsetFetch(OffsetFetch { group_id: Arc::from(group_id), topics, names_unstable });
+    let request =
+        Request::OffsetFetch(OffsetFetch { group_id: Arc::from(group_id), topics, report_unstable });
     let (mut stored, unstable) = match broker.groups.submit(broker, group_id, request).await? {
         Response::OffsetFetch(stored, unstable) => (stored, unstable),
         other => unreachable!("unexpected response to OffsetFetch: {other:?}"),

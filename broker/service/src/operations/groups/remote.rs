@@ -18,7 +18,7 @@ use alluvium_protocol::{
     },
 };
 use consumer_groups::{
-    assigned::{Beat, Kind},
+    assigned::{Kind, MemberHeartbeatResponse},
     share::queue::Counts,
 };
 
@@ -75,7 +75,7 @@ pub(super) async fn consumer_heartbeat(
     caller: &Caller,
     node: i32,
     update: &MemberUpdate,
-) -> Result<Beat, ServiceError> {
+) -> Result<MemberHeartbeatResponse, ServiceError> {
     let update = update.clone();
     let topic = |(topic_id, partitions)| TopicPartitions { topic_id, partitions };
     let request = ConsumerGroupHeartbeatRequest {
@@ -94,7 +94,11 @@ pub(super) async fn consumer_heartbeat(
     ServiceError::check(response.error_code, response.error_message.as_deref())?;
     let assignment =
         response.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
-    Ok(Beat { epoch: response.member_epoch, interval_ms: response.heartbeat_interval_ms, assignment })
+    Ok(MemberHeartbeatResponse {
+        epoch: response.member_epoch,
+        interval_ms: response.heartbeat_interval_ms,
+        assignment,
+    })
 }
 
 pub(super) async fn committed(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{
-    assigned::{Beat, Kind},
+    assigned::{Kind, MemberHeartbeatResponse},
     request::ListGroups,
 };
 
@@ -122,7 +122,10 @@ pub async fn delete(caller: &Caller, group: &str) -> Result<(), ServiceError> {
 }
 
 /// Sends the heartbeat of a member of a KIP-848 consumer group.
-pub async fn consumer_heartbeat(caller: &Caller, update: &MemberUpdate) -> Result<Beat, ServiceError> {
+pub async fn consumer_heartbeat(
+    caller: &Caller,
+    update: &MemberUpdate,
+) -> Result<MemberHeartbeatResponse, ServiceError> {
     let mut copy = update.clone();
     let optional = [&mut copy.instance_id, &mut copy.rack, &mut copy.pattern].into_iter().flatten();
     let required = [&mut copy.group_id, &mut copy.member_id];
@@ -191,7 +194,7 @@ pub async fn commit(
         member_id,
         instance_id: None,
         generation,
-        knows_group_not_found: true,
+        supports_group_not_found: true,
         retention_ms: None,
         topics: vec![(topic.into(), partitions.collect())],
     };

@@ -7,12 +7,12 @@ use std::{
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::assigned::Kind;
-use replication::{
-    metadata::access::acl::{
+use replication::metadata::{
+    access::acl::{
         Operation::{Delete, Describe, Read},
         ResourceType::{Group, Topic},
     },
-    metadata::features::QUEUES,
+    features::QUEUES,
 };
 use uuid::Uuid;
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     assigned::PartitionId,
-    share::queue::{Verdict, receipts::Settlement},
+    share::queue::{AckType, receipts::Settlement},
 };
 use futures_util::future::join_all;
 
@@ -115,7 +115,7 @@ pub(super) async fn acknowledge_partition(
     };
     match settle.send_to(&caller.broker, leader).await {
         Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
-            let verdict = settlement.verdict.unwrap_or(Verdict::Release);
+            let verdict = settlement.verdict.unwrap_or(AckType::Release);
             let verdicts = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
             Call::Acknowledge { reader, partition, verdicts }
                 .send_to(&caller.broker, leader)

@@ -1,16 +1,15 @@
 //! Acquires records from all leaders of a topic, without a share session.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use alluvium_formats::records::{
     bounded::{MAX_RECORD_BYTES, pick},
     json::ConsumedRecord,
 };
-use alluvium_protocol::ErrorCode;
-use consumer_groups::share::queue::{Room, Verdict, receipts::Settlement};
+use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
 use futures_util::{FutureExt, future::select_all};
 use replication::metadata::access::Quota;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::{
@@ -18,10 +17,8 @@ use super::{
     sessionless::{authorize, report_consumer},
 };
 use crate::{
-    access::{AccessCheck, quotas::TokenBucket},
     budget::{Share, exhausted},
     caller::{Caller, RetryBackoff, by_leader},
-    clock::entropy,
     error::ServiceError,
     operations::{append::quota, read::rotate_randomly, topics},
     partitions::Topic,
@@ -86,7 +83,7 @@ pub async fn receive(
                 Err(_) if !records.is_empty() => break,
                 Err(error) => return Err(error),
             };
-            let room = Room {
+            let room = FetchLimit {
                 records: limit - records.len(),
                 bytes,
                 whole_batches: false,
@@ -176,9 +173,9 @@ async fn deliveries(
         format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
     for (offsets, verdict, reason) in [
         // Offsets still in `counts` were removed by compaction, so accept them.
-        (counts.into_keys().collect(), Some(Verdict::Accept), None),
+        (counts.into_keys().collect(), Some(AckType::Accept), None),
         (rest.into_keys().collect(), None, None),
-        (picked.too_large, Some(Verdict::Release), Some(too_large)),
+        (picked.too_large, Some(AckType::Release), Some(too_large)),
     ] {
         if !offsets.is_empty() {
             // If this fails, the records are redelivered when their locks expire.

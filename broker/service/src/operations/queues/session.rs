@@ -7,9 +7,9 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::{assigned::PartitionId, share::queue::Room};
+use consumer_groups::{assigned::PartitionId, share::queue::FetchLimit};
 use futures_util::future::join_all;
-use replication::{metadata::access::Quota, metadata::features::QUEUES};
+use replication::metadata::{access::Quota, features::QUEUES};
 use uuid::Uuid;
 
 use crate::{
@@ -210,7 +210,7 @@ async fn acquire(
         access.joins(&member.group)?;
         remove_denied(&access, &mut partitions);
     }
-    let room = Room {
+    let room = FetchLimit {
         records: limits.max_records as usize,
         bytes: limits.max_bytes as usize,
         whole_batches: limits.whole_batches,

@@ -321,7 +321,7 @@ impl Read {
         would_wait: &mut bool,
     ) -> Result<(FetchedPartition, bool), ErrorCode> {
         let wanted = &self.wanted;
-        let follows = reads.has_rack && partition.is_led_elsewhere();
+        let follows = reads.has_rack && partition.has_remote_leader();
         let offsets = if follows { partition.follower_offsets() } else { partition.offsets() };
         let offsets = offsets.map_err(|error| error.code())?;
         check_epoch(wanted.current_leader_epoch, offsets.epoch)?;

@@ -72,8 +72,8 @@ pub async fn alter_credentials(
     upsertions: &[CredentialUpsertion],
 ) -> Result<UserResults<()>, ErrorCode> {
     AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
-    deletions.iter().for_each(|it| audit::asked(context, "delete a password", &it.name));
-    upsertions.iter().for_each(|it| audit::asked(context, "set a password", &it.name));
+    deletions.iter().for_each(|it| audit::requested(context, "delete a password", &it.name));
+    upsertions.iter().for_each(|it| audit::requested(context, "set a password", &it.name));
     let local = async { Ok(commit(broker, by_user(deletions, upsertions)).await) };
     remote::alter_credentials(broker, context, deletions, upsertions, local).await
 }

@@ -83,7 +83,7 @@ pub async fn alter_quotas(
             .changes
             .iter()
             .map(|it| if it.remove { format!("{}=", it.key) } else { format!("{}={}", it.key, it.value) });
-        audit::asked(context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
+        audit::requested(context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
     }
     let local = async { Ok(commit(broker, entries, validate_only).await) };
     remote::alter_quotas(broker, context, entries, validate_only, local).await

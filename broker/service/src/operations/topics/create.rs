@@ -7,9 +7,9 @@ use std::{
 
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::normalized;
-use replication::{
-    metadata::access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
-    metadata::{MetadataError, NewTopic},
+use replication::metadata::{
+    MetadataError, NewTopic,
+    access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
 };
 use uuid::Uuid;
 
@@ -25,7 +25,7 @@ use crate::{
     error::ServiceError,
     operations::configs::{Source, topic_entries},
     routing::on_controller,
-    topics::{self, MOST_PARTITIONS},
+    topics::{self, MAX_PARTITIONS},
 };
 
 pub struct TopicSpec {
@@ -107,10 +107,10 @@ async fn create_locally(
         let checked = match counts.remove(&topic.name) {
             // A topic listed twice gets only one result.
             None => continue,
-            Some(_) if total > MOST_PARTITIONS => Err(ServiceError::new(
+            Some(_) if total > MAX_PARTITIONS => Err(ServiceError::new(
                 ErrorCode::PolicyViolation,
                 format!(
-                    "{total} partitions in one request exceed the maximum of {MOST_PARTITIONS}; split the request"
+                    "{total} partitions in one request exceed the maximum of {MAX_PARTITIONS}; split the request"
                 ),
             )),
             Some(2..) => Err(ServiceError::invalid("duplicate topic in the request")),

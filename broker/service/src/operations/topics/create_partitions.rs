@@ -3,9 +3,9 @@
 use std::{collections::HashSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::{
-    metadata::access::acl::{Operation::Alter, ResourceType::Topic},
-    metadata::TopicInfo,
+use replication::metadata::{
+    TopicInfo,
+    access::acl::{Operation::Alter, ResourceType::Topic},
 };
 use tokio::time::Instant;
 
@@ -19,7 +19,7 @@ use crate::{
     broker::{Broker, Context},
     error::ServiceError,
     routing::on_controller,
-    topics::{self, MOST_PARTITIONS},
+    topics::{self, MAX_PARTITIONS},
 };
 
 pub struct NewPartitions {
@@ -129,15 +129,15 @@ fn assign_replicas(
         );
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
-    if total - current > MOST_PARTITIONS as usize {
+    if total - current > MAX_PARTITIONS as usize {
         let reason =
-            format!("cannot add {} partitions at once; the maximum is {MOST_PARTITIONS}", total - current);
+            format!("cannot add {} partitions at once; the maximum is {MAX_PARTITIONS}", total - current);
         return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
     }
     let factor = info.partitions.first().map_or(1, Vec::len);
     match &topic.assignments {
         Some(assignments) => {
-            manual_assignment(assignments, total - current, factor, &broker.node.metadata().takers())
+            manual_assignment(assignments, total - current, factor, &broker.node.metadata().eligible_nodes())
         }
         None => {
             // Compute the placement of all partitions, so that the new ones continue the round-robin order of the

@@ -3,12 +3,12 @@
 use std::{collections::HashMap, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::{
-    metadata::access::acl::{
+use replication::metadata::{
+    MetadataImage, TopicInfo,
+    access::acl::{
         Operation::{Delete, Describe},
         ResourceType::Topic,
     },
-    metadata::{MetadataImage, TopicInfo},
 };
 use tokio::time::Instant;
 

@@ -59,7 +59,7 @@ async fn delete(
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = match broker.partitions.partition(topic, index) {
         Lookup::Here(partition) => partition,
-        Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
+        Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
     if topic.is_internal() {

@@ -3,10 +3,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::{
-    metadata::access::acl::ResourceType,
-    metadata::{MetadataImage, TopicInfo},
-};
+use replication::metadata::{MetadataImage, TopicInfo, access::acl::ResourceType};
 use tokio::time::Instant;
 use uuid::Uuid;
 

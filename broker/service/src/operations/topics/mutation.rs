@@ -8,7 +8,7 @@ use replication::metadata::access::Quota;
 use super::Results;
 use crate::{
     access::{AccessCheck, quotas::TokenBucket},
-    topics::MOST_PARTITIONS,
+    topics::MAX_PARTITIONS,
 };
 
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(super) fn charge(
     partitions: Option<i64>,
     strict: bool,
 ) -> Result<(), ErrorCode> {
-    if let Some(partitions @ 1..=MOST_PARTITIONS) = partitions
+    if let Some(partitions @ 1..=MAX_PARTITIONS) = partitions
         && let Some(bucket) = TokenBucket::of(access.broker, access.context, Quota::Mutation)
     {
         if strict && bucket.take(0.0) > Duration::ZERO {

@@ -161,7 +161,7 @@ fn producers(
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = match broker.partitions.partition(topic, index) {
         Lookup::Here(partition) => partition,
-        Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
+        Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
     // Followers serve this request too.

@@ -123,7 +123,7 @@ async fn store(
         member_id: Arc::from(commit.member_id),
         instance_id: commit.instance_id.map(Arc::from),
         generation: commit.generation,
-        knows_group_not_found: false,
+        supports_group_not_found: false,
         retention_ms: None,
         offsets,
     };
