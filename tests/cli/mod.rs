@@ -15,6 +15,7 @@ mod operations;
 mod outputs;
 mod produce;
 mod readme;
+mod reference;
 mod topics;
 
 use std::{

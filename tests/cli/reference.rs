@@ -1,0 +1,117 @@
+//! Checks that the command and metrics references list exactly the names that the binary has.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use super::{Broker, run_ok};
+use crate::support::broker::http_get;
+
+const COMMANDS: &str = include_str!("../../broker/CLI.md");
+const MONITORING: &str = include_str!("../../deploy/MONITORING.md");
+
+type Names = BTreeSet<String>;
+
+#[test]
+fn every_command_and_flag_is_documented() {
+    let global = help_flags(&run_ok("--help").stdout);
+    let documented = table_rows(COMMANDS, "Global flags").iter().flat_map(|row| long_flags(row[0])).collect();
+    assert_same(&documented, &global);
+
+    let mut documented = Names::new();
+    for row in table_rows(COMMANDS, "Commands") {
+        // Arguments are in upper case or in brackets.
+        let is_name = |word: &&str| word.starts_with(char::is_lowercase);
+        let command = row[0].trim_matches('`').split(' ').take_while(is_name).collect::<Vec<_>>().join(" ");
+        documented.extend(long_flags(row[2]).iter().map(|flag| format!("{command} {flag}")));
+        documented.insert(command);
+    }
+    assert_same(&documented, &commands_and_flags("", &global));
+}
+
+#[test]
+fn every_exit_code_is_documented() {
+    let help = run_ok("--help").stdout;
+    let (_, rest) = help.split_once("Exit codes:").expect("the exit codes");
+    let (sentence, _) = rest.split_once('.').expect("a full stop");
+    let codes = sentence.split_whitespace().filter(|word| word.parse::<u8>().is_ok());
+    assert_same(&first_column(COMMANDS, "Exit codes"), &codes.map(str::to_owned).collect());
+}
+
+/// A scrape lacks the metrics that have no samples yet, and the source lacks those of the `prometheus` crate, so this
+/// test combines both.
+#[test]
+fn every_metric_is_documented() {
+    let broker = Broker::ephemeral();
+    let scrape = http_get(&broker.admin, "/metrics");
+    let scraped = scrape.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
+    let mut metrics: Names = scraped.map(str::to_owned).collect();
+
+    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("service/src/metrics");
+    let submodules = fs::read_dir(&module).expect("the module").map(|entry| entry.expect("an entry").path());
+    for file in submodules.chain([module.with_extension("rs")]) {
+        let source = fs::read_to_string(file).expect("a source file");
+        metrics.extend(source.split('"').filter(|text| is_metric_name(text)).map(str::to_owned));
+    }
+    assert_same(&first_column(MONITORING, "Metrics"), &metrics);
+}
+
+fn is_metric_name(text: &str) -> bool {
+    (text.starts_with("alluvium_") || text.starts_with("kafka_"))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+}
+
+/// The runnable commands at or below `command`, and their own flags: `topic list`, `topic list --internal`, ...
+fn commands_and_flags(command: &str, global: &Names) -> Names {
+    let help = run_ok(&format!("{command} --help")).stdout;
+    let mut names: Names =
+        help_flags(&help).difference(global).map(|flag| format!("{command} {flag}")).collect();
+    let Some((_, list)) = help.split_once("\nCommands:\n") else {
+        names.insert(command.to_owned());
+        return names;
+    };
+    for line in list.lines().take_while(|line| !line.is_empty()).filter(|line| indent(line) == 2) {
+        let name = line.split_whitespace().next().expect("a subcommand");
+        if name != "help" {
+            names.extend(commands_and_flags(format!("{command} {name}").trim_start(), global));
+        }
+    }
+    names
+}
+
+/// The long flags that a help text defines. Descriptions, which may mention other flags, are indented further.
+fn help_flags(help: &str) -> Names {
+    help.lines()
+        .filter(|line| matches!(indent(line), 2 | 6) && line.trim_start().starts_with('-'))
+        .flat_map(long_flags)
+        .collect()
+}
+
+fn indent(line: &str) -> usize {
+    line.len() - line.trim_start().len()
+}
+
+fn long_flags(text: &str) -> Names {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
+    words.filter(|word| word.starts_with("--")).map(str::to_owned).collect()
+}
+
+/// The body rows of all tables under a second-level heading, split into cells.
+fn table_rows<'a>(page: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
+    let section = page.split("\n## ").find(|section| section.lines().next() == Some(heading)).expect(heading);
+    let tables = section.split("\n\n").filter(|block| block.starts_with('|'));
+    let rows = tables.flat_map(|table| table.lines().skip(2));
+    rows.map(|row| row.split('|').skip(1).map(str::trim).collect()).collect()
+}
+
+fn first_column(page: &str, heading: &str) -> Names {
+    table_rows(page, heading).iter().map(|row| row[0].trim_matches('`').to_owned()).collect()
+}
+
+#[track_caller]
+fn assert_same(documented: &Names, actual: &Names) {
+    let missing: Vec<_> = actual.difference(documented).collect();
+    let stale: Vec<_> = documented.difference(actual).collect();
+    assert!(
+        missing.is_empty() && stale.is_empty(),
+        "not documented: {missing:?}; not in the binary: {stale:?}"
+    );
+}
