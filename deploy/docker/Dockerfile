@@ -9,7 +9,7 @@ COPY --from=build /source/target/dist/alluvium /usr/bin/alluvium
 COPY --from=build --chown=65532:65532 /data /data
 USER 65532
 VOLUME /data
-# clients, other nodes, health and metrics
+# Kafka clients, the peer port, the admin port (health and metrics)
 EXPOSE 9092 9093 9644
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/bin/alluvium", "api", "versions"]
 ENTRYPOINT ["/usr/bin/alluvium"]

@@ -1,6 +1,6 @@
-# Three nodes, a Prometheus that watches them, and a Grafana that shows it at http://localhost:3000:
+# Three nodes with Prometheus, and a Grafana dashboard at http://localhost:3000:
 # docker compose -f deploy/docker/compose.yaml up
-# Clients on this machine begin at localhost:19091, 19092 or 19093, those in other containers at node1:9092.
+# Bootstrap servers: localhost:19091, 19092 or 19093 from the host, and node1:9092 from other containers.
 x-node: &node
   image: alluvium
   pull_policy: never
@@ -10,7 +10,7 @@ x-node: &node
 services:
   node1:
     <<: *node
-    # in one service only: three builds of one tag at once can fail
+    # Only one service builds the image, because concurrent builds of the same tag can fail.
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
@@ -52,7 +52,7 @@ services:
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/overview.json
-    # for this machine alone: anybody knows the password that Grafana begins with
+    # Loopback only, because Grafana starts with a well-known default password.
     ports: ["127.0.0.1:3000:3000"]
     volumes: ["../grafana:/etc/grafana/provisioning:ro"]
 

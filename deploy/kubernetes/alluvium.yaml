@@ -1,6 +1,6 @@
 ---
 # Source: alluvium/templates/policies.yaml
-# The nodes' own port trusts whoever reaches it.
+# Restricts the peer port, which has no authentication by default.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -18,7 +18,7 @@ spec:
 
 ---
 # Source: alluvium/templates/policies.yaml
-# One node at a time may be taken away by hand.
+# Allows the voluntary eviction of one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -29,7 +29,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: alluvium}
 ---
 # Source: alluvium/templates/services.yaml
-# Where the nodes find each other, and clients each node: also before a node is ready, or none ever would be.
+# Per-pod DNS names for peers and clients. Includes unready pods, which must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -45,7 +45,7 @@ spec:
     - {name: admin, port: 9644}
 ---
 # Source: alluvium/templates/services.yaml
-# Where clients begin: alluvium:9092.
+# The bootstrap address for clients: alluvium:9092.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,7 +66,7 @@ metadata:
 spec:
   serviceName: alluvium-nodes
   replicas: 3
-  # no node of a new cluster is ready before all are there
+  # In a new cluster, no node is ready until all have started.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: alluvium}
@@ -120,9 +120,9 @@ spec:
             - {name: kafka, containerPort: 9092}
             - {name: peers, containerPort: 9093}
             - {name: admin, containerPort: 9644}
-          # the first asks nothing of recovery or of other nodes: a probe must not end a node that is recovering
+          # Liveness does not depend on recovery or on other nodes, so that a recovering node is not killed.
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
-          # a rolling restart goes on only when this node's copies are in sync again
+          # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources:
             requests:

@@ -78,7 +78,7 @@ tests:
         exp_alerts:
           - exp_labels: {node: "2", severity: "ticket"}
             exp_annotations:
-              summary: "node 2 lacks 2GiB"
+              summary: "node 2 lags by 2GiB"
               runbook: RUNBOOKS.md#alluviumbehind
   - interval: 1m
     input_series:
@@ -89,7 +89,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a", severity: "page"}
             exp_annotations:
-              summary: "a may write 1MiB more"
+              summary: "a has 1MiB of disk space left"
               runbook: RUNBOOKS.md#alluviumdiskfull
   - interval: 1m
     input_series:
@@ -100,7 +100,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
-              summary: "the disk of a is full within a day"
+              summary: "the disk of a will be full within a day"
               runbook: RUNBOOKS.md#alluviumdiskfullsoon
   - interval: 1m
     input_series:
@@ -113,7 +113,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
-              summary: "one in a hundred syncs of a takes 99.44ms"
+              summary: "p99 fsync latency on a is 99.44ms"
               runbook: RUNBOOKS.md#alluviumslowdisk
   - interval: 1m
     input_series:
@@ -124,7 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: {consumergroup: "g", severity: "ticket"}
             exp_annotations:
-              summary: "group g has 2e+06 records to read"
+              summary: "group g lags by 2e+06 records"
               runbook: RUNBOOKS.md#alluviumgroupbehind
   - interval: 1m
     input_series:
@@ -149,7 +149,7 @@ tests:
             exp_annotations:
               summary: "the certificate of a for SSL expires within two weeks"
               runbook: RUNBOOKS.md#alluviumcertificateexpires
-  # Two clusters: neither hides the other's missing controller, and two healthy ones do not add up.
+  # Controllers are counted per cluster: one cluster must neither mask nor trigger another's alert.
   - interval: 1m
     input_series:
       - {series: 'kafka_controller_kafkacontroller_activecontrollercount{cluster="a"}', values: '1x10'}

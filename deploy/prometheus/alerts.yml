@@ -50,34 +50,34 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "node {{ $labels.node }} lacks {{ $value | humanize1024 }}B"
+          summary: "node {{ $labels.node }} lags by {{ $value | humanize1024 }}B"
           runbook: RUNBOOKS.md#alluviumbehind
       - alert: AlluviumDiskFull
         expr: alluvium_storage_free_bytes < 1e9
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} may write {{ $value | humanize1024 }}B more"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
           runbook: RUNBOOKS.md#alluviumdiskfull
       - alert: AlluviumDiskFullSoon
         expr: predict_linear(alluvium_storage_free_bytes[6h], 86400) < 0
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full within a day"
+          summary: "the disk of {{ $labels.instance }} will be full within a day"
           runbook: RUNBOOKS.md#alluviumdiskfullsoon
       - alert: AlluviumSlowDisk
         expr: histogram_quantile(0.99, sum by (job, cluster, namespace, service, instance, le) (rate(alluvium_fsync_seconds_bucket[5m]))) > 0.05
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "one in a hundred syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           runbook: RUNBOOKS.md#alluviumslowdisk
       - alert: AlluviumGroupBehind
         expr: sum by (job, cluster, namespace, service, consumergroup) (kafka_consumergroup_lag_sum) > 1e6
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "group {{ $labels.consumergroup }} has {{ $value }} records to read"
+          summary: "group {{ $labels.consumergroup }} lags by {{ $value }} records"
           runbook: RUNBOOKS.md#alluviumgroupbehind
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job="alluvium"}[1h]) > 3

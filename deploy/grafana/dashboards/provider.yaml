@@ -1,4 +1,4 @@
-# Grafana shows every dashboard of this directory.
+# Loads all dashboards in this directory.
 apiVersion: 1
 providers:
   - {name: alluvium, options: {path: /etc/grafana/provisioning/dashboards}}

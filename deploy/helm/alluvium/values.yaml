@@ -1,49 +1,49 @@
 image:
   repository: alluvium
   tag: latest
-  # what Kubernetes takes where this is empty: Always for the tag latest, else IfNotPresent
+  # If empty, Kubernetes uses Always for the tag latest, and IfNotPresent otherwise.
   pullPolicy: ""
 imagePullSecrets: []
 
 statefulset:
-  # 1, 3 or 5 brokers. Before there are fewer, decommission those with the highest numbers: see deploy/README.md.
+  # 1, 3 or 5 brokers. Before scaling down, decommission the highest node IDs: see deploy/README.md.
   replicas: 3
 
 storage:
   persistentVolume:
-    # Without volumes the data ends with the pod: only for a single broker.
+    # If disabled, the data is deleted with the pod. Only a single broker may disable it.
     enabled: true
     size: 100Gi
-    # Empty: the cluster's default.
+    # If empty, the default storage class is used.
     storageClass: ""
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 
-# Settings of the broker, as in alluvium.toml: {log.retention.hours: 24}
+# Broker settings from alluvium.toml, for example {log.retention.hours: 24}
 config: {}
 
-# Names of Secrets in the release's namespace; deploy/README.md says how to make them. Choose these before the first start.
+# Names of Secrets in the release's namespace; deploy/README.md shows how to create them. Set these before the first start.
 security:
-  # tls.key and tls.crt: clients and HTTP use TLS.
+  # Enables TLS for Kafka clients and HTTP. Keys: tls.key and tls.crt.
   tlsSecret: ""
-  # tls.key, tls.crt and ca.crt, from an issuer that serves nobody else: nodes prove themselves to each other.
+  # Enables mutual TLS between nodes. Keys: tls.key, tls.crt and ca.crt, from a CA used only for nodes.
   peerSecret: ""
-  # password, without quotes or backslashes: clients sign in and ACLs count. The user admin has this password and may do everything.
+  # Enables SASL and ACLs, with the super user admin. Key: password, without quotes or backslashes.
   adminSecret: ""
 
-# Records, queues and the console at port 8082.
+# The HTTP API and the console, on port 8082.
 http:
   enabled: false
 
-# Clients outside of Kubernetes: each broker gets a load balancer of its own and the name RELEASE-NUMBER.DOMAIN, port 9094.
-# Without security.adminSecret, whoever connects from sourceRanges may read and write everything.
+# Access from outside Kubernetes: each broker gets its own load balancer, at RELEASE-NUMBER.DOMAIN:9094.
+# Without security.adminSecret, any client in sourceRanges can read and write everything.
 external:
   enabled: false
   domain: ""
   sourceRanges: []
 
-# A ServiceMonitor for the Prometheus operator, with the labels by which yours finds it.
+# A ServiceMonitor for the Prometheus operator, with the labels that your Prometheus selects.
 monitoring:
   enabled: false
   labels: {}

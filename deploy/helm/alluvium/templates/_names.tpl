@@ -1,4 +1,4 @@
-{{- /* Pods are selected by it, and a selector cannot change: one label, as in the first manifests. */ -}}
+{{- /* Selectors are immutable, so this must remain the single label that existing installations use. */ -}}
 {{- define "labels" -}}
 {app.kubernetes.io/name: {{ .Release.Name }}}
 {{- end }}

@@ -9,7 +9,7 @@ spec:
     matchLabels: {{ include "labels" . }}
   endpoints:
     - port: admin
-      # the names that the alerts and the dashboard know
+      # The labels that the alerts and the dashboard expect.
       relabelings:
         - {targetLabel: job, replacement: alluvium}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}

@@ -1,5 +1,5 @@
 {{- if and (gt (int .Values.statefulset.replicas) 1) (not .Values.storage.persistentVolume.enabled) }}
-{{- fail "storage.persistentVolume.enabled: only a single broker can do without a volume" }}
+{{- fail "storage.persistentVolume.enabled: only a single broker can run without a persistent volume" }}
 {{- end }}
 {{- range list "node.id" "broker.id" "log.dir" "log.dirs" "listeners" "advertised.listeners" "listener.security.protocol.map"
                "admin.listen" "peer.listen" "peer.advertise" "peer.seeds" }}
@@ -8,10 +8,10 @@
 {{- end }}
 {{- end }}
 {{- $name := .Release.Name }}
-{{- /* helm upgrade --reuse-values brings no values that an earlier chart did not have */}}
+{{- /* With helm upgrade --reuse-values, values that the older chart lacked are missing. */}}
 {{- $security := .Values.security | default dict }}
 {{- if and $security.adminSecret (not (and $security.tlsSecret $security.peerSecret)) }}
-{{- fail "security.adminSecret needs tlsSecret, which hides passwords, and peerSecret, because no ACL binds a node" }}
+{{- fail "security.adminSecret requires tlsSecret, to encrypt passwords, and peerSecret, because ACLs do not protect the peer port" }}
 {{- end }}
 {{- $protocol := "PLAINTEXT" }}
 {{- $secrets := dict }}
@@ -34,7 +34,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.statefulset.replicas }}
-  # no node of a new cluster is ready before all are there
+  # In a new cluster, no node is ready until all have started.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{ include "labels" . }}
@@ -111,7 +111,7 @@ spec:
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             {{- with $security.adminSecret }}
-            # as variables: the password stays off the command line, and `config` overrides them
+            # Environment variables keep the password off the command line, and let `config` override these settings.
             - name: ADMIN_PASSWORD
               valueFrom: {secretKeyRef: {name: {{ toJson . }}, key: password}}
             - {name: ALLUVIUM_SASL_JAAS_CONFIG, value: 'user_admin="$(ADMIN_PASSWORD)"'}
@@ -123,9 +123,9 @@ spec:
             - {name: kafka, containerPort: 9092}
             - {name: peers, containerPort: 9093}
             - {name: admin, containerPort: 9644}
-          # the first asks nothing of recovery or of other nodes: a probe must not end a node that is recovering
+          # Liveness does not depend on recovery or on other nodes, so that a recovering node is not killed.
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
-          # a rolling restart goes on only when this node's copies are in sync again
+          # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:

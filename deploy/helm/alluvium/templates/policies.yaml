@@ -1,4 +1,4 @@
-# One node at a time may be taken away by hand.
+# Allows the voluntary eviction of one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -8,7 +8,7 @@ spec:
   selector:
     matchLabels: {{ include "labels" . }}
 ---
-# The nodes' own port trusts whoever reaches it.
+# Restricts the peer port, which has no authentication by default.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

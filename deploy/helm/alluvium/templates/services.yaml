@@ -1,4 +1,4 @@
-# Where the nodes find each other, and clients each node: also before a node is ready, or none ever would be.
+# Per-pod DNS names for peers and clients. Includes unready pods, which must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - {name: peers, port: 9093}
     - {name: admin, port: 9644}
 ---
-# Where clients begin: {{ .Release.Name }}:9092.
+# The bootstrap address for clients: {{ .Release.Name }}:9092.
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,6 +25,6 @@ spec:
     - {name: kafka, port: 9092}
     {{- if (.Values.http).enabled }}
     - {name: http, port: 8082}
-  # a consumer of REST Proxy lives on one node
+  # A REST Proxy consumer instance exists on only one node.
   sessionAffinity: ClientIP
     {{- end }}
