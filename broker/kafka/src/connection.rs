@@ -112,7 +112,7 @@ pub async fn serve(
     let (kind, should_log) = close.kind();
     broker.metrics.connections_closed.with_label_values(&[kind]).inc();
     if should_log && let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
-        tracing::warn!(%peer, listener = %broker.endpoints[listener].listener, suppressed, "connection closed: {close}");
+        tracing::warn!(target: "alluvium::connection", %peer, listener = %broker.endpoints[listener].listener, suppressed, "connection closed: {close}");
     }
 }
 

@@ -33,5 +33,81 @@ pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
         ));
     }
     let openraft = if level.contains("openraft") { "" } else { ",openraft=off" };
-    EnvFilter::try_new(format!("{level}{openraft}")).map_err(|error| format!("invalid log filter: {error}"))
+    EnvFilter::try_new(format!("{}{level}{openraft}", aliased_directives(level)))
+        .map_err(|error| format!("invalid log filter: {error}"))
+}
+
+/// Log targets that existing configurations may name, each with the module that it stands for.
+const TARGET_ALIASES: &[(&str, &str)] = &[
+    ("alluvium::api::describe_log_dirs", "alluvium_service::operations::cluster::log_dirs"),
+    ("alluvium::clock", "alluvium_service::clock"),
+    ("alluvium::connection::place", "alluvium_service::access::connections"),
+    ("alluvium::coordinators", "alluvium_service::coordinators"),
+    ("alluvium::gateway", "alluvium_http"),
+    ("alluvium::groups", "alluvium_service::groups"),
+    ("alluvium::partitions", "alluvium_service::partitions"),
+    ("alluvium::producer_memory", "alluvium_service::producer_memory"),
+    ("alluvium::queues", "alluvium_service::queues"),
+    ("alluvium::security", "alluvium_security"),
+    ("alluvium::transactions", "alluvium_service::transactions"),
+    ("log_store::rescued", "log_store::recovery::spill"),
+    ("replication::cluster::hearing", "replication::membership::heartbeat"),
+    ("replication::cluster::joining", "replication::cluster::bootstrap"),
+    ("replication::cluster::joining", "replication::cluster::registration"),
+    ("replication::cluster::known_loss", "replication::peers::known_loss"),
+    ("replication::cluster::liveness", "replication::membership::liveness"),
+    ("replication::cluster::rejoining", "replication::cluster::registration::rejoin"),
+    ("replication::controller", "replication::metadata::controller"),
+    ("replication::controller", "replication::metadata::store"),
+    ("replication::elections", "replication::cluster::elections"),
+    ("replication::events", "replication::context::events"),
+    ("replication::features", "replication::metadata::features"),
+    ("replication::files", "replication::storage::background"),
+    ("replication::flusher", "replication::storage::flusher"),
+    ("replication::members", "replication::cluster::reconfiguration"),
+    ("replication::mending", "replication::cluster::repair"),
+    ("replication::partition::rest", "replication::partition::hibernation"),
+    ("replication::peers::book", "replication::peers::registry"),
+    ("replication::peers::promises", "replication::peers::lost_writes"),
+    ("replication::placement", "replication::cluster::placement"),
+    ("replication::progress", "replication::membership::progress"),
+    ("replication::replicas", "replication::partition::replicas"),
+    ("replication::space", "replication::storage::space"),
+];
+
+/// Translates the directives that name an alias. Each result ends with a comma. More specific ones come later, and so
+/// take precedence.
+fn aliased_directives(filter: &str) -> String {
+    let mut directives: Vec<_> = filter.split(',').filter_map(|it| it.trim().split_once('=')).collect();
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut translated = String::new();
+    for (target, level) in directives {
+        for (alias, module) in TARGET_ALIASES.iter().filter(|(_, module)| !module.starts_with(target)) {
+            let submodule = target.strip_prefix(alias).filter(|rest| rest.starts_with("::"));
+            if let Some(rest) = submodule.or(alias.starts_with(target).then_some("")) {
+                translated += &format!("{module}{rest}={level},");
+            }
+        }
+    }
+    translated
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_select_their_modules() {
+        for (filter, added) in [
+            ("warn,alluvium=info,replication=off,replication::membership=info", ""),
+            ("alluvium::connection=off", "alluvium_service::access::connections=off,"),
+            (
+                "alluvium::queues::hosted=info,alluvium::gateway=off",
+                "alluvium_http=off,alluvium_service::queues::hosted=info,",
+            ),
+        ] {
+            assert_eq!(aliased_directives(filter), added);
+            assert!(log_filter(filter).is_ok());
+        }
+    }
 }
