@@ -33,7 +33,10 @@ fn consume_fails_if_the_broker_stays_down() {
     broker.kill();
     let mut ran = running.end();
     assert_eq!(ran.code, 4, "{ran:?}");
-    assert!(ran.stderr.contains("retrying for"), "it says that it waits for a lost broker: {ran:?}");
+    assert!(
+        ran.stderr.contains("retrying for"),
+        "the command reports that it is waiting for the broker: {ran:?}"
+    );
     ran.stdout = printed + &ran.stdout;
     let document = document(&ran);
     assert_eq!(document["data"][0]["value"], "first");
@@ -99,7 +102,7 @@ fn a_rebalance_repeats_nothing() {
     // Stop the second member, so that its partition returns to the first.
     second.interrupt();
     assert_eq!(second.end().code, 130);
-    assert_eq!(value(&first.line()), "new", "of the partition that came back, what it had not printed");
+    assert_eq!(value(&first.line()), "new", "only the unprinted records of the reassigned partition");
     first.interrupt();
     let rest = first.end();
     assert_eq!((rest.code, rest.stdout.as_str()), (130, ""));
@@ -190,15 +193,19 @@ fn a_short_partition_does_not_block_the_others() {
 #[test]
 fn accepts_offset_names_of_other_tools() {
     topic("named", 4);
-    for place in ["-o start", "-o earliest", "-o beginning", "--from-beginning"] {
+    for start_flag in ["-o start", "-o earliest", "-o beginning", "--from-beginning"] {
         assert_eq!(
-            run_ok(&format!("consume named {place} -e -f %v\\n")).stdout.lines().count(),
+            run_ok(&format!("consume named {start_flag} -e -f %v\\n")).stdout.lines().count(),
             4,
-            "{place}"
+            "{start_flag}"
         );
     }
-    for place in ["end", "latest"] {
-        assert_eq!(run_ok(&format!("consume named -o {place} -e")).stdout.lines().count(), 1, "{place}");
+    for start_flag in ["end", "latest"] {
+        assert_eq!(
+            run_ok(&format!("consume named -o {start_flag} -e")).stdout.lines().count(),
+            1,
+            "{start_flag}"
+        );
     }
     // A Unix timestamp in seconds, mistakenly given as an offset.
     let ran = run("consume named -o 1358244000 -e");
@@ -217,7 +224,7 @@ fn committed_offsets_override_the_offset_option() {
     let ran = run_ok("consume won -g winners -o start -e -f %v\\n");
     assert_eq!(ran.stdout, "");
     assert!(ran.stderr.contains("group seek winners"), "{ran:?}");
-    assert_eq!(run_ok("consume won -g winners -e -f %v\\n").stderr, "", "without -o there is nothing to say");
+    assert_eq!(run_ok("consume won -g winners -e -f %v\\n").stderr, "", "no warning without -o");
 }
 
 /// A member whose join is blocked by a stalled member reports that it is waiting for the group.
@@ -251,7 +258,7 @@ fn a_member_outlives_a_restart_of_the_broker() {
     broker.kill();
     // Sleep longer than the commit interval, so that a commit is attempted while the broker is down.
     std::thread::sleep(std::time::Duration::from_secs(3));
-    let _broker = Broker::again(data.path(), &address, &[]);
+    let _broker = Broker::restart(data.path(), &address, &[]);
     assert_eq!(run_with(&address, "produce lasting after", "").code, 0);
     assert_eq!(value(&running.line()), "after");
     running.interrupt();
@@ -275,7 +282,7 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     assert!(broker.wait().success());
     let segment = data.path().join("halved-0/00000000000000000000.log");
     std::fs::remove_file(&segment).expect("removing");
-    std::fs::create_dir(&segment).expect("a folder in its place");
+    std::fs::create_dir(&segment).expect("a directory in its place");
     let broker = Broker::on(data.path(), &[]);
 
     assert_eq!(run(&broker, "consume halved -p 1 -e -f %v\\n", "").stdout, "b\n");

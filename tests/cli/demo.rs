@@ -46,18 +46,18 @@ pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
 
 /// Reads the rest of the startup banner, whose first line is `first`, and checks its width.
 fn read_banner(demo: &mut Running, first: &str) -> String {
-    let mut card = first.to_owned();
-    while !card.contains("Ctrl-C") {
-        card = card + "\n" + &demo.line();
+    let mut banner = first.to_owned();
+    while !banner.contains("Ctrl-C") {
+        banner = banner + "\n" + &demo.line();
     }
-    assert!(card.lines().all(|line| line.chars().count() <= 80), "{card}");
-    card
+    assert!(banner.lines().all(|line| line.chars().count() <= 80), "{banner}");
+    banner
 }
 
 /// The commands in the banner that run `program`, including continuation lines.
-pub(crate) fn commands(card: &str, program: &str) -> Vec<String> {
+pub(crate) fn commands(banner: &str, program: &str) -> Vec<String> {
     let (mut commands, mut command) = (Vec::new(), String::new());
-    for line in card.lines() {
+    for line in banner.lines() {
         command = command + line + "\n";
         if !line.ends_with('\\') {
             commands.push(std::mem::take(&mut command).trim().to_owned());
@@ -69,9 +69,9 @@ pub(crate) fn commands(card: &str, program: &str) -> Vec<String> {
 
 /// A temporary directory with the binary in `bin`, so that the banner does not depend on the checkout path.
 fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let bin = folder.path().join("bin");
-    std::fs::create_dir(&bin).expect("a folder");
+    std::fs::create_dir(&bin).expect("a directory");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_alluvium"), bin.join("alluvium")).expect("a link");
     folder
 }
@@ -90,8 +90,8 @@ fn get(url: &str) -> io::Result<Value> {
     }
 }
 
-fn http_urls(card: &str) -> Vec<&str> {
-    let urls = card.lines().find_map(|line| line.strip_prefix("HTTP API: ")).expect("the HTTP addresses");
+fn http_urls(banner: &str) -> Vec<&str> {
+    let urls = banner.lines().find_map(|line| line.strip_prefix("HTTP API: ")).expect("the HTTP addresses");
     urls.split(", ").collect()
 }
 
@@ -147,7 +147,7 @@ fn events(bootstrap: &str) -> i64 {
 /// Ctrl-C it cleans up and exits with status 130.
 #[test]
 fn demo_runs_and_cleans_up() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let (mut demo, _, bootstrap) = start(folder.path(), &[]);
     let read = run_with(&bootstrap, "consume orders -o start -n 20 --jsonl", "");
     assert_eq!(read.stdout.lines().count(), 20, "{read:?}");
@@ -161,26 +161,26 @@ fn demo_runs_and_cleans_up() {
     assert!(took >= Duration::from_millis(2500), "1000 events within {took:?}: far more than 200 a second");
 
     wait_for_stable_group(&bootstrap);
-    eventually("replay has been through", || {
+    eventually("the replay group has finished", || {
         let rows = query_rows(&bootstrap, "group describe replay");
         rows.len() == 6 && rows.iter().all(|row| row["client_id"] == "replay-1" && row["committed"].is_i64())
     });
 
-    let mut card = Vec::new();
-    while !card.last().is_some_and(|line: &String| line.contains("acknowledged,")) {
-        card.push(demo.line());
+    let mut banner = Vec::new();
+    while !banner.last().is_some_and(|line: &String| line.contains("acknowledged,")) {
+        banner.push(demo.line());
     }
     for line in ["alluvium consume orders", "alluvium group lag dashboard", "kcat", "python3", "Ctrl-C"] {
-        assert!(card.iter().any(|printed| printed.contains(line)), "{line}: {card:?}");
+        assert!(banner.iter().any(|printed| printed.contains(line)), "{line}: {banner:?}");
     }
-    let live = card.last().expect("the live line");
+    let live = banner.last().expect("the status line");
     for part in ["/s", "dashboard", "lag", "replay", "times through"] {
         assert!(live.contains(part), "{part}: {live}");
     }
     demo.interrupt();
     let ran = demo.end();
     assert_eq!(ran.code, 130, "{ran:?}");
-    let left: Vec<_> = std::fs::read_dir(folder.path()).expect("the folder").collect();
+    let left: Vec<_> = std::fs::read_dir(folder.path()).expect("the directory").collect();
     assert!(left.is_empty(), "{left:?}");
 }
 
@@ -190,22 +190,22 @@ fn demo_runs_and_cleans_up() {
 fn demo_banner_and_queue_work() {
     let folder = folder();
     let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "20"]);
-    let card = read_banner(&mut demo, &first);
-    assert!(card.contains("Console: http://") && card.contains("--chaos"), "{card}");
-    assert_http_is_served(&http_urls(&card));
+    let banner = read_banner(&mut demo, &first);
+    assert!(banner.contains("Console: http://") && banner.contains("--chaos"), "{banner}");
+    assert_http_is_served(&http_urls(&banner));
 
-    let printed = commands(&card, "alluvium").into_iter().map(|command| {
+    let printed = commands(&banner, "alluvium").into_iter().map(|command| {
         let ran = spawn_in(folder.path(), Command::new("sh").args(["-c", &format!("exec {command}")])).end();
         assert!(ran.code == 0 && !ran.stdout.is_empty(), "{command}: {ran:?}");
         ran.stdout
     });
-    let [orders, _, _, queue, dead_letter] = &printed.collect::<Vec<_>>()[..] else { panic!("{card}") };
+    let [orders, _, _, queue, dead_letter] = &printed.collect::<Vec<_>>()[..] else { panic!("{banner}") };
     assert_eq!(orders.lines().count(), 1 + 5, "{orders}");
     assert!(queue.contains("emails"), "{queue}");
     for part in ["customer-000.example.com", "__dlq.errors.group", "mailers"] {
         assert!(dead_letter.contains(part), "{part}: {dead_letter}");
     }
-    let curl = &commands(&card, "curl")[0];
+    let curl = &commands(&banner, "curl")[0];
     let response = get(curl.split('\'').nth(1).expect("a URL")).expect("a response");
     assert_eq!(response["records"][0]["topic"], "orders", "{response}");
 
@@ -236,19 +236,19 @@ fn two_demos_start_at_the_same_time() {
 
 #[test]
 fn demo_fails_if_the_requested_port_is_taken() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port().to_string();
     let ran = spawn(folder.path(), &["--port", &port]).end();
     assert!(ran.code == 1 && ran.stderr.contains(&port), "{ran:?}");
-    assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
+    assert_eq!(std::fs::read_dir(folder.path()).expect("the directory").count(), 0);
 }
 
 /// The demo names the broker that cannot start and the cause, and stops the others.
 #[test]
 fn demo_fails_if_a_later_broker_cannot_start() {
     for mode in [&[][..], &["--chaos"]] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         std::fs::write(folder.path().join("broker-3"), "a file in place of the data directory")
             .expect("a file");
         let keep = folder.path().to_str().expect("a path");
@@ -263,7 +263,7 @@ fn demo_fails_if_a_later_broker_cannot_start() {
 
 #[test]
 fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let keep = folder.path().to_str().expect("a path");
     let (demo, ..) = start(folder.path(), &["--keep", keep]);
     stop(demo);
@@ -280,8 +280,8 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
 fn demo_survives_its_chaos() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);
-    let card = read_banner(&mut demo, &first);
-    let urls = http_urls(&card);
+    let banner = read_banner(&mut demo, &first);
+    let urls = http_urls(&banner);
     let words = first.split_whitespace().map(|word| word.trim_end_matches([',', '.']));
     let bootstrap = words.filter(|word| word.starts_with("127.0.0.1:")).collect::<Vec<_>>().join(",");
     wait_for_stable_group(&bootstrap);

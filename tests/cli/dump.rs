@@ -49,7 +49,7 @@ fn records_are_dumped_as_they_are_consumed() {
         row.retain(|field, _| field != "topic" && field != "partition");
         row.insert("file".to_owned(), file.clone().into());
     }
-    assert_eq!(dumped, consumed, "as consume has them");
+    assert_eq!(dumped, consumed, "the same as the output of consume");
     let lines = run(&format!("dump segment --records {file} -O jsonl")).stdout;
     let lines: Vec<serde_json::Value> =
         lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();

@@ -51,7 +51,7 @@ fn topic_create_skips_existing_topics() {
         taken.iter().map(|row| (row["name"].as_str(), row["result"].as_str())).collect();
     by_name.sort();
     assert_eq!(by_name, [(Some("takes"), Some("exists")), (Some("takes-too"), Some("created"))]);
-    assert_eq!(rows(&run_ok("topic describe takes -O json")).len(), 2, "as it was");
+    assert_eq!(rows(&run_ok("topic describe takes -O json")).len(), 2, "unchanged");
     assert_eq!(rows(&run_ok("topic describe takes-too -O json")).len(), 5);
     assert_eq!(records_in("takes"), 2);
 }
@@ -65,7 +65,7 @@ fn topic_delete_dry_run_deletes_nothing() {
         planned,
         [json!({"name": "dry-kept", "partitions": 2, "records": 5, "result": "would be deleted"})]
     );
-    assert_eq!(run("topic delete dry-kept no-such-topic --dry-run").code, 3, "one of two is not there");
+    assert_eq!(run("topic delete dry-kept no-such-topic --dry-run").code, 3, "one of the two does not exist");
     assert_eq!(records_in("dry-kept"), 5);
     let deleted = rows(&run_ok("topic delete dry-kept --yes -O json"));
     assert_eq!(results(&deleted), ["deleted"]);
@@ -96,7 +96,7 @@ fn topic_describe_shows_settings() {
     let setting = |name: &str| {
         let mut found = shown.iter().filter(|row| row["name"] == name);
         let row = found.next().unwrap_or_else(|| panic!("{name}: {shown:?}"));
-        assert!(found.next().is_none(), "{name} stands there once");
+        assert!(found.next().is_none(), "{name} appears once");
         assert_eq!(row["topic"], "set");
         (row["value"].as_str().expect("a value").to_owned(), row["source"].as_str().expect("a source"))
     };

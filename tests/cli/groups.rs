@@ -40,11 +40,11 @@ TOTAL                   6    4
         json["data"][1],
         serde_json::json!({"group": "behind", "state": "Empty", "partitions": 4, "lag": 4})
     );
-    assert_eq!(run_ok("group lag -O csv", "").stdout.lines().count(), 3, "rows alone");
+    assert_eq!(run_ok("group lag -O csv", "").stdout.lines().count(), 3, "no total row in CSV");
 
     // A deleted topic does not count towards lag.
     run_ok("topic delete two --yes", "");
-    eventually("its offsets are forgotten", || {
+    eventually("the group's offsets are deleted", || {
         run_ok("group lag behind -O csv", "").stdout.lines().count() == 3
     });
     assert_eq!(document(&run_ok("group lag -O json", ""))["total"]["lag"], 2);
@@ -62,7 +62,7 @@ fn group_seek_reads_an_export() {
     run_ok("group seek from --topics exported --to 3");
     let exported = run_ok("group export from").stdout;
     assert_eq!(exported, "exported 0 3\nexported 1 3\n");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("offsets.txt");
     std::fs::write(&file, &exported).expect("writing");
     run_ok(&format!("group seek onto --to-file {}", file.display()));

@@ -146,7 +146,10 @@ fn an_interrupt_exits_with_status_130() {
         assert!(read >= 1, "{line}: {ran:?}");
         if line.contains("-g") {
             let group = rows(&run_ok("group describe interrupted -O json"));
-            assert!(group.iter().all(|row| row["member"].is_null()), "it has left: {group:?}");
+            assert!(
+                group.iter().all(|row| row["member"].is_null()),
+                "the consumer has left the group: {group:?}"
+            );
             let lag: i64 = group.iter().filter_map(|row| row["lag"].as_i64()).sum();
             assert_eq!(lag, 3 - read, "what was printed is committed: {group:?}");
         }

@@ -68,7 +68,7 @@ fn run_with(broker: &str, line: &str, input: &str) -> CliOutput {
     let mut child = command(program, broker, line);
     // Ignore a broken pipe: the command may exit without reading its input.
     drop(child.stdin.take().expect("a pipe").write_all(input.as_bytes()));
-    let output = child.wait_with_output().expect("its end");
+    let output = child.wait_with_output().expect("the exit status");
     CliOutput {
         code: output.status.code().expect("an exit code"),
         stdout: String::from_utf8(output.stdout).expect("UTF-8"),
@@ -95,7 +95,7 @@ impl Running {
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
-                // The test may have ended.
+                // The receiver is gone if the test has ended.
                 drop(sender.send(line));
             }
         });
@@ -127,14 +127,14 @@ impl Running {
         let status = loop {
             match self.child.try_wait().expect("waiting") {
                 Some(status) => break status,
-                None => assert!(Instant::now() < deadline, "it does not end"),
+                None => assert!(Instant::now() < deadline, "the command did not exit"),
             }
             std::thread::sleep(Duration::from_millis(20));
         };
         CliOutput {
             code: status.code().expect("an exit code"),
             stdout: self.lines.iter().map(|line| line + "\n").collect(),
-            stderr: self.stderr.take().expect("its reader").join().expect("its text"),
+            stderr: self.stderr.take().expect("the reader thread").join().expect("its text"),
         }
     }
 }
@@ -267,7 +267,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
 /// Every new command must be in one of the lists above.
 #[test]
 fn no_command_is_left_out() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let pages = rows(&run_ok(&format!("generate man {} -O json", folder.path().display())));
     let commands: Vec<&str> = pages
         .iter()
@@ -330,7 +330,7 @@ fn unknown_resources_exit_with_status_3() {
         let started = Instant::now();
         let table = run(line);
         assert_eq!(table.code, 3, "{line}: {table:?}");
-        assert!(!table.stderr.is_empty(), "{line}: says nothing");
+        assert!(!table.stderr.is_empty(), "{line}: no output");
         assert!(started.elapsed() < Duration::from_secs(20), "{line} waited");
         assert_eq!(run(&format!("{line} -O json")).code, 3, "{line} -O json");
     }
@@ -362,7 +362,7 @@ fn a_dead_broker_is_unreachable() {
 #[test]
 fn malformed_command_lines_change_nothing() {
     topic("untouched", 1);
-    for (line, says) in [
+    for (line, expected_text) in [
         ("topic create untouched-2 --partitions many", "many"),
         ("topic create", "TOPIC"),
         ("produce untouched value -z zip", "zip"),
@@ -379,7 +379,7 @@ fn malformed_command_lines_change_nothing() {
     ] {
         let ran = run(line);
         assert_eq!(ran.code, 2, "{line}: {ran:?}");
-        assert!(ran.stderr.contains(says), "{line}: {}", ran.stderr);
+        assert!(ran.stderr.contains(expected_text), "{line}: {}", ran.stderr);
     }
     assert_eq!(records_in("untouched"), 1);
     assert_eq!(run("topic describe untouched-2").code, 3);
@@ -389,7 +389,7 @@ fn malformed_command_lines_change_nothing() {
 /// location and a suggestion. Operating system errors cause status 1.
 #[test]
 fn server_rejects_invalid_settings_before_writing() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let (data, home) = (folder.path().join("data"), folder.path().join("home"));
     let file = |name: &str, text: &str| {
         let path = folder.path().join(name);
@@ -403,9 +403,9 @@ fn server_rejects_invalid_settings_before_writing() {
             .env("ALLUVIUM_DATA_DIR", &data)
             .env("HOME", &home)
             .env_remove("XDG_CONFIG_HOME");
-        let output = command.envs(variables.iter().copied()).output().expect("its end");
-        assert!(!data.exists(), "{line}: it made its data directory");
-        assert!(!folder.path().join("alluvium-data").exists(), "{line}: it made a data directory");
+        let output = command.envs(variables.iter().copied()).output().expect("the exit status");
+        assert!(!data.exists(), "{line}: created its data directory");
+        assert!(!folder.path().join("alluvium-data").exists(), "{line}: created a data directory");
         CliOutput {
             code: output.status.code().expect("an exit code"),
             stdout: String::from_utf8(output.stdout).expect("UTF-8"),
@@ -416,7 +416,7 @@ fn server_rejects_invalid_settings_before_writing() {
     let broken = file("broken.toml", "[log\n");
     let both = file("both.toml", "log.retention.hours = 24\n[client]\nbrokers = \"127.0.0.1:1\"\n");
     for check in ["", " --check-config"] {
-        for (line, says) in [
+        for (line, expected_text) in [
             ("--nonsense".to_owned(), "--nonsense"),
             ("--set num.partitions".to_owned(), "not KEY=VALUE"),
             (
@@ -436,7 +436,7 @@ fn server_rejects_invalid_settings_before_writing() {
         ] {
             let ran = run(&format!("{line}{check}"), &[]);
             assert_eq!(ran.code, 2, "{line}{check}: {ran:?}");
-            assert!(ran.stderr.contains(says), "{line}{check}: {}", ran.stderr);
+            assert!(ran.stderr.contains(expected_text), "{line}{check}: {}", ran.stderr);
             assert_eq!(ran.stdout, "", "{line}{check}");
         }
     }
@@ -483,7 +483,7 @@ fn an_unresponsive_broker_is_not_retried() {
     let ran = run_with(&address, "topic list --timeout 300ms", "");
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(ran.stderr.contains("did not respond to ApiVersions within 300 ms"), "{ran:?}");
-    let requested = requested.join().expect("what it was asked");
+    let requested = requested.join().expect("the received request");
     let length = requested.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)).expect("a frame");
     assert_eq!(requested.len(), 4 + length as usize, "one frame");
 }
@@ -493,7 +493,7 @@ fn an_unresponsive_broker_is_not_retried() {
 fn group_seek_stays_within_the_log() {
     run_ok("topic create inside --partitions 1");
     assert_eq!(run_with(shared(), "produce inside", "a\nb\nc\n").code, 0);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("offsets");
     let seek = |text: &str| {
         std::fs::write(&file, text).expect("writing");
@@ -515,13 +515,13 @@ fn config_variable_applies_only_to_the_server() {
         .args(["topic", "create", "variables"])
         .envs([("ALLUVIUM_BROKERS", shared()), ("ALLUVIUM_CONFIG", "/etc/alluvium/alluvium.toml")])
         .output()
-        .expect("its end");
+        .expect("the exit status");
     assert!(output.status.success(), "{output:?}");
     let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
         .args(["server", "--check-config"])
         .env("ALLUVIUM_CONFIG", "/no/such/file.toml")
         .output()
-        .expect("its end");
+        .expect("the exit status");
     assert_eq!(output.status.code(), Some(2), "{output:?}");
 }
 
@@ -597,7 +597,7 @@ fn dump_prints_the_files_of_a_stopped_broker() {
     }
     let all = |extension| {
         let mut files: Vec<_> = std::fs::read_dir(data.path().join("dumped-0"))
-            .expect("the folder")
+            .expect("the directory")
             .map(|entry| entry.expect("an entry").path().display().to_string())
             .filter(|path| path.ends_with(extension))
             .collect();
@@ -616,7 +616,7 @@ fn dump_prints_the_files_of_a_stopped_broker() {
 
     let cut = data.path().join("00000000000000000000.log");
     let whole = std::fs::read(file("log")).expect("the segment");
-    std::fs::write(&cut, &whole[..whole.len() - 10]).expect("a cut copy");
+    std::fs::write(&cut, &whole[..whole.len() - 10]).expect("a truncated copy");
     let ran = run(&format!("dump segment {}", cut.display()));
     assert_eq!(ran.code, 1, "{}", ran.stderr);
     assert!(ran.stderr.contains("no batch begins"), "{}", ran.stderr);
@@ -643,7 +643,7 @@ fn a_closed_pipe_is_no_error() {
         .args(["server", "--check-config"])
         .stdout(writer)
         .output()
-        .expect("its end");
+        .expect("the exit status");
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
@@ -653,7 +653,7 @@ fn a_bundle_collects_the_available_diagnostics() {
     let broker = Broker::ephemeral();
     let ran = run_with(&broker.bootstrap, "topic create orders", "");
     assert_eq!(ran.code, 0, "{ran:?}");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("bundle.tar.zst");
     let line =
         format!("bundle --file {} --admin {},127.0.0.1:1 --unit no-such-unit", file.display(), broker.admin);

@@ -34,7 +34,7 @@ fn broker() -> &'static str {
             let input: String = minutes.chain(halves).collect();
             let ran = run_with(&broker.bootstrap, "produce grammar --jsonl", &input);
             assert_eq!(ran.code, 0, "{ran:?}");
-            eventually("retention takes a segment", || {
+            eventually("retention deletes a segment", || {
                 let ran = run_with(&broker.bootstrap, "topic offsets grammar -O json", "");
                 let limits = |row: &Value| (row["log_start"].as_i64(), row["log_end"].as_i64());
                 rows(&ran).iter().map(limits).collect::<Vec<_>>() == [(Some(5), Some(12)), (Some(0), Some(8))]
@@ -94,7 +94,7 @@ fn offset_expressions() -> Vec<(String, [i64; 2])> {
             ("@2023-11-14T23:20:20.001+01:00", [8, 4]),
             ("@-1m", [12, 8]),
         ]
-        .map(|(place, offsets)| (place.to_owned(), offsets)),
+        .map(|(position, offsets)| (position.to_owned(), offsets)),
     );
     offset_expressions
 }
@@ -102,21 +102,21 @@ fn offset_expressions() -> Vec<(String, [i64; 2])> {
 /// `topic offsets -o` shows the resolved offset of each partition next to its log start and end offsets.
 #[test]
 fn topic_offsets_resolves_an_expression() {
-    for (place, offsets) in offset_expressions() {
-        let line = format!("topic offsets grammar -o {place}");
-        assert_eq!(both(&line, "offset"), offsets.map(Some), "{place}");
-        assert_eq!(both(&line, "log_start"), [Some(5), Some(0)], "{place}");
-        assert_eq!(both(&line, "log_end"), [Some(12), Some(8)], "{place}");
-        assert_eq!(both(&line, "records"), [Some(7), Some(8)], "{place}");
+    for (position, offsets) in offset_expressions() {
+        let line = format!("topic offsets grammar -o {position}");
+        assert_eq!(both(&line, "offset"), offsets.map(Some), "{position}");
+        assert_eq!(both(&line, "log_start"), [Some(5), Some(0)], "{position}");
+        assert_eq!(both(&line, "log_end"), [Some(12), Some(8)], "{position}");
+        assert_eq!(both(&line, "records"), [Some(7), Some(8)], "{position}");
     }
 }
 
 /// `consume -o` reads each partition from the resolved offset, in order and without duplicates.
 #[test]
 fn consume_starts_at_the_resolved_offset() {
-    for (place, [first, second]) in offset_expressions() {
+    for (position, [first, second]) in offset_expressions() {
         let offsets = [(first..12).collect::<Vec<_>>(), (second..8).collect()];
-        assert_eq!(read(&format!("consume grammar -o {place} -e")), offsets, "{place}");
+        assert_eq!(read(&format!("consume grammar -o {position} -e")), offsets, "{position}");
     }
 }
 
@@ -188,7 +188,7 @@ fn end_is_resolved_at_startup() {
     run_ok("topic create tail --partitions 1");
     run_ok("produce tail old older");
     let mut tail = Running::start(broker(), "consume tail -o end -O csv");
-    assert!(tail.line().starts_with("topic,partition,offset,"), "it knows where it begins");
+    assert!(tail.line().starts_with("topic,partition,offset,"), "the start offset is resolved");
     let mut last = Running::start(broker(), "consume tail -o -1 -f %o:%v\\n");
     assert_eq!(last.line(), "1:older");
     run_ok("produce tail new");
@@ -271,7 +271,7 @@ fn group_seek_rejects_likely_mistakes() {
 #[test]
 fn group_seek_reads_what_other_commands_write() {
     run_ok("group seek kept --topics grammar --to 6");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("offsets");
     for text in [
         run_ok("group lag kept").stdout,

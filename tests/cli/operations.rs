@@ -60,7 +60,7 @@ fn an_aborted_transaction_holds_back_no_consumer() {
     let at = &*broker.bootstrap;
     assert_eq!(fields(at, "transaction list", &["state"]), json!([]));
     assert_fails(&run_with(at, "transaction describe nobody", ""), 3, "nobody");
-    assert_eq!(fields(at, "topic list --internal", &["name"]), json!([]), "asking creates nothing");
+    assert_eq!(fields(at, "topic list --internal", &["name"]), json!([]), "the query creates nothing");
     fields(at, "topic create ledger -p 1", &[]);
     let mut stuck = Running::start(at, "produce ledger --tx=stuck");
     writeln!(stuck.stdin.as_ref().expect("a pipe"), "lost").expect("a record");

@@ -63,7 +63,7 @@ fn without_acknowledgements_each_record_is_written_once() {
     while records_in("fire-and-forget") < RECORDS {
         assert!(Instant::now() < deadline, "{} of {RECORDS} arrived", records_in("fire-and-forget"));
     }
-    assert_eq!(records_in("fire-and-forget"), RECORDS, "some came twice");
+    assert_eq!(records_in("fire-and-forget"), RECORDS, "some records are duplicated");
 }
 
 #[test]

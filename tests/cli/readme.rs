@@ -25,9 +25,9 @@ fn block(sentence: &str) -> Vec<&'static str> {
 
 /// A temporary directory whose `bin` holds the programs that the examples run.
 fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let bin = folder.path().join("bin");
-    create_dir(&bin).expect("a folder");
+    create_dir(&bin).expect("a directory");
     symlink(env!("CARGO_BIN_EXE_alluvium"), bin.join("alluvium")).expect("a link");
     folder
 }
@@ -51,7 +51,7 @@ fn provide(folder: &Path, line: &str) {
                 format!("{java} '{}/*' {class}", toolchain::kafka_jars().display()),
             );
         }
-        other => panic!("{other}: a line of README that nobody can check"),
+        other => panic!("{other}: no check for this README line"),
     }
 }
 
@@ -86,9 +86,9 @@ fn run_ok(folder: &Path, broker: Option<&str>, line: &str) -> CliOutput {
 #[ignore = ".ci/run interop"]
 fn the_client_lines_work_against_the_demo() {
     let folder = folder();
-    let (mut demo, mut card, bootstrap) = demo::start(folder.path(), &[]);
-    while !card.contains("Ctrl-C") {
-        card = card + "\n" + &demo.line();
+    let (mut demo, mut banner, bootstrap) = demo::start(folder.path(), &[]);
+    while !banner.contains("Ctrl-C") {
+        banner = banner + "\n" + &demo.line();
     }
     demo::wait_for_stable_group(&bootstrap);
     eventually("each partition has its five events", || {
@@ -99,9 +99,9 @@ fn the_client_lines_work_against_the_demo() {
     let of_readme =
         of_readme.iter().map(|line| (line.replace("127.0.0.1:9092", &bootstrap), Some(bootstrap.as_str())));
     // The banner's commands already include the broker address.
-    let of_card = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&card, program));
-    let of_card = of_card.into_iter().flatten().map(|line| (line, None));
-    let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_card).collect();
+    let of_banner = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&banner, program));
+    let of_banner = of_banner.into_iter().flatten().map(|line| (line, None));
+    let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_banner).collect();
     assert_eq!(lines.len(), 4 + 8, "{lines:?}");
 
     for (line, broker) in lines {
@@ -134,7 +134,7 @@ fn the_client_lines_work_against_the_demo() {
                 let ours = |record: &&str| *record == r#"me={"hello":"world"}"#;
                 assert_eq!(read.lines().filter(ours).count(), 1, "{line}");
             }
-            _ => panic!("{line}: nobody says what it prints"),
+            _ => panic!("{line}: no expected output is defined"),
         }
     }
     demo.interrupt();
@@ -177,7 +177,7 @@ fn the_lines_for_real_data_work() {
                 };
                 assert_eq!(rows.len(), 2, "{line}: {ran:?}");
             }
-            _ => panic!("{line}: nobody says what it does"),
+            _ => panic!("{line}: no expected result is defined"),
         }
     }
     let ran = run_with(&broker.bootstrap, "topic offsets flights -O json", "");

@@ -26,7 +26,10 @@ fn a_pattern_selects_matching_topics() {
     assert_eq!(names("topic describe pat.* patter pat.us"), ["pat.eu", "pat.us", "patter"]);
     assert_eq!(names("topic offsets *er"), ["patter"]);
     assert_eq!(rows(&run_ok("topic describe pat.* --configs -O json"))[0]["topic"], "pat.eu");
-    assert!(!names("topic list *").iter().any(|name| name.starts_with("__")), "they are the cluster's own");
+    assert!(
+        !names("topic list *").iter().any(|name| name.starts_with("__")),
+        "internal topics are not listed"
+    );
     for line in
         ["topic list nothing.*", "topic describe nothing.*", "topic list pat", "topic delete nothing.* --yes"]
     {
@@ -63,7 +66,7 @@ fn on_terminal(line: &str, input: &str) -> (Option<i32>, String) {
     let mut shown = Vec::new();
     // The read fails with EIO when the command has exited.
     drop(terminal.read_to_end(&mut shown));
-    (child.wait().expect("its end").code(), String::from_utf8_lossy(&shown).into_owned())
+    (child.wait().expect("the exit status").code(), String::from_utf8_lossy(&shown).into_owned())
 }
 
 /// `topic delete` first lists the topics that match a pattern, then deletes exactly those.
@@ -136,7 +139,7 @@ fn topic_config_changes_settings() {
     assert_eq!(value("conf.a", "max.message.bytes"), was("5000", "topic"), "the others stay");
 
     for how in ["", "--dry-run"] {
-        for (line, code, says) in [
+        for (line, code, expected_text) in [
             ("set conf.a retention.ms=soon", 1, "retention.ms"),
             ("set conf.a retention.msec=1", 2, "did you mean 'retention.ms',"),
             ("unset conf.a retention.msec", 2, "did you mean 'retention.ms',"),
@@ -147,7 +150,7 @@ fn topic_config_changes_settings() {
         ] {
             let ran = run(&format!("topic config {line} {how}"));
             assert_eq!(ran.code, code, "{line} {how}: {ran:?}");
-            assert!(ran.stderr.contains(says), "{line} {how}: {ran:?}");
+            assert!(ran.stderr.contains(expected_text), "{line} {how}: {ran:?}");
         }
     }
     assert_eq!(value("conf.a", "retention.ms"), was("604800000", "default"));
@@ -204,7 +207,7 @@ fn topic_trim_deletes_the_oldest_records() {
 
     run_ok("topic create compacts -c cleanup.policy=compact");
     for how in ["--yes", "--dry-run", ""] {
-        for (line, code, says) in [
+        for (line, code, expected_text) in [
             ("compacts --before end", 1, "cleanup.policy"),
             ("nothing --before end", 3, "nothing"),
             ("trimmed --before end -p 7", 3, "trimmed-7"),
@@ -214,7 +217,7 @@ fn topic_trim_deletes_the_oldest_records() {
         ] {
             let ran = run(&format!("topic trim {line} {how}"));
             assert_eq!(ran.code, code, "{line} {how}: {ran:?}");
-            assert!(ran.stderr.contains(says), "{line} {how}: {ran:?}");
+            assert!(ran.stderr.contains(expected_text), "{line} {how}: {ran:?}");
         }
     }
 }
@@ -240,7 +243,7 @@ fn disk_use_is_shown() {
 #[test]
 fn topic_changes_and_retention_are_logged() {
     let broker = super::Broker::ephemeral_with(&["--set", "log.retention.check.interval.ms=100"]);
-    for (line, says) in [
+    for (line, expected_text) in [
         ("topic create logged", "topic created topic=logged"),
         ("produce logged value", "ready"),
         ("topic config set logged retention.ms=1", "topic altered topic=logged"),
@@ -250,6 +253,6 @@ fn topic_changes_and_retention_are_logged() {
     ] {
         let ran = run_with(&broker.bootstrap, line, "");
         assert_eq!(ran.code, 0, "{line}: {ran:?}");
-        broker.wait_for_log(says);
+        broker.wait_for_log(expected_text);
     }
 }

@@ -198,7 +198,7 @@ fn kafkas_tools_move_replicas() {
     };
     let placed = ["--create", "--topic", "moved", "--replica-assignment", "1:2,2:3"];
     run("TopicCommand", &placed);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let plan = folder.path().join("plan.json");
     let partitions = r#"{"topic":"moved","partition":0,"replicas":[3,1]},{"topic":"moved","partition":1,"replicas":[1,2]}"#;
     std::fs::write(&plan, format!(r#"{{"version":1,"partitions":[{partitions}]}}"#)).expect("the plan");

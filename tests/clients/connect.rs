@@ -11,9 +11,9 @@ use std::{
 use serde_json::json;
 
 use super::{
+    background::BackgroundProgram,
     java::{java, tool},
     target::{Target, fresh},
-    working::BackgroundProgram,
 };
 use crate::support::{ports::free_addresses, toolchain::run, wait::eventually};
 
@@ -32,7 +32,7 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
     let settings = settings.to_str().expect("a name in UTF-8");
     let command = java(&["org.apache.kafka.connect.cli.ConnectDistributed", settings]);
     let worker = BackgroundProgram::spawn("the worker", command);
-    eventually("the worker takes connectors", || {
+    eventually("the worker accepts connectors", || {
         http_request(address, "GET", "/connectors", "")
             .is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
     });
@@ -47,7 +47,7 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
 #[ignore = ".ci/run interop"]
 fn file_connectors_survive_a_worker_kill() {
     let (target, name) = (Target::start(), fresh("connect"));
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let [settings, source, sink] =
         ["worker.properties", "in.txt", "out.txt"].map(|it| folder.path().join(it));
     let address = free_addresses(1).remove(0);
@@ -86,7 +86,7 @@ fn file_connectors_survive_a_worker_kill() {
     ];
     for (connector, settings) in connectors {
         let path = format!("/connectors/{connector}/config");
-        let response = http_request(&address, "PUT", &path, &settings.to_string()).expect("an answer");
+        let response = http_request(&address, "PUT", &path, &settings.to_string()).expect("a response");
         assert!(response.starts_with("HTTP/1.1 201 "), "{response}");
     }
     let written = || fs::read_to_string(&sink).unwrap_or_default();

@@ -61,7 +61,9 @@ fn kafka_consumer_groups_deletes_offsets() {
 
     let arguments = [&server[..], &["--topic", &read, "--group", &group]].concat();
     let mut consumer = tool("consumer.ConsoleConsumer", &arguments);
-    let consumer = Consumer(consumer.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"));
+    let consumer = Consumer(
+        consumer.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starting the consumer"),
+    );
     let deadline = Instant::now() + Duration::from_secs(60);
     while !groups(&["--describe", "--state"]).stdout.contains("Stable") {
         assert!(Instant::now() < deadline, "the consumer never joined");

@@ -222,7 +222,7 @@ fn dump_log_segments_reads_our_files() {
     broker.terminate();
     assert!(broker.wait().success());
     let mut files: Vec<_> = std::fs::read_dir(data.path().join("dumped-0"))
-        .expect("the partition's folder")
+        .expect("the partition's directory")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| {
             path.extension()

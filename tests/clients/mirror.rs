@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use super::{java::java, target::Target, working::BackgroundProgram};
+use super::{background::BackgroundProgram, java::java, target::Target};
 use crate::support::{
     broker::program,
     toolchain::{self, run, run_checked},
@@ -24,7 +24,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
     let other = toolchain::kafka();
     let target = Target::start();
     let clusters = [("east", target.bootstrap.as_str()), ("west", other.bootstrap.as_str())];
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let settings = folder.path().join("mirror.properties");
     let text = format!(
         "clusters=east,west
@@ -94,7 +94,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
             };
             let wanted = committed(here, "orders");
             assert_eq!(wanted.len(), 2, "{wanted:?}");
-            eventually("the group is where it was", || committed(there, &mirrored) == wanted);
+            eventually("the group's offsets are mirrored", || committed(there, &mirrored) == wanted);
         }
     }
     for ((name, _), (_, there)) in [(clusters[0], clusters[1]), (clusters[1], clusters[0])] {

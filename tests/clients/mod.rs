@@ -5,6 +5,7 @@
 //! pass there too.
 
 mod administration;
+mod background;
 mod connect;
 mod deleted_offsets;
 mod franz_go;
@@ -21,4 +22,3 @@ mod target;
 mod through_faults;
 mod transactions;
 mod web;
-mod working;

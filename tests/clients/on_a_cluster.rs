@@ -86,7 +86,7 @@ impl Topic {
     fn append_idempotently(&mut self, value: &str, compression: Compression) {
         let request = InitProducerIdRequest::default().with_transactional_id(None);
         let producer = wait_for(|| {
-            Some(self.leaders[0].call(&request, 4).expect("an answer")).filter(|it| it.error_code == 0)
+            Some(self.leaders[0].call(&request, 4).expect("a response")).filter(|it| it.error_code == 0)
         });
         let (producer_id, producer_epoch) = (producer.producer_id.0, producer.producer_epoch);
         self.produce(Record { producer_id, producer_epoch, sequence: 0, ..record(value) }, compression);
@@ -98,7 +98,7 @@ impl Topic {
         RecordBatchEncoder::encode(&mut batch, &[record], &options).expect("encoding a batch");
         for (partition, leader) in (0..).zip(&mut self.leaders) {
             let response =
-                peer::produce(leader, self.name, partition, batch.clone().freeze()).expect("an answer");
+                peer::produce(leader, self.name, partition, batch.clone().freeze()).expect("a response");
             assert_eq!(response.0, 0, "producing to {}-{partition}", self.name);
         }
     }
@@ -113,7 +113,7 @@ impl Topic {
                 let fetched = wait_for(|| {
                     let mut response = leader
                         .call(&peer::fetch_request(self.name, partition, offset, 0), 11)
-                        .expect("an answer");
+                        .expect("a response");
                     let fetched = response.responses.remove(0).partitions.remove(0);
                     assert_eq!(fetched.error_code, 0, "fetching {}-{partition}", self.name);
                     (fetched.last_stable_offset == fetched.high_watermark).then_some(fetched)

@@ -25,7 +25,7 @@ struct Secured {
 
 impl Secured {
     fn start(session_ms: u32) -> Self {
-        let temporary = tempfile::tempdir().expect("a folder");
+        let temporary = tempfile::tempdir().expect("a directory");
         let (folder, address) = (temporary.path().display().to_string(), free_addresses(1).remove(0));
         run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
         let issuer = Issuer::new("key");

@@ -3,9 +3,9 @@
 use std::{thread, time::Duration};
 
 use super::{
+    background::BackgroundProgram,
     java::program,
     target::{Target, fresh},
-    working::BackgroundProgram,
 };
 use crate::support::toolchain::run_checked;
 

@@ -4,7 +4,7 @@ use std::{process::Command, thread, time::Duration};
 
 use rustix::process::Signal;
 
-use super::{java::program, working::BackgroundProgram};
+use super::{background::BackgroundProgram, java::program};
 use crate::support::{
     cluster::{Cluster, StopMode},
     peer, toolchain,
@@ -17,7 +17,7 @@ fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
         thread::sleep(Duration::from_secs(1));
         let topic = topics[fault % topics.len()];
         let Ok(leader) = peer::leader(&brokers, topic, 0) else { continue };
-        let at = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+        let at = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
         match fault {
             // On a node with a simulated disk, a kill acts as a power cut.
             0 | 1 => cluster.end(at, StopMode::Killed),

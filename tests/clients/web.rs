@@ -31,8 +31,9 @@ fn scripts_and_browsers_work_against_the_demo() {
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     let mut demo = Demo(command.spawn().expect("the demo"));
-    let mut card = BufReader::new(demo.0.stdout.as_mut().expect("its output")).lines().map_while(Result::ok);
-    let base = card
+    let mut banner =
+        BufReader::new(demo.0.stdout.as_mut().expect("its output")).lines().map_while(Result::ok);
+    let base = banner
         .find_map(|line| Some(line.split_once("Console: ")?.1.to_owned()))
         .expect("the console's address");
     let manual = include_str!("../../broker/HTTP.md").replace("http://127.0.0.1:8082", &base);

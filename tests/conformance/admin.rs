@@ -1,4 +1,4 @@
-//! Admin APIs for topics, configs and the cluster (checklist section A).
+//! Admin APIs for topics, configs and the cluster (`CODES.md`, section A).
 
 use std::{
     collections::HashSet,
@@ -116,7 +116,10 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
     assert_eq!(topic.partitions.len(), 20);
     for partition in 0..20 {
         let produced = wire.call(&produce_to(&name, topic.topic_id, partition, batch(&["x"])), 13);
-        assert_eq!(produced.responses[0].partitions[0].error_code, 0, "a leader that is named serves");
+        assert_eq!(
+            produced.responses[0].partitions[0].error_code, 0,
+            "the advertised leader accepts records"
+        );
     }
 }
 
@@ -186,7 +189,7 @@ fn topics_in_a_request_fail_independently() {
             .filter(|topic| &*topic.name == name)
             .map(|topic| topic.error_code)
             .collect();
-        assert_eq!(found.len(), 1, "{name} is answered once");
+        assert_eq!(found.len(), 1, "{name} has one result");
         found[0]
     };
     assert_eq!((code(&good), code("bad name"), code(&twice)), (0, 17, 42));
@@ -236,7 +239,7 @@ fn delete_topics_by_name_and_id() {
 
     let ended = receive_early_fetch(&mut waiting, 16, polling, deleted);
     let code = ended.responses[0].partitions[0].error_code;
-    assert!([3, 6, 100].contains(&code), "a waiting fetch ends with {code}");
+    assert!([3, 6, 100].contains(&code), "a pending fetch failed with {code}");
     let fetched = wire.call(&fetch_from(id, 0, 0, 0), 16);
     assert_eq!(fetched.responses[0].partitions[0].error_code, 100);
     let again = create(&mut wire, &by_id, 1, &[]);
@@ -274,7 +277,7 @@ fn a_deletion_outlives_its_request() {
             assert!(begun.elapsed() < SLOW_SYNC, "{:?}", begun.elapsed());
             let deadline = Instant::now() + Duration::from_secs(30);
             while describe(&mut wire, name).error_code != 3 {
-                assert!(Instant::now() < deadline, "it is still there");
+                assert!(Instant::now() < deadline, "the topic still exists");
                 std::thread::sleep(Duration::from_millis(10));
             }
             return;
@@ -390,7 +393,7 @@ fn describe_configs_of_topics() {
     assert_eq!(
         (entry("segment.ms").value.as_deref(), entry("segment.ms").config_source),
         (Some("10800000"), 5),
-        "as log.roll.hours has it"
+        "derived from log.roll.hours"
     );
     assert_eq!(
         (entry("segment.bytes").value.as_deref(), entry("segment.bytes").config_source),

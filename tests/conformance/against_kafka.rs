@@ -84,12 +84,12 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
 
 /// Normalized responses, keyed by case name.
 #[derive(Default)]
-pub(crate) struct Answers(BTreeMap<String, String>);
+pub(crate) struct Responses(BTreeMap<String, String>);
 
-impl Answers {
-    pub(crate) fn note(&mut self, question: impl Into<String>, response: impl Debug) {
-        let question = question.into();
-        assert!(self.0.insert(question.clone(), format!("{response:?}")).is_none(), "{question} twice");
+impl Responses {
+    pub(crate) fn note(&mut self, case: impl Into<String>, response: impl Debug) {
+        let case = case.into();
+        assert!(self.0.insert(case.clone(), format!("{response:?}")).is_none(), "{case} twice");
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct Prober {
     bootstrap: String,
     pub(crate) wire: Wire,
     prefix: String,
-    pub(crate) responses: Answers,
+    pub(crate) responses: Responses,
 }
 
 impl Prober {
@@ -141,13 +141,13 @@ impl Prober {
     }
 
     fn versions(&mut self) {
-        let ask = |name: &str| ApiVersionsRequest {
+        let query = |name: &str| ApiVersionsRequest {
             client_software_name: name.into(),
             client_software_version: "1".into(),
         };
         for name in ["ok", "not ok", ""] {
             for version in [0, 3, 4] {
-                let response = self.wire.call(&ask(name), version);
+                let response = self.wire.call(&query(name), version);
                 let keys = response.api_keys.is_empty();
                 self.responses
                     .note(format!("ApiVersions v{version} of {name:?}"), (response.error_code, keys));
@@ -429,7 +429,7 @@ impl Prober {
         let own = [("cleanup.policy", "compact"), ("retention.ms", "12345"), ("compression.type", "lz4")];
         assert_eq!(self.create(new_topic(&name, 1, &own), 7).0, 0);
         self.settled(&name);
-        let ask = |kind, name: &str, keys: Option<&[&str]>| DescribeConfigsRequest {
+        let query = |kind, name: &str, keys: Option<&[&str]>| DescribeConfigsRequest {
             resources: vec![DescribeConfigsResource {
                 resource_type: kind,
                 resource_name: name.into(),
@@ -439,7 +439,7 @@ impl Prober {
             include_documentation: false,
         };
         for version in 1..=4 {
-            let result = self.wire.call(&ask(2, &name, None), version).results.remove(0);
+            let result = self.wire.call(&query(2, &name, None), version).results.remove(0);
             for entry in &result.configs {
                 let synonyms: Vec<_> =
                     entry.synonyms.iter().map(|s| (s.name.clone(), s.value.clone(), s.source)).collect();
@@ -458,16 +458,16 @@ impl Prober {
         }
         let bad = "a b";
         for (what, request) in [
-            ("unknown topic", ask(2, "no-such", None)),
-            ("illegal topic", ask(2, bad, None)),
-            ("empty topic", ask(2, "", None)),
-            ("some keys", ask(2, &name, Some(&["retention.ms", "unknown"]))),
-            ("unknown type", ask(77, "x", None)),
-            ("type 0", ask(0, "x", None)),
-            ("another broker", ask(4, "2", None)),
-            ("broker without number", ask(4, "two", None)),
-            ("all brokers", ask(4, "", None)),
-            ("no keys", ask(2, &name, Some(&[]))),
+            ("unknown topic", query(2, "no-such", None)),
+            ("illegal topic", query(2, bad, None)),
+            ("empty topic", query(2, "", None)),
+            ("some keys", query(2, &name, Some(&["retention.ms", "unknown"]))),
+            ("unknown type", query(77, "x", None)),
+            ("type 0", query(0, "x", None)),
+            ("another broker", query(4, "2", None)),
+            ("broker without number", query(4, "two", None)),
+            ("all brokers", query(4, "", None)),
+            ("no keys", query(2, &name, Some(&[]))),
         ] {
             let result = self.wire.call(&request, 4).results.remove(0);
             let count = if what == "no keys" {
@@ -488,7 +488,7 @@ impl Prober {
         }
         let keys =
             ["num.partitions", "log.retention.hours", "message.max.bytes", "auto.create.topics.enable"];
-        let result = self.wire.call(&ask(4, "1", Some(&keys)), 4).results.remove(0);
+        let result = self.wire.call(&query(4, "1", Some(&keys)), 4).results.remove(0);
         for entry in &result.configs {
             self.responses.note(
                 format!("DescribeConfigs of the broker: {}", entry.name),
@@ -588,16 +588,16 @@ impl Prober {
             ("unknown topic", elsewhere("no-such", Uuid::from_u128(5))),
         ] {
             for version in [3, 7, 8, 9, 12, 13] {
-                let question = format!("Produce v{version} of {what}");
+                let case = format!("Produce v{version} of {what}");
                 // For some of these requests, Kafka neither responds nor closes the connection.
                 let mut wire = Wire::open(&self.bootstrap);
                 wire.send(&request, version);
                 let mut length = [0; 4];
                 let limit = Some(std::time::Duration::from_secs(2));
-                wire.stream.set_read_timeout(limit).expect("a read time-out");
+                wire.stream.set_read_timeout(limit).expect("a read timeout");
                 match wire.stream.peek(&mut length) {
-                    Ok(0) => self.responses.note(question, "closed"),
-                    Err(_) => self.responses.note(question, "silent"),
+                    Ok(0) => self.responses.note(case, "closed"),
+                    Err(_) => self.responses.note(case, "silent"),
                     Ok(_) => {
                         let reply = wire
                             .receive::<ProduceRequest>(version, 1)
@@ -606,7 +606,7 @@ impl Prober {
                             .partitions
                             .remove(0);
                         self.responses.note(
-                            question,
+                            case,
                             (
                                 reply.error_code,
                                 reply.base_offset >= 0,
@@ -1056,7 +1056,7 @@ impl Prober {
             }
         }
         for version in [8, 9] {
-            let ask = |group: &str, topics| OffsetFetchRequestGroup {
+            let query = |group: &str, topics| OffsetFetchRequestGroup {
                 group_id: group.into(),
                 topics,
                 ..OffsetFetchRequestGroup::default()
@@ -1067,11 +1067,11 @@ impl Prober {
             }]);
             let request = OffsetFetchRequest {
                 groups: vec![
-                    ask(&live, some.clone()),
-                    ask(&live, None),
-                    ask("nobody-here", some),
-                    ask("nobody-here", None),
-                    ask("", None),
+                    query(&live, some.clone()),
+                    query(&live, None),
+                    query("nobody-here", some),
+                    query("nobody-here", None),
+                    query("", None),
                 ],
                 ..OffsetFetchRequest::default()
             };
@@ -1217,7 +1217,7 @@ impl Prober {
         ] {
             let mut wire = Wire::open(&self.bootstrap);
             wire.raw_frame(&[&header(key, version), body].concat());
-            let responded = wire.frame().map(|frame| {
+            let decoded = wire.frame().map(|frame| {
                 let code = frame
                     .get(4..6)
                     .filter(|_| key == 18)
@@ -1225,17 +1225,17 @@ impl Prober {
                 let count = frame.len() > 24;
                 (code, count)
             });
-            self.responses.note(format!("Frame: {what}"), responded);
+            self.responses.note(format!("Frame: {what}"), decoded);
         }
     }
 }
 
-fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
+fn case(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
     let mut requested = Prober {
         bootstrap: bootstrap.to_owned(),
         wire: Wire::open(bootstrap),
         prefix: prefix.to_owned(),
-        responses: Answers::default(),
+        responses: Responses::default(),
     };
     requested.versions();
     requested.topics();
@@ -1265,19 +1265,19 @@ fn responses_match_a_real_kafka() {
     let kafka = toolchain::kafka();
     let broker = Broker::ephemeral_with(&["--set", "group.initial.rebalance.delay.ms=0"]);
     let prefix = format!("diff{}", std::process::id());
-    let theirs = question(&kafka.bootstrap, &prefix);
-    let ours = question(&broker.bootstrap, &prefix);
+    let theirs = case(&kafka.bootstrap, &prefix);
+    let ours = case(&broker.bootstrap, &prefix);
     let mut differences = Vec::new();
     let mut used = vec![false; INTENDED_DIFFERENCES.len()];
-    for question in theirs.keys().chain(ours.keys().filter(|question| !theirs.contains_key(*question))) {
-        let (theirs, ours) = (theirs.get(question), ours.get(question));
+    for case in theirs.keys().chain(ours.keys().filter(|case| !theirs.contains_key(*case))) {
+        let (theirs, ours) = (theirs.get(case), ours.get(case));
         if theirs == ours {
             continue;
         }
-        match INTENDED_DIFFERENCES.iter().position(|(start, _)| question.starts_with(start)) {
+        match INTENDED_DIFFERENCES.iter().position(|(start, _)| case.starts_with(start)) {
             Some(reason) => used[reason] = true,
             None => differences.push(format!(
-                "{question}\n    Kafka: {}\n    ours:  {}",
+                "{case}\n    Kafka: {}\n    ours:  {}",
                 theirs.map_or("-", String::as_str),
                 ours.map_or("-", String::as_str)
             )),
@@ -1285,7 +1285,7 @@ fn responses_match_a_real_kafka() {
     }
     assert!(differences.is_empty(), "{} of {}:\n{}", differences.len(), theirs.len(), differences.join("\n"));
     for ((start, reason), used) in INTENDED_DIFFERENCES.iter().zip(used) {
-        assert!(used, "no difference any more where one is on purpose: {start} ({reason})");
+        assert!(used, "an intended difference no longer occurs: {start} ({reason})");
     }
     assert!(theirs.len() > 500, "{} questions", theirs.len());
 }

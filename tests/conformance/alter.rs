@@ -1,4 +1,4 @@
-//! Altering topic configs, broker configs and partition counts (checklist section A).
+//! Altering topic configs, broker configs and partition counts (`CODES.md`, section A).
 
 use std::time::{Duration, Instant};
 
@@ -69,7 +69,11 @@ fn topic_configs_change_incrementally() {
     create(&mut wire, &topic, 1, &[("retention.ms", "5000")]);
     assert_eq!(alter(&mut wire, TOPIC, &topic, &[("segment.ms", SET, Some("7000"))]), 0);
     assert_eq!(setting(&mut wire, TOPIC, &topic, "segment.ms"), is("7000", 1));
-    assert_eq!(setting(&mut wire, TOPIC, &topic, "retention.ms"), is("5000", 1), "what is not named stays");
+    assert_eq!(
+        setting(&mut wire, TOPIC, &topic, "retention.ms"),
+        is("5000", 1),
+        "other configs are unchanged"
+    );
     assert_eq!(alter(&mut wire, TOPIC, &topic, &[("retention.ms", DELETE, None)]), 0);
     assert_eq!(setting(&mut wire, TOPIC, &topic, "retention.ms"), is("604800000", 5));
 
@@ -264,7 +268,11 @@ fn topics_get_more_partitions() {
     }
     assert_eq!(add(&mut wire, 3, "no-such-topic", 2, None), 3);
     find_coordinator(&mut wire, "makes the offsets topic");
-    assert_eq!(add(&mut wire, 3, "__consumer_offsets", 99, None), 17, "groups are found by the number");
+    assert_eq!(
+        add(&mut wire, 3, "__consumer_offsets", 99, None),
+        17,
+        "the partition count determines group coordinators"
+    );
     let same = CreatePartitionsTopic { name: "more".into(), count: 20, assignments: None };
     let request = CreatePartitionsRequest {
         topics: vec![same.clone(), same],

@@ -66,7 +66,7 @@ fn any_broker_accepts_metadata_changes() {
     }
     assert_eq!(create(&brokers[2], "of-4", 4, &[]), ErrorCode::InvalidReplicationFactor.number());
     assert_eq!(create(&brokers[1], "of-3", 3, &[]), ErrorCode::TopicAlreadyExists.number());
-    eventually("all brokers name the preferred leaders", || {
+    eventually("all brokers report the preferred leaders", || {
         let responses: Vec<_> = brokers.iter().map(|broker| all_topics(broker)).collect();
         let mut partitions = responses[0].topics.iter().flat_map(|topic| &topic.partitions);
         partitions
@@ -99,7 +99,7 @@ fn any_broker_accepts_metadata_changes() {
         .collect();
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(ids.len(), 30, "an id was given out twice");
+    assert_eq!(ids.len(), 30, "an ID was allocated twice");
     for (turn, name) in ["of-1", "of-2", "of-3"].into_iter().enumerate() {
         let request = DeleteTopicsRequest {
             topic_names: vec![Str::from_static(name)],
@@ -149,12 +149,12 @@ fn min_isr_and_follower_fetching() {
         (1..=3).find(|node| *node != leader && *node != all.partitions[0].leader_id).expect("a follower");
     let admin = cluster.nodes[leader as usize - 1].as_ref().expect("a broker").admin.clone();
     let ready = |path: &str| http_get(&admin, path).starts_with("HTTP/1.1 200");
-    eventually("all copies are in sync", || ready("/readyz?strict=1"));
+    eventually("all replicas are in sync", || ready("/readyz?strict=1"));
     cluster.end(gone as usize - 1, StopMode::Killed);
     eventually("no other broker may stop now", || !ready("/readyz?strict=1"));
     assert!(ready("/readyz") && ready("/readyz?caught-up=1"));
     let mut leads_all = Wire::open(at(all.partitions[0].leader_id));
-    eventually("a record that needs three replicas is refused", || {
+    eventually("a record that needs three replicas is rejected", || {
         let response = produce(&mut leads_all, 9, "all", all.topic_id, 0, batch(&["x"]));
         response.error_code == ErrorCode::NotEnoughReplicas.number()
     });
@@ -179,31 +179,31 @@ fn commits_outlive_their_coordinator() {
     };
     eventually("there is a coordinator", || find(&brokers[0]).is_some());
     let first = find(&brokers[0]).expect("a coordinator");
-    eventually("all brokers name it", || brokers.iter().all(|broker| find(broker) == Some(first)));
+    eventually("all brokers report it", || brokers.iter().all(|broker| find(broker) == Some(first)));
     let commit = |node: i32, offset: i64| {
         let mut connection = Connection::open(&brokers[node as usize - 1]).expect("a connection");
-        peer::commit(&mut connection, "readers", "read", offset).expect("an answer")
+        peer::commit(&mut connection, "readers", "read", offset).expect("a response")
     };
-    eventually("a commit is taken", || commit(first, 7) == 0);
+    eventually("a commit succeeds", || commit(first, 7) == 0);
     assert_eq!(commit(first % 3 + 1, 8), ErrorCode::NotCoordinator.number());
     // The coordinator leads one of these topics and hosts no replica of the others.
     for at in 0..3 {
         let name = format!("on-{at}");
         create_on(&cluster, &name, &[at]);
         let mut coordinator = Connection::open(&brokers[first as usize - 1]).expect("a connection");
-        assert_eq!(peer::commit(&mut coordinator, "readers", &name, 0).expect("an answer"), 0);
+        assert_eq!(peer::commit(&mut coordinator, "readers", &name, 0).expect("a response"), 0);
     }
     let admin = &cluster.nodes[first as usize - 1].as_ref().expect("the coordinator").admin;
-    eventually("it tells the lag of all", || {
+    eventually("the coordinator reports the total lag", || {
         http_get(admin, "/metrics").contains(r#"alluvium_consumer_group_lag_sum{group="readers"} 3"#)
     });
     cluster.end(first as usize - 1, StopMode::Killed);
     let living = &brokers[(first % 3) as usize];
-    eventually("another broker coordinates", || find(living).is_some_and(|node| node != first));
+    eventually("another broker is the coordinator", || find(living).is_some_and(|node| node != first));
     let next = find(living).expect("a coordinator");
     let mut connection = Connection::open(&brokers[next as usize - 1]).expect("a connection");
-    let mut committed = || peer::committed(&mut connection, "readers", "read").expect("an answer");
-    eventually("it has loaded", || committed().0 == 0);
+    let mut committed = || peer::committed(&mut connection, "readers", "read").expect("a response");
+    eventually("the coordinator has loaded", || committed().0 == 0);
     assert_eq!(committed(), (0, 7));
     assert_eq!(commit(next, 9), 0);
 }
@@ -231,18 +231,18 @@ fn a_broker_is_replaced() {
     .flat_map(|(name, value)| [name.to_owned(), value])
     .collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let fourth = Broker::again(&cluster.folder.path().join("4"), &address[1], &arguments);
+    let fourth = Broker::restart(&cluster.folder.path().join("4"), &address[1], &arguments);
     let run = |line: &str| {
         let ran =
             Command::new(program()).args(line.split(' ')).args(["--brokers", &fourth.bootstrap]).output();
-        let ran = ran.expect("the program");
+        let ran = ran.expect("the binary");
         assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
         String::from_utf8_lossy(&ran.stdout).into_owned()
     };
     let brokers = cluster.brokers();
     let write = |count: usize| {
         for value in 0..count {
-            eventually("a record is taken", || {
+            eventually("a record is accepted", || {
                 let leader = peer::leader(&brokers, "orders", 0).and_then(|leader| Connection::open(&leader));
                 let sent = leader.and_then(|mut leader| {
                     peer::produce(&mut leader, "orders", 0, peer::batch(&[value.to_string()]))
@@ -257,7 +257,7 @@ fn a_broker_is_replaced() {
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
     // The moves are blocked, so the broker keeps its replicas and the decommission can still be cancelled.
     run("cluster decommission 1");
-    eventually("the reason is told", || {
+    eventually("the reason is reported", || {
         let mut nodes = cluster.nodes.iter().flatten();
         nodes.any(|node| http_get(&node.admin, "/events").contains("replica moves are blocked: the disks"))
     });
@@ -269,7 +269,7 @@ fn a_broker_is_replaced() {
     thread::sleep(Duration::from_secs(3));
     assert!(run("cluster moves").contains("single"), "a paused move has ended");
     let first = cluster.nodes[0].as_ref().expect("the first broker");
-    eventually("it holds up no restart", || {
+    eventually("a paused move does not block a restart", || {
         http_get(&first.admin, "/readyz?strict=1").starts_with("HTTP/1.1 200")
     });
     run("cluster balance on");

@@ -30,7 +30,7 @@ use crate::support::{
 };
 
 /// Offset, timestamp and value.
-type Kept = (i64, i64, Option<String>);
+type RetainedRecord = (i64, i64, Option<String>);
 
 /// Topic configs for eager compaction, with segments of only a few batches.
 const COMPACTED: [(&str, &str); 5] = [
@@ -46,8 +46,9 @@ fn shorten_cleaner_backoff(wire: &mut Wire) {
 }
 
 /// All records of a partition by key, and how many batches hold them.
-fn records(wire: &mut Wire, id: Uuid) -> (BTreeMap<String, Vec<Kept>>, usize) {
-    let (mut records, batches) = (BTreeMap::<String, Vec<Kept>>::new(), batches(&fetch_all(wire, id, 0)));
+fn records(wire: &mut Wire, id: Uuid) -> (BTreeMap<String, Vec<RetainedRecord>>, usize) {
+    let (mut records, batches) =
+        (BTreeMap::<String, Vec<RetainedRecord>>::new(), batches(&fetch_all(wire, id, 0)));
     for batch in &batches {
         assert!(batch.is_crc_valid());
         let mut stream = batch.stream().expect("records");
@@ -70,7 +71,7 @@ fn keyed(codec: Codec, timestamp: i64, records: &[(String, Option<String>)]) -> 
 }
 
 /// Waits until only the newest record of each key is left before the active segment.
-fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept>, max: usize) {
+fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, RetainedRecord>, max: usize) {
     let begun = Instant::now();
     loop {
         let (found, batches) = records(wire, id);
@@ -92,7 +93,7 @@ fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept
 /// Proves: D1, D2, D4, D10, D11.
 #[test]
 fn the_newest_record_of_each_key_stays() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let mut broker = Broker::on(folder.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
     shorten_cleaner_backoff(&mut wire);
@@ -129,7 +130,7 @@ fn the_newest_record_of_each_key_stays() {
         let response = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
         (response.offset, response.timestamp)
     };
-    assert_eq!(offset_at(&mut wire, -2).0, 0, "the log begins where it began");
+    assert_eq!(offset_at(&mut wire, -2).0, 0, "the log start offset is unchanged");
     // A compaction may still be running, and it is counted only when it finishes.
     eventually("a search by time finds the first record that is left", || {
         let oldest = records(&mut wire, id).0.into_values().flatten().min().expect("records");
@@ -142,10 +143,10 @@ fn the_newest_record_of_each_key_stays() {
         let removed: i64 = removed.parse().expect("a number");
         let disk = wire.call(&DescribeLogDirsRequest { topics: None }, 4).results.remove(0);
         let topic = disk.topics.into_iter().find(|topic| &*topic.name == "state").expect("the topic");
-        let told = &topic.partitions[0];
+        let reported = &topic.partitions[0];
         removed > 10_000
-            && told.bytes_compacted_away == removed
-            && (1..=told.partition_size).contains(&told.bytes_to_compact)
+            && reported.bytes_compacted_away == removed
+            && (1..=reported.partition_size).contains(&reported.bytes_to_compact)
     });
 
     broker.kill();
@@ -161,7 +162,7 @@ fn the_newest_record_of_each_key_stays() {
 /// Proves: D3.
 #[test]
 fn a_log_is_compacted_when_it_is_due() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let broker = Broker::on(folder.path(), &[]);
     let wire = &mut Wire::open(&broker.bootstrap);
     shorten_cleaner_backoff(wire);
@@ -186,11 +187,11 @@ fn a_log_is_compacted_when_it_is_due() {
         write(wire, eager, key + 1);
         eventually("the cleaner has run", || is_compacted(wire, eager, key));
     }
-    assert!(!is_compacted(wire, by_ratio, 10), "four parts of nine are new");
+    assert!(!is_compacted(wire, by_ratio, 10), "the dirty ratio is 4/9");
     assert!(!is_compacted(wire, by_age, 0), "its only segment is not closed");
     (15..=16).for_each(|key| write(wire, by_ratio, key));
     write(wire, by_age, 1);
-    eventually("six parts of eleven are enough", || is_compacted(wire, by_ratio, 10));
+    eventually("a dirty ratio of 6/11 is enough", || is_compacted(wire, by_ratio, 10));
     eventually("an old segment is enough", || is_compacted(wire, by_age, 0));
 }
 
@@ -208,15 +209,15 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
         if response.last_stable_offset == response.high_watermark {
             break response;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "a transaction is open for ever");
+        assert!(begun.elapsed() < Duration::from_secs(30), "a transaction never completes");
     };
-    let mut to_come = response.aborted_transactions.clone().unwrap_or_default();
-    to_come.sort_by_key(|it| it.first_offset);
+    let mut pending_aborts = response.aborted_transactions.clone().unwrap_or_default();
+    pending_aborts.sort_by_key(|it| it.first_offset);
     let (mut aborted, mut records, mut count) = (HashSet::new(), Vec::new(), 0);
     for batch in batches(&response) {
         let header = batch.header();
-        let begun = to_come.iter().take_while(|it| it.first_offset <= header.last_offset()).count();
-        aborted.extend(to_come.drain(..begun).map(|it| it.producer_id));
+        let begun = pending_aborts.iter().take_while(|it| it.first_offset <= header.last_offset()).count();
+        aborted.extend(pending_aborts.drain(..begun).map(|it| it.producer_id));
         let mut stream = batch.stream().expect("records");
         while let Some(record) = stream.next_record() {
             let record = record.expect("a record");
@@ -239,7 +240,7 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
 /// Proves: D18, T13.
 #[test]
 fn aborted_records_are_never_seen() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let mut broker = Broker::on(folder.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
     shorten_cleaner_backoff(&mut wire);
@@ -323,11 +324,11 @@ fn followers_compact_as_their_leader_does() {
     };
     eventually("the leader has compacted", || seen_at(&cluster, 0) == ["kept=committed", "deleted="]);
     for _ in 0..5 {
-        assert_eq!(seen_at(&cluster, 0), ["kept=committed", "deleted="], "a replica lacks the deletion");
+        assert_eq!(seen_at(&cluster, 0), ["kept=committed", "deleted="], "a replica lacks the tombstone");
     }
     cluster.start_all(&mut one_coordinator);
     for node in 0..3 {
-        eventually("the deletion is gone", || seen_at(&cluster, node) == ["kept=committed"]);
+        eventually("the tombstone is removed", || seen_at(&cluster, node) == ["kept=committed"]);
     }
 }
 
@@ -350,14 +351,14 @@ fn a_failed_compaction_does_not_block_other_logs() {
             0
         );
     };
-    let says = |words: &str| http_get(&broker.admin, "/metrics").contains(words);
+    let has_metric = |words: &str| http_get(&broker.admin, "/metrics").contains(words);
     write(wide, 40_000);
     eventually("the failure is counted", || {
         write(wide, 1);
-        says("alluvium_compaction_failing_logs 1")
+        has_metric("alluvium_compaction_failing_logs 1")
     });
     eventually("the other log is compacted twice", || {
         write(other, 1);
-        !says("alluvium_compaction_runs_total 0\n") && !says("alluvium_compaction_runs_total 1\n")
+        !has_metric("alluvium_compaction_runs_total 0\n") && !has_metric("alluvium_compaction_runs_total 1\n")
     });
 }

@@ -1,4 +1,4 @@
-//! DeleteRecords and the effects of advancing the log start offset (checklist sections D and L).
+//! DeleteRecords and the effects of advancing the log start offset (`CODES.md`, sections D and L).
 
 use std::time::{Duration, Instant};
 
@@ -54,12 +54,16 @@ fn the_start_moves_forward_to_any_committed_offset() {
     let fetched = wire.call(&fetch_from(id, 0, 4, 0), 13).responses.remove(0).partitions.remove(0);
     assert_eq!((fetched.error_code, fetched.log_start_offset), (0, 4));
     let bases: Vec<_> = headers(&fetched).iter().map(|header| header.base_offset).collect();
-    assert_eq!(bases, [3], "the batch that holds the start comes whole");
+    assert_eq!(bases, [3], "the whole batch containing the log start offset is returned");
     let below = wire.call(&fetch_from(id, 0, 3, 0), 13).responses.remove(0).partitions.remove(0);
     assert_eq!(below.error_code, 1);
 
     for lower in [0, 3, 4] {
-        assert_eq!(delete_before(&mut wire, &topic, 0, lower), (4, 0), "the start never moves back");
+        assert_eq!(
+            delete_before(&mut wire, &topic, 0, lower),
+            (4, 0),
+            "the log start offset never decreases"
+        );
     }
     for impossible in [7, i64::MAX, -2, i64::MIN] {
         assert_eq!(delete_before(&mut wire, &topic, 0, impossible), (-1, 1), "{impossible}");
@@ -119,12 +123,12 @@ fn a_deletion_that_takes_too_long_is_a_timeout() {
         let code = wire.call(&request, 2).topics[0].partitions[0].error_code;
         assert!([0, 7].contains(&code), "{code}");
         while start_of(&mut wire, &topic) != end {
-            assert!(Instant::now() < deadline, "the start did not move later");
+            assert!(Instant::now() < deadline, "the log start offset never advanced");
         }
         if code == 7 {
             break;
         }
-        assert!(Instant::now() < deadline, "nothing was ever late");
+        assert!(Instant::now() < deadline, "no request timed out");
     }
 }
 

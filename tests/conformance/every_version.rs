@@ -1,4 +1,4 @@
-//! Calls every advertised API version with a valid request and checks that the response reflects it (checklist section
+//! Calls every advertised API version with a valid request and checks that the response reflects it (`CODES.md`, section
 //! V).
 
 use std::{ops::RangeInclusive, sync::OnceLock};
@@ -101,7 +101,7 @@ const CALLS: &[Calls] = &[
     (ApiVersionsRequest::KEY, 0..=4, lists_api_versions),
     (CreateTopicsRequest::KEY, 0..=7, creates_topics),
     (DeleteTopicsRequest::KEY, 0..=6, deletes_topics),
-    (InitProducerIdRequest::KEY, 0..=5, gives_producer_ids),
+    (InitProducerIdRequest::KEY, 0..=5, allocates_producer_ids),
     (OffsetForLeaderEpochRequest::KEY, 2..=4, returns_epoch_end_offsets),
     (DescribeConfigsRequest::KEY, 0..=4, describes_configs),
     (DeleteGroupsRequest::KEY, 0..=2, deletes_groups),
@@ -261,9 +261,9 @@ fn joins(wire: &mut Wire, version: i16) {
         let group = fresh("joined");
         let mut request = JoinGroupRequest { group_instance_id: instance.map(Str::from), ..joining(&group) };
         let mut joined = wire.call(&request, version);
-        let told = instance.filter(|_| version >= 5);
-        if version >= 4 && told.is_none() {
-            assert_eq!((joined.error_code, joined.generation_id), (79, -1), "its id comes first");
+        let reported = instance.filter(|_| version >= 5);
+        if version >= 4 && reported.is_none() {
+            assert_eq!((joined.error_code, joined.generation_id), (79, -1), "MEMBER_ID_REQUIRED comes first");
             request.member_id = joined.member_id;
             joined = wire.call(&request, version);
             assert_eq!(joined.member_id, request.member_id);
@@ -275,7 +275,7 @@ fn joins(wire: &mut Wire, version: i16) {
         assert_eq!(joined.protocol_name.as_deref(), Some("p1"));
         assert!(!joined.skip_assignment);
         let [member] = &joined.members[..] else { panic!("{:?}", joined.members) };
-        assert_eq!((&member.member_id, member.group_instance_id.as_deref()), (&joined.member_id, told));
+        assert_eq!((&member.member_id, member.group_instance_id.as_deref()), (&joined.member_id, reported));
         assert_eq!(member.metadata, &b"\0metadata of p1"[..]);
         let heartbeat_request = Live { group, joined }.heartbeat_request();
         assert_eq!(wire.call(&heartbeat_request, 0).error_code, 0, "it is a member");
@@ -352,7 +352,7 @@ fn commits(wire: &mut Wire, version: i16) {
     assert_eq!(code(wire.call(&stranger, version)), (topic.clone(), 1, impostor(version, 7)));
     let outdated = OffsetCommitRequest { generation_id_or_member_epoch: 9, ..live.commit(&topic) };
     assert_eq!(code(wire.call(&outdated, version)), (topic.clone(), 1, 22));
-    assert_eq!(committed(wire, &live, &topic, 7), (-1, -1, Some("".into())), "neither left anything");
+    assert_eq!(committed(wire, &live, &topic, 7), (-1, -1, Some("".into())), "neither commit was stored");
     assert_eq!(code(wire.call(&live.commit(&topic), version)), (topic.clone(), 1, 0));
     let epoch = if version < 6 { -1 } else { 5 };
     assert_eq!(committed(wire, &live, &topic, 7), (7, epoch, Some("note".into())));
@@ -435,11 +435,11 @@ fn finds_coordinators(wire: &mut Wire, version: i16) {
     if version < 4 {
         assert_eq!((found.error_code, found.node_id, (&*found.host, found.port)), (0, 1, here));
     } else {
-        let told = found
+        let reported = found
             .coordinators
             .iter()
             .map(|one| (&*one.key, one.error_code, one.node_id, (&*one.host, one.port)));
-        assert_eq!(told.collect::<Vec<_>>(), [("one", 0, 1, here), ("two", 0, 1, here)]);
+        assert_eq!(reported.collect::<Vec<_>>(), [("one", 0, 1, here), ("two", 0, 1, here)]);
     }
     // `key_type` was added in v1.
     for (key_type, code) in [(1, 0), (9, 42)] {
@@ -489,13 +489,13 @@ fn lists_groups(wire: &mut Wire, version: i16) {
         assert_eq!(response.error_code, 0);
         response.groups.into_iter().find(|group| *group.group_id == *live.group)
     };
-    let found = listed(&[], &[]).expect("it is there");
+    let found = listed(&[], &[]).expect("the group is listed");
     assert_eq!(&*found.protocol_type, "connect");
     assert_eq!(&*found.group_state, if version < 4 { "" } else { "Stable" });
     assert_eq!(&*found.group_type, if version < 5 { "" } else { "classic" });
     assert!(listed(&["Stable"], &["classic"]).is_some());
-    assert_eq!(listed(&["Empty"], &[]).is_none(), version >= 4, "states are asked for");
-    assert_eq!(listed(&[], &["consumer"]).is_none(), version >= 5, "types are asked for");
+    assert_eq!(listed(&["Empty"], &[]).is_none(), version >= 4, "the states filter applies");
+    assert_eq!(listed(&[], &["consumer"]).is_none(), version >= 5, "the types filter applies");
 }
 
 fn deletes_groups(wire: &mut Wire, version: i16) {
@@ -610,8 +610,8 @@ fn returns_metadata(wire: &mut Wire, version: i16) {
         assert_eq!((broker.node_id, (&*broker.host, broker.port)), (1, endpoint()));
         assert_eq!(response.controller_id, if version < 1 { -1 } else { 1 });
         assert_eq!(response.cluster_id.is_some(), version >= 2);
-        let told = requested && (8..=10).contains(&version);
-        assert_eq!(response.cluster_authorized_operations != i32::MIN, told);
+        let reported = requested && (8..=10).contains(&version);
+        assert_eq!(response.cluster_authorized_operations != i32::MIN, reported);
         let [of_topic] = &response.topics[..] else { panic!("{response:?}") };
         assert_eq!((of_topic.error_code, of_topic.name.as_deref()), (0, Some(&*topic)));
         assert_eq!(of_topic.topic_id, if version < 10 { Uuid::nil() } else { id });
@@ -645,7 +645,7 @@ fn creates_topics(wire: &mut Wire, version: i16) {
         response.topics[0].clone()
     };
     if version >= 1 {
-        assert_eq!(call(true).error_code, 0, "nothing is made by it");
+        assert_eq!(call(true).error_code, 0, "the request creates nothing");
     }
     let made = call(false);
     assert_eq!((made.error_code, made.error_message), (0, None));
@@ -684,8 +684,8 @@ fn deletes_topics(wire: &mut Wire, version: i16) {
     }
 }
 
-fn gives_producer_ids(wire: &mut Wire, version: i16) {
-    let mut ask = |producer_id, producer_epoch| {
+fn allocates_producer_ids(wire: &mut Wire, version: i16) {
+    let mut query = |producer_id, producer_epoch| {
         let transaction_timeout_ms = 60_000;
         let request = InitProducerIdRequest {
             transaction_timeout_ms,
@@ -696,11 +696,11 @@ fn gives_producer_ids(wire: &mut Wire, version: i16) {
         let response = wire.call(&request, version);
         (response.error_code, response.producer_id, response.producer_epoch)
     };
-    let (first, second) = (ask(-1, -1), ask(-1, -1));
+    let (first, second) = (query(-1, -1), query(-1, -1));
     assert_eq!([(first.0, first.2), (second.0, second.2)], [(0, 0); 2]);
     assert!(first.1 >= 0 && second.1 > first.1, "{first:?} {second:?}");
     // An epoch without a producer ID is invalid. Both fields were added in v3.
-    assert_eq!(ask(-1, 0).0, if version < 3 { 0 } else { 42 });
+    assert_eq!(query(-1, 0).0, if version < 3 { 0 } else { 42 });
 }
 
 fn returns_epoch_end_offsets(wire: &mut Wire, version: i16) {
@@ -774,7 +774,7 @@ fn describes_the_cluster(wire: &mut Wire, version: i16) {
     assert_eq!(wire.call(&request, version).error_code, if version < 1 { 0 } else { 114 });
 }
 
-/// The value that a topic has for `retention.ms`.
+/// A topic's `retention.ms`.
 fn retention(wire: &mut Wire, topic: &str) -> Option<Str> {
     let resource = DescribeConfigsResource {
         resource_type: 2,
@@ -936,12 +936,12 @@ fn lists_api_versions(wire: &mut Wire, version: i16) {
     };
     let response = wire.call(&request, version);
     assert_eq!(response.error_code, 0);
-    let mut told: Vec<_> =
+    let mut reported: Vec<_> =
         response.api_keys.iter().map(|api| (api.api_key, api.min_version, api.max_version)).collect();
     let mut expected: Vec<_> = APIS.iter().map(|api| (api.key, api.min, api.max)).collect();
-    told.sort();
+    reported.sort();
     expected.sort();
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     // The client software name was added in v3 and is validated from then on.
     let nameless = ApiVersionsRequest { client_software_name: Str::default(), ..request };
     assert_eq!(wire.call(&nameless, version).error_code, if version < 3 { 0 } else { 42 });
@@ -952,7 +952,7 @@ fn lists_api_versions(wire: &mut Wire, version: i16) {
 fn reassigns(wire: &mut Wire, version: i16) {
     let topic = fresh("placed");
     create(wire, &topic, 1, &[]);
-    let mut ask = |replicas: Option<Vec<i32>>, allow_replication_factor_change: bool| {
+    let mut query = |replicas: Option<Vec<i32>>, allow_replication_factor_change: bool| {
         let partitions = vec![ReassignablePartition { partition_index: 0, replicas }];
         let topics = vec![ReassignableTopic { name: topic.as_str().into(), partitions }];
         let request = AlterPartitionReassignmentsRequest {
@@ -964,11 +964,11 @@ fn reassigns(wire: &mut Wire, version: i16) {
         assert_eq!(response.error_code, 0);
         response.responses[0].partitions[0].error_code
     };
-    assert_eq!(ask(Some(vec![1]), true), 0);
-    assert_eq!(ask(Some(vec![9]), true), 39);
-    assert_eq!(ask(None, true), 85);
+    assert_eq!(query(Some(vec![1]), true), 0);
+    assert_eq!(query(Some(vec![9]), true), 39);
+    assert_eq!(query(None, true), 85);
     if version >= 1 {
-        assert_eq!(ask(Some(vec![1, 2]), false), 38);
+        assert_eq!(query(Some(vec![1, 2]), false), 38);
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
         .topics
         .remove(0);
     assert_eq!(created.error_code, 0, "{created:?}");
-    eventually("all brokers name the leader, and all replicas are in sync", || {
+    eventually("all brokers report the leader, and all replicas are in sync", || {
         cluster.bootstrap.iter().all(|broker| {
             let partitions = describe(&mut Wire::open(broker), name).partitions;
             partitions
@@ -59,7 +59,7 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
                 .any(|it| it.leader_id == nodes[0] as i32 + 1 && it.isr_nodes.len() == nodes.len())
         })
     });
-    eventually("a record is taken", || {
+    eventually("a record is accepted", || {
         produce(&mut wire, 9, name, created.topic_id, 0, batch(&["first"])).error_code == 0
     });
     created.topic_id
@@ -80,9 +80,9 @@ fn a_deposed_leader_rejects_pending_requests() {
     let old = cluster.nodes[0].as_ref().expect("the leader");
     old.signal(Signal::STOP);
     let mut others = [1, 2].map(|at| Connection::open(&cluster.bootstrap[at]).expect("a connection"));
-    eventually("another node names the end", || {
+    eventually("another node returns the end offset", || {
         others.iter_mut().any(|other| {
-            let response = peer::end_offset(other, "orders").expect("an answer");
+            let response = peer::end_offset(other, "orders").expect("a response");
             assert!([(0, 2), (6, -1)].contains(&response), "{response:?}");
             response.0 == 0
         })
@@ -102,7 +102,7 @@ fn a_deposed_leader_rejects_pending_requests() {
 /// Proves: R7.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_leader_that_stops_names_its_successor() {
+fn a_stopping_leader_reports_its_successor() {
     let cluster = Cluster::start(&mut Vec::new);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
     let mut wire = Wire::open(&cluster.bootstrap[0]);
@@ -120,7 +120,7 @@ fn a_leader_that_stops_names_its_successor() {
         }
     };
     let mut wire = Wire::open(&cluster.bootstrap[successor]);
-    eventually("the successor takes records", || {
+    eventually("the new leader accepts records", || {
         produce(&mut wire, 9, "orders", id, 0, batch(&["second"])).error_code == 0
     });
 }
@@ -131,12 +131,12 @@ fn a_leader_that_stops_names_its_successor() {
 /// Proves: R7.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_controller_that_stops_names_its_successor() {
+fn a_stopping_controller_reports_its_successor() {
     let cluster = Cluster::start(&mut Vec::new);
     let named = |wire: &mut Wire| wire.call(&DescribeClusterRequest::default(), 0).controller_id;
     let mut wires = Vec::from_iter(cluster.bootstrap.iter().map(|broker| Wire::open(broker)));
     let mut old = 0;
-    eventually("all brokers name one controller", || {
+    eventually("all brokers report one controller", || {
         old = named(&mut wires[0]);
         wires.iter_mut().all(|wire| named(wire) == old)
     });
@@ -175,7 +175,7 @@ fn followers_redirect_clients_to_an_unreachable_leader() {
     }
     let near = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 0, ENDLESS_MS) };
     assert_eq!(values(&Wire::open(&advertised[1]).call(&near, 16).responses[0].partitions[0]), ["first"]);
-    assert!(!cut.is_readable(), "an answer came through the shut gate");
+    assert!(!cut.is_readable(), "a response arrived although the link is cut");
     gates[0].shut(false);
     assert_eq!(cut.receive::<ProduceRequest>(10, write).responses[0].partitions[0].base_offset, 1);
     assert_eq!(values(&fetch_all(&mut Wire::open(&advertised[0]), id, 0)), ["first", "second"]);
@@ -192,7 +192,7 @@ pub(crate) fn one_coordinator() -> Vec<String> {
 pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let request = FindCoordinatorRequest { key: "any".into(), key_type, ..Default::default() };
     let mut named = [-1; 3];
-    eventually("all brokers name one coordinator", || {
+    eventually("all brokers report one coordinator", || {
         named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
         // Wait for the preferred replica, because any other would transfer leadership within seconds.
         let topic = describe(
@@ -266,7 +266,7 @@ fn a_coordinator_is_killed_in_each_state() {
         assert_eq!(
             retry_coordinator_errors(|| (producer.verify(&mut wire, 5, "orders", 0), ())).0,
             0,
-            "it is still open"
+            "the transaction is still open"
         );
         cluster.end(leader, StopMode::Killed);
         assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 5, commits), ())).0, 0);
@@ -311,7 +311,7 @@ fn isolated_coordinators_return_coordinator_errors() {
         wire.call(&init, 5).error_code,
         group_wire.receive::<TxnOffsetCommitRequest>(5, commit).topics[0].partitions[0].error_code,
         peer::commit(&mut Connection::open(groups).expect("a connection"), "orders", "orders", 3)
-            .expect("an answer"),
+            .expect("a response"),
     ];
     assert!(codes.iter().all(|code| [14, 15, 16].contains(code)), "{codes:?}");
 }
@@ -331,21 +331,21 @@ fn a_coordinator_serves_again_when_its_partition_comes_back() {
         let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
         assert!(ran.as_ref().is_ok_and(|ran| ran.status.success()), "{line}: {ran:?}");
     };
-    let place = |nodes: [i32; 2]| {
+    let reassign = |nodes: [i32; 2]| {
         run(&format!("cluster reassign __consumer_offsets 0:{},{}", nodes[0], nodes[1]));
-        eventually("it has moved", || {
+        eventually("the reassignment completes", || {
             let partition =
                 describe(&mut Wire::open(&cluster.bootstrap[0]), "__consumer_offsets").partitions.remove(0);
             partition.replica_nodes == nodes && partition.leader_id == nodes[0]
         });
     };
     run("cluster balance off");
-    place([1, 2]);
-    eventually("a commit is taken", || {
+    reassign([1, 2]);
+    eventually("a commit succeeds", || {
         peer::commit(&mut first, "readers", "orders", 7).is_ok_and(|code| code == 0)
     });
-    place([2, 3]);
-    place([1, 2]);
+    reassign([2, 3]);
+    reassign([1, 2]);
     eventually("the commit is read", || {
         peer::committed(&mut first, "readers", "orders").is_ok_and(|read| read == (0, 7))
     });
@@ -367,7 +367,7 @@ fn leaders_are_elected_and_brokers_unregistered() {
     let elect = ElectLeadersRequest { topic_partitions: Some(partitions), ..Default::default() };
     let elect =
         |wire: &mut Wire| wire.call(&elect, 2).replica_election_results[0].partition_result[0].error_code;
-    assert_eq!(elect(&mut wire), 84, "it leads already");
+    assert_eq!(elect(&mut wire), 84, "the preferred replica is already the leader");
     // Retry, because automatic preferred leader election may happen before the request.
     let mut preferred = [3, 1];
     eventually("a request elects the preferred replica", || {
@@ -375,7 +375,9 @@ fn leaders_are_elected_and_brokers_unregistered() {
         state(&format!("cluster reassign orders 0:{},{}", preferred[0], preferred[1]));
         elect(&mut wire) == 0
     });
-    eventually("it leads", || describe(&mut wire, "orders").partitions[0].leader_id == preferred[0]);
+    eventually("the preferred replica is the leader", || {
+        describe(&mut wire, "orders").partitions[0].leader_id == preferred[0]
+    });
 
     assert_eq!(wire.call(&UnregisterBrokerRequest { broker_id: 3 }, 0).error_code, 0);
     let mut third = cluster.nodes[2].take().expect("the third broker");
@@ -436,13 +438,13 @@ fn no_batch_overtakes_a_rejected_first_batch() {
     let mut wire = Wire::open(&cluster.bootstrap[0]);
     let mut send = |batch| produce(&mut wire, 9, "orders", id, 0, batch).error_code;
     cluster.end(2, StopMode::Killed);
-    eventually("the replica is missed", || send(batch(&["plain"])) == 19);
+    eventually("the ISR shrinks", || send(batch(&["plain"])) == 19);
     assert_eq!(send(of_producer(7, 0, 0, 1)), 19);
     cluster.start_all(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
     eventually("the replica is back", || send(batch(&["plain"])) == 0);
     assert_ne!(send(of_producer(7, 0, 1, 1)), 0);
     for sequence in 0..2 {
-        eventually("the batch is taken", || send(of_producer(7, 0, sequence, 1)) == 0);
+        eventually("the batch is accepted", || send(of_producer(7, 0, sequence, 1)) == 0);
     }
 }
 
@@ -455,13 +457,13 @@ fn no_batch_overtakes_a_rejected_first_batch() {
 fn no_batch_overtakes_one_that_waits_for_its_coordinator() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     let at = coordinator(&cluster, 1);
-    let away = (at + 1) % 3;
+    let offline = (at + 1) % 3;
     let orders = ("orders", create_on(&cluster, "orders", &[at]));
-    create_on(&cluster, "away", &[away]);
+    create_on(&cluster, "away", &[offline]);
     let mut wire = Wire::open(&cluster.bootstrap[at]);
     let mut producer = Transactional::begin(&mut wire, "writer");
     assert_eq!(producer.add(&mut wire, 3, "away", 0), 0);
-    cluster.end(away, StopMode::Killed);
+    cluster.end(offline, StopMode::Killed);
     assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 3, true), ())).0, 0);
     assert_eq!(producer.produce(&mut wire, 11, orders, "second"), 19);
     cluster.start_all(&mut one_coordinator);

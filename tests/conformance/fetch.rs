@@ -1,4 +1,4 @@
-//! The Fetch API (checklist section F).
+//! The Fetch API (`CODES.md`, section F).
 
 use std::time::{Duration, Instant};
 
@@ -62,8 +62,8 @@ fn an_empty_fetch_returns_after_max_wait() {
         request.topics[0].name = topic.as_str().into();
         let began = Instant::now();
         let correlation = wire.send(&request, version);
-        let frame = wire.frame().expect("an answer");
-        assert!(began.elapsed() >= Duration::from_millis(295), "an empty answer came early");
+        let frame = wire.frame().expect("a response");
+        assert!(began.elapsed() >= Duration::from_millis(295), "an empty response came early");
         assert_eq!(frame[..4], correlation.to_be_bytes());
         // An empty record set is encoded as zero-length bytes, not null. It is the last field before the tagged fields.
         let tail: &[u8] = match version {
@@ -147,7 +147,10 @@ fn an_error_ends_a_long_poll() {
 #[test]
 fn uncommitted_records_are_invisible() {
     // An attempt is valid only if it finished before the fsync could have completed. Retry if the machine was too slow.
-    assert!((0..10).any(|_| checked_before_commit()), "this machine is too slow to look in between");
+    assert!(
+        (0..10).any(|_| checked_before_commit()),
+        "this machine is too slow to observe the intermediate state"
+    );
 }
 
 fn checked_before_commit() -> bool {
@@ -328,7 +331,7 @@ fn leader_epochs_fence_both_ways_and_name_the_leader() {
     let broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
     let epoch = describe(&mut wire, "epochs").partitions[0].leader_epoch;
-    assert!(epoch > 0, "it rises with a restart");
+    assert!(epoch > 0, "a restart bumps the leader epoch");
     let mut with_epoch = |current_leader_epoch: i32, version: i16| {
         let mut request = fetch_of(id, vec![FetchPartition { current_leader_epoch, ..wanted(0, 0) }]);
         request.topics[0].name = "epochs".into();
@@ -363,14 +366,14 @@ fn only_real_divergence_is_reported() {
     produce(&mut wire, 9, "diverging", id, 0, batch(&["c"]));
     let second = describe(&mut wire, "diverging").partitions[0].leader_epoch;
     assert!(second > first);
-    let mut ask = |last_fetched_epoch: i32, offset: i64| {
+    let mut query = |last_fetched_epoch: i32, offset: i64| {
         one(wire.call(&fetch_of(id, vec![FetchPartition { last_fetched_epoch, ..wanted(0, offset) }]), 13))
     };
-    let diverging = ask(first, 3);
+    let diverging = query(first, 3);
     assert_eq!((diverging.diverging_epoch.epoch, diverging.diverging_epoch.end_offset), (first, 2));
     assert!(diverging.records.is_empty());
     for (epoch, offset) in [(first, 2), (second, 3), (second, 2), (-1, 3)] {
-        assert_eq!(ask(epoch, offset).diverging_epoch.epoch, -1, "epoch {epoch}, offset {offset}");
+        assert_eq!(query(epoch, offset).diverging_epoch.epoch, -1, "epoch {epoch}, offset {offset}");
     }
 }
 
@@ -408,7 +411,7 @@ fn incremental_fetches_return_only_changes() {
             request
         }
     };
-    assert_eq!(wire.call(&full(0, -1), 13).session_id, 0, "none wanted");
+    assert_eq!(wire.call(&full(0, -1), 13).session_id, 0, "no session was requested");
     let first = wire.call(&full(0, 0), 13);
     let session = first.session_id;
     assert!(session != 0 && summarize(&first) == [(0, 0, 0), (1, 0, 0), (2, 0, 0)]);
@@ -429,7 +432,7 @@ fn incremental_fetches_return_only_changes() {
     assert_eq!(
         summarize(&wire.call(&next(session, 5, vec![wanted(1, 1)]), 13)),
         [(1, 0, 1)],
-        "taken in again"
+        "the partition is back in the session"
     );
 
     let top = |response: FetchResponse| ErrorCode::from_number(response.error_code).unwrap();
@@ -455,7 +458,7 @@ fn an_evicted_session_can_be_recreated() {
     let small = wire.call(&begin(1), 13).session_id;
     assert_ne!(small, 0);
     assert_eq!(wire.call(&begin(1), 13).session_id, 0, "no slot: served without a session");
-    assert_ne!(wire.call(&begin(2), 13).session_id, 0, "a larger one takes the slot");
+    assert_ne!(wire.call(&begin(2), 13).session_id, 0, "a larger session takes the slot");
     let request = FetchRequest { session_id: small, session_epoch: 1, topics: vec![], ..begin(1) };
     let lost = wire.call(&request, 13);
     assert_eq!(lost.error_code, ErrorCode::FetchSessionIdNotFound.number());

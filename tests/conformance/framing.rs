@@ -1,4 +1,4 @@
-//! Framing, headers and encoding (checklist section W).
+//! Framing, headers and encoding (`CODES.md`, section W).
 
 use std::{
     io::{Read, Write},
@@ -251,9 +251,9 @@ fn unknown_tags_are_skipped() {
     let tags = [2, 90, 3, 1, 2, 3, 91, 0];
     let frame = [&header(3, 9, 5, None)[..], &tags, &[2], &name, &tags, &[0, 0, 0], &tags].concat();
     wire.raw_frame(&frame);
-    let reply = wire.frame().expect("an answer");
+    let reply = wire.frame().expect("a response");
     assert!(!reply.windows(5).any(|bytes| bytes == [90, 3, 1, 2, 3]), "echoed");
-    let (_, response) = decode_response::<MetadataRequest>(reply, 9).expect("a well-formed answer");
+    let (_, response) = decode_response::<MetadataRequest>(reply, 9).expect("a well-formed response");
     assert_eq!(response.topics[0].error_code, 0);
 }
 
@@ -283,15 +283,15 @@ fn null_is_all_and_empty_is_none() {
     let mut wire = Wire::open(shared());
     let topic = fresh("all");
     create(&mut wire, &topic, 1, &[]);
-    let ask = |topics| MetadataRequest { topics, ..MetadataRequest::default() };
+    let query = |topics| MetadataRequest { topics, ..MetadataRequest::default() };
     let has = |wire: &mut Wire, topics, version| {
-        let response = wire.call(&ask(topics), version);
+        let response = wire.call(&query(topics), version);
         response.topics.iter().any(|found| found.name.as_deref() == Some(topic.as_str()))
     };
     assert!(has(&mut wire, None, 9));
     assert!(!has(&mut wire, Some(Vec::new()), 9));
     assert!(has(&mut wire, Some(Vec::new()), 0));
-    assert!(wire.call(&ask(Some(Vec::new())), 9).topics.is_empty());
+    assert!(wire.call(&query(Some(Vec::new())), 9).topics.is_empty());
 }
 
 /// A frame sent one byte at a time is reassembled.
@@ -369,7 +369,7 @@ fn other_protocols_are_named_in_the_log() {
     let kept_back =
         || broker.log().lines().any(|line| line.contains("suppressed=") && !line.contains("suppressed=0"));
     while !kept_back() {
-        assert!(began.elapsed() < Duration::from_secs(60), "nothing tells of those without a line");
+        assert!(began.elapsed() < Duration::from_secs(60), "suppressed log lines are not counted");
         stranger();
         thread::sleep(Duration::from_millis(50));
     }
@@ -385,20 +385,24 @@ fn the_admin_port_closes_on_other_protocols() {
     for bytes in [&kafka[..], b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", &[0x9c; 64]] {
         let mut wire = Wire::open(&broker.admin);
         wire.raw(bytes);
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         // Expect an optional 400 response, then EOF before the read times out.
-        let read = wire.stream.read_to_end(&mut said);
-        assert!(read.is_ok() || !is_time_out(&read), "{bytes:02x?} is not answered: {read:?}");
-        assert!(said.is_empty() || said.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&said));
+        let read = wire.stream.read_to_end(&mut output);
+        assert!(read.is_ok() || !is_timeout(&read), "no response to {bytes:02x?}: {read:?}");
+        assert!(
+            output.is_empty() || output.starts_with(b"HTTP/1.1 400"),
+            "{}",
+            String::from_utf8_lossy(&output)
+        );
     }
     let mut wire = Wire::open(&broker.admin);
     wire.raw(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    let mut said = String::new();
-    wire.stream.read_to_string(&mut said).expect("an answer");
-    assert!(said.starts_with("HTTP/1.1 200"), "{said}");
+    let mut output = String::new();
+    wire.stream.read_to_string(&mut output).expect("a response");
+    assert!(output.starts_with("HTTP/1.1 200"), "{output}");
 }
 
-fn is_time_out(read: &std::io::Result<usize>) -> bool {
+fn is_timeout(read: &std::io::Result<usize>) -> bool {
     let kind = read.as_ref().err().map(std::io::Error::kind);
     matches!(kind, Some(std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut))
 }
@@ -461,8 +465,8 @@ fn requests_before_a_bad_frame_get_responses() {
         let mut wire = Wire::open(shared());
         let metadata = encode_request(&named(&[&topic]), 1, 1, &Str::default());
         wire.raw(&[&metadata[..], &bad].concat());
-        let (_, response) =
-            decode_response::<MetadataRequest>(wire.frame().expect("an answer"), 1).expect("its form");
+        let (_, response) = decode_response::<MetadataRequest>(wire.frame().expect("a response"), 1)
+            .expect("a valid encoding");
         assert_eq!(response.topics.len(), 1);
         wire.assert_closed();
 
@@ -479,8 +483,9 @@ fn requests_before_a_bad_frame_get_responses() {
         sent.extend_from_slice(&bad);
         wire.raw(&sent);
         for number in 1..=3 {
-            let frame = wire.frame().expect("an answer");
-            let (correlation, response) = decode_response::<ProduceRequest>(frame, 9).expect("its form");
+            let frame = wire.frame().expect("a response");
+            let (correlation, response) =
+                decode_response::<ProduceRequest>(frame, 9).expect("a valid encoding");
             let response = &response.responses[0].partitions[0];
             let offset = i64::from(3 * (round - 1) + number - 1);
             assert_eq!((correlation, response.error_code, response.base_offset), (number, 0, offset));

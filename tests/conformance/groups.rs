@@ -1,4 +1,4 @@
-//! Classic consumer groups and committed offsets at the protocol level (checklist sections G and O).
+//! Classic consumer groups and committed offsets at the protocol level (`CODES.md`, sections G and O).
 
 use std::{
     sync::OnceLock,
@@ -146,7 +146,7 @@ fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, 
         if code == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "heartbeats end with {code}, not {expected}");
+        assert!(Instant::now() < deadline, "heartbeats fail with {code}, not {expected}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -167,7 +167,7 @@ fn three_members_agree() {
 
     let joins = b.send(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
     heartbeat_until(&mut a, group, &id_a, 1, 27);
-    let joins_too = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
+    let pending_join = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
     // Wait for both other members to join before the first rejoins and completes the join phase.
     let deadline = Instant::now() + Duration::from_secs(30);
     let describe = DescribeGroupsRequest { groups: vec![group.as_str().into()], ..Default::default() };
@@ -177,7 +177,7 @@ fn three_members_agree() {
     }
     let at_a = a.call(&join(group, &id_a, &["p1", "p2"]), 9);
     let at_b = b.receive::<JoinGroupRequest>(9, joins);
-    let at_c = c.receive::<JoinGroupRequest>(9, joins_too);
+    let at_c = c.receive::<JoinGroupRequest>(9, pending_join);
     for joined in [&at_a, &at_b, &at_c] {
         assert_eq!((joined.error_code, joined.generation_id), (0, 2));
         assert_eq!(joined.protocol_name.as_deref(), Some("p2"), "two votes to one");
@@ -205,7 +205,7 @@ fn three_members_agree() {
     assert_eq!(b.call(&sync(group, &at_b, &[]), 5).assignment, &b"for b"[..], "stable: the same again");
 
     let again = b.call(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
-    assert_eq!((again.error_code, again.generation_id), (0, 2), "nothing changed, nothing starts");
+    assert_eq!((again.error_code, again.generation_id), (0, 2), "no rebalance without a change");
     assert_eq!(send_heartbeat(&mut b, group, &id_b, 2, None), 0);
     assert_eq!(send_heartbeat(&mut b, group, &id_b, 1, None), 22);
     a.send(&join(group, &id_a, &["p1", "p2"]), 9);
@@ -246,7 +246,7 @@ fn static_members_are_replaced() {
         ..join(group, &Str::default(), &["p"])
     };
     let first = wire.call(&joining, 8);
-    assert_eq!((first.error_code, first.generation_id), (0, 1), "no 79 for a static member");
+    assert_eq!((first.error_code, first.generation_id), (0, 1), "no MEMBER_ID_REQUIRED for a static member");
     let plan = SyncGroupRequest {
         group_instance_id: Some("instance".into()),
         ..sync(group, &first, &[(&first.member_id, b"plan")])
@@ -311,7 +311,7 @@ fn a_full_group_rejects_new_members() {
     ] {
         assert_eq!(wire.call(&request, version).error_code, 81, "{what}");
     }
-    assert_eq!(send_heartbeat(&mut wire, group, &first.member_id, 2, None), 0, "nothing began by it");
+    assert_eq!(send_heartbeat(&mut wire, group, &first.member_id, 2, None), 0, "no rebalance was triggered");
     let leaving = MemberIdentity { group_instance_id: Some("two".into()), ..MemberIdentity::default() };
     let leave = LeaveGroupRequest { group_id: group.into(), members: vec![leaving], ..Default::default() };
     assert_eq!(wire.call(&leave, 5).members[0].error_code, 0);
@@ -337,8 +337,8 @@ fn without_the_offsets_topic_there_is_no_coordinator() {
     }
     for version in 4..=5 {
         let responses = wire.call(&request(0), version).coordinators;
-        let told: Vec<_> = responses.iter().map(|one| (&*one.key, one.error_code, one.node_id)).collect();
-        assert_eq!(told, [("a", 15, -1), ("b", 15, -1)], "v{version}");
+        let reported: Vec<_> = responses.iter().map(|one| (&*one.key, one.error_code, one.node_id)).collect();
+        assert_eq!(reported, [("a", 15, -1), ("b", 15, -1)], "v{version}");
     }
     let reason = "consumer groups are unavailable because __consumer_offsets cannot be created: ";
     broker.wait_for_log(reason);
@@ -581,7 +581,7 @@ impl Prober {
         eventually("a commit succeeds", || commit_offset(wire, &group, &other, 4) == 0);
         let (id, generation_id) = reading(wire, &group, &read);
         let both: &[(&str, &[i32])] = &[(&read, &[0, 999]), (&other, &[0, 0]), ("no-such-topic", &[0, 1])];
-        let mut ask = |wire: &mut Wire, what: &str, request: OffsetDeleteRequest| {
+        let mut query = |wire: &mut Wire, what: &str, request: OffsetDeleteRequest| {
             let (code, partitions) = deleted_offsets(wire, &request);
             // Compare name lengths, because topic names differ by a fixed-length prefix.
             let partitions: Vec<_> = partitions
@@ -590,15 +590,15 @@ impl Prober {
                 .collect();
             self.responses.note(format!("OffsetDelete {what}"), (code, partitions));
         };
-        ask(wire, "of members", deleting_offsets(&group, both));
-        ask(wire, "of nothing", deleting_offsets(&group, &[]));
-        ask(wire, "of no partition", deleting_offsets(&group, &[(&other, &[])]));
-        ask(wire, "of no group", deleting_offsets("nobody-here", both));
-        ask(wire, "of no group and no topic", deleting_offsets("nobody-here", &[("no-such-topic", &[0])]));
-        ask(wire, "without group", deleting_offsets("", both));
+        query(wire, "of members", deleting_offsets(&group, both));
+        query(wire, "of nothing", deleting_offsets(&group, &[]));
+        query(wire, "of no partition", deleting_offsets(&group, &[(&other, &[])]));
+        query(wire, "of no group", deleting_offsets("nobody-here", both));
+        query(wire, "of no group and no topic", deleting_offsets("nobody-here", &[("no-such-topic", &[0])]));
+        query(wire, "without group", deleting_offsets("", both));
         let id_of_other = member_id(wire, &foreign);
         let joined = wire.call(&join(&foreign, &id_of_other, &["p"]), 9);
-        ask(wire, "of another type", deleting_offsets(&foreign, both));
+        query(wire, "of another type", deleting_offsets(&foreign, both));
         let leave = |group: &str, id: &Str| LeaveGroupRequest {
             group_id: group.into(),
             members: vec![MemberIdentity { member_id: id.clone(), ..MemberIdentity::default() }],
@@ -607,7 +607,7 @@ impl Prober {
         assert_eq!((generation_id, joined.generation_id), (1, 1));
         for (group, id) in [(&group, &id), (&foreign, &id_of_other)] {
             assert_eq!(wire.call(&leave(group, id), 5).error_code, 0);
-            ask(wire, &format!("of {} when empty", group.len()), deleting_offsets(group, both));
+            query(wire, &format!("of {} when empty", group.len()), deleting_offsets(group, both));
         }
     }
 }
@@ -680,7 +680,10 @@ fn groups_survive_their_coordinator() {
 #[test]
 fn responses_wait_for_their_entries_to_commit() {
     // An attempt is valid only if it finished before the fsync did. Retry if the machine was too slow.
-    assert!((0..10).any(|_| checked_before_commit()), "this machine is too slow to look in between");
+    assert!(
+        (0..10).any(|_| checked_before_commit()),
+        "this machine is too slow to observe the intermediate state"
+    );
 }
 
 fn checked_before_commit() -> bool {
@@ -707,28 +710,32 @@ fn checked_before_commit() -> bool {
         ..sync(replacing, &replaced, &[(&replaced.member_id, b"plan")])
     };
     assert_eq!((unassigned.error_code, wire.call(&plan, 5).error_code), (0, 0));
-    let mut asking = [(); 5].map(|()| {
+    let mut requesters = [(); 5].map(|()| {
         let mut wire = Wire::open(&broker.bootstrap);
         assert_eq!(committed_offset(&mut wire, idle, "slow"), 3);
         wire
     });
 
-    let [produces, commits, reads, assigns, replaces] = &mut asking;
+    let [produces, commits, reads, assigns, replaces] = &mut requesters;
     begin_slow_sync(&mut wire, "slow", id);
     // This batch is written first, so none of the later writes can be acknowledged before it.
     let produced = produces.send(&produce_to("slow", id, 0, batch(&["x"])), 9);
     assert_eq!(committed_offset(&mut wire, idle, "slow"), 3);
     let committed = commits.send(&committing_offset(committing, "slow", 4), 8);
-    assert_eq!(committed_offset(&mut wire, idle, "slow"), 3, "it is served, and behind the commit");
+    assert_eq!(
+        committed_offset(&mut wire, idle, "slow"),
+        3,
+        "OffsetFetch is served while the commit is pending"
+    );
     let read = reads.send(&fetching_offset(committing, "slow"), 7);
     let assigned = assigns.send(&sync(assigning, &unassigned, &[(&member, b"plan")]), 5);
     let joined = replaces.send(&instance(&Str::default()), 9);
     // Wait for this produce to time out. Any premature response has arrived by then.
     produce_with_short_timeout(&mut wire, "slow", id);
-    let told = [&*commits, reads, assigns, replaces].map(|wire| wire.is_readable());
+    let reported = [&*commits, reads, assigns, replaces].map(|wire| wire.is_readable());
     let in_between = !produces.is_readable();
     if in_between {
-        assert_eq!(told, [false; 4], "commit, read, assignment, successor");
+        assert_eq!(reported, [false; 4], "commit, read, assignment, successor");
     }
     assert_eq!(produces.receive::<ProduceRequest>(9, produced).responses[0].partitions[0].error_code, 0);
     assert_eq!(commits.receive::<OffsetCommitRequest>(8, committed).topics[0].partitions[0].error_code, 0);
@@ -977,7 +984,7 @@ fn commits_survive_the_deletion_of_other_topics() {
         assert_eq!(commit_offset(&mut wire, &group, &topic, 8), 0);
         committed.push((group, topic));
     }
-    deleting.join().expect("topics come and go");
+    deleting.join().expect("topics are created and deleted");
     for (group, topic) in committed {
         assert_eq!(committed_offset(&mut wire, &group, &topic), 8, "{group} of {topic}");
     }

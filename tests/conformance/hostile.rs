@@ -1,4 +1,4 @@
-//! Misbehaving clients (fault sections I and K) may lose their own connection, but must not affect other clients.
+//! Misbehaving clients (fault codes I and K) may lose their own connection, but must not affect other clients.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -54,7 +54,7 @@ fn a_client_that_never_reads_is_not_read_from() {
     }
     let before = broker.peak_resident_bytes();
     let mut silent = Wire::open(&broker.bootstrap);
-    silent.stream.set_write_timeout(Some(Duration::from_secs(2))).expect("a write time-out");
+    silent.stream.set_write_timeout(Some(Duration::from_secs(2))).expect("a write timeout");
     let mut request = fetch_from(id, 0, 0, 0);
     request.max_bytes = 8 << 20;
     request.topics[0].partitions[0].partition_max_bytes = 8 << 20;
@@ -66,7 +66,7 @@ fn a_client_that_never_reads_is_not_read_from() {
             Ok(bytes) => sent += bytes as u64,
             Err(error) => break error.kind(),
         }
-        assert!(sent < 1 << 30, "the broker reads on and on");
+        assert!(sent < 1 << 30, "the broker never stops reading");
     };
     assert!(matches!(stopped, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{stopped:?}");
     let grown = broker.peak_resident_bytes() - before;
@@ -103,7 +103,7 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
                 .map(|partition| FetchPartition { partition, ..FetchPartition::default() })
                 .collect();
             let response = Wire::open(&broker.bootstrap).call(&request, version);
-            assert_eq!(response.session_id, 0, "not worth a session");
+            assert_eq!(response.session_id, 0, "no session is created");
             assert!(response.responses[0].partitions.iter().all(|partition| partition.error_code == 3));
         }
     }
@@ -202,10 +202,10 @@ fn connections_cut_anywhere_leave_nothing_behind() {
         cut.finish();
         cut.assert_closed();
     }
-    assert_eq!(end_of(&mut wire, &topic, 0), 0, "no part of a request is a request");
+    assert_eq!(end_of(&mut wire, &topic, 0), 0, "a truncated request has no effect");
     await_open_connections(&broker, 1);
     let grown = broker.peak_resident_bytes() - before;
-    assert!(grown < 16 * MIB, "{} MiB after {} cut requests", grown / MIB, frame.len());
+    assert!(grown < 16 * MIB, "{} MiB after {} truncated requests", grown / MIB, frame.len());
 }
 
 /// A panic in a request handler closes only that connection.
@@ -337,7 +337,7 @@ fn beside_slow_consumers() -> Duration {
     let mut longest = Duration::ZERO;
     for _ in 0..5 {
         for wire in &mut slow {
-            wire.stream.read_exact(&mut [0; 2_000]).expect("a part of the answer");
+            wire.stream.read_exact(&mut [0; 2_000]).expect("a part of the response");
         }
         longest = longest.max(longest_produce(&broker));
     }
@@ -483,7 +483,7 @@ fn held_joins_leave_the_byte_budget_to_others() {
     let describe = DescribeGroupsRequest { groups: vec!["held".into()], ..DescribeGroupsRequest::default() };
     let deadline = Instant::now() + Duration::from_secs(30);
     while wire.call(&describe, 5).groups[0].members.len() < 25 {
-        assert!(Instant::now() < deadline, "they are not all read");
+        assert!(Instant::now() < deadline, "not all JoinGroup requests were read");
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_still_serving(&broker);

@@ -1,4 +1,4 @@
-//! Idempotent producers (checklist section I).
+//! Idempotent producers (`CODES.md`, section I).
 
 use std::time::{Duration, Instant};
 
@@ -70,7 +70,7 @@ fn sequences_follow_each_other_and_wrap() {
     assert_eq!(code(&send(0, 6, 1)), ErrorCode::OutOfOrderSequenceNumber, "a gap");
     assert_eq!(code(&send(0, 4, 5)), ErrorCode::OutOfOrderSequenceNumber, "an overlap that is no duplicate");
     assert_eq!(code(&send(1, 5, 1)), ErrorCode::OutOfOrderSequenceNumber, "a new epoch begins at 0");
-    assert_eq!(send(0, 5, 1).base_offset, 5, "what was refused changed nothing");
+    assert_eq!(send(0, 5, 1).base_offset, 5, "rejected batches changed nothing");
     assert_eq!(send(1, 0, 1).base_offset, 6);
 
     let id = fresh_id(&mut wire);
@@ -246,6 +246,6 @@ fn idle_producer_state_expires() {
             ErrorCode::OutOfOrderSequenceNumber => std::thread::sleep(Duration::from_millis(10)),
             other => break assert_eq!(other, ErrorCode::None),
         }
-        assert!(Instant::now() < deadline, "it is remembered for ever");
+        assert!(Instant::now() < deadline, "the producer state never expires");
     }
 }

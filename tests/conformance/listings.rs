@@ -47,8 +47,8 @@ fn log_dirs_report_partition_sizes() {
         let rows = result.topics.iter().flat_map(|topic| {
             let row = move |partition: &DescribeLogDirsPartition| {
                 assert!(!partition.is_future_key);
-                let place = format!("{}-{}", topic.name, partition.partition_index);
-                (place, partition.partition_size, partition.offset_lag)
+                let topic_partition = format!("{}-{}", topic.name, partition.partition_index);
+                (topic_partition, partition.partition_size, partition.offset_lag)
             };
             topic.partitions.iter().map(row)
         });
@@ -73,9 +73,12 @@ fn log_dirs_report_partition_sizes() {
         }
     }
     let all = wire.call(&DescribeLogDirsRequest { topics: None }, 4).results.remove(0);
-    assert_eq!(topics(&all).iter().filter(|(place, ..)| place.starts_with(&full)).count(), 2);
+    assert_eq!(
+        topics(&all).iter().filter(|(topic_partition, ..)| topic_partition.starts_with(&full)).count(),
+        2
+    );
     let none = wire.call(&DescribeLogDirsRequest { topics: Some(Vec::new()) }, 4).results.remove(0);
-    assert!(topics(&none).is_empty(), "no topics are not all topics");
+    assert!(topics(&none).is_empty(), "an empty list does not mean all topics");
 }
 
 /// DescribeTopicPartitions pages through topics in name order. The combined pages match Metadata.
@@ -88,7 +91,7 @@ fn topics_are_described_page_by_page() {
     for (name, partitions) in [("c", 1), ("a", 3), ("b", 2)] {
         create(&mut wire, name, partitions, &[]);
     }
-    let ask = |names: &[&str], limit: i32, cursor: Option<Cursor>| DescribeTopicPartitionsRequest {
+    let query = |names: &[&str], limit: i32, cursor: Option<Cursor>| DescribeTopicPartitionsRequest {
         topics: names.iter().map(|name| DescribedTopic { name: (*name).into() }).collect(),
         response_partition_limit: limit,
         cursor,
@@ -105,7 +108,7 @@ fn topics_are_described_page_by_page() {
     };
     let row = |name: &str, code: i16, partitions: &[i32]| (name.to_owned(), code, partitions.to_vec());
 
-    let whole = wire.call(&ask(&[], 2_000, None), 0);
+    let whole = wire.call(&query(&[], 2_000, None), 0);
     assert_eq!(rows(&whole), [row("a", 0, &[0, 1, 2]), row("b", 0, &[0, 1]), row("c", 0, &[0])]);
     assert_eq!(whole.next_cursor, None);
     let described = describe(&mut wire, "a");
@@ -119,7 +122,7 @@ fn topics_are_described_page_by_page() {
     // Follow the cursor with a page size of two.
     let (mut pages, mut cursor) = (Vec::new(), None);
     loop {
-        let page = wire.call(&ask(&[], 2, cursor), 0);
+        let page = wire.call(&query(&[], 2, cursor), 0);
         pages.push(rows(&page));
         cursor = page.next_cursor;
         if cursor.is_none() {
@@ -135,25 +138,25 @@ fn topics_are_described_page_by_page() {
         ]
     );
     assert_eq!(
-        wire.call(&ask(&["a", "b"], 3, None), 0).next_cursor,
+        wire.call(&query(&["a", "b"], 3, None), 0).next_cursor,
         at("b", 0),
         "a page that ends with a topic"
     );
 
-    let named = wire.call(&ask(&["b", "no-such", "bad name", "b"], 0, None), 0);
+    let named = wire.call(&query(&["b", "no-such", "bad name", "b"], 0, None), 0);
     assert_eq!(rows(&named), [row("b", 0, &[0])], "at least one partition");
     assert_eq!(named.next_cursor, at("b", 1));
-    let named = wire.call(&ask(&["b", "no-such", "bad name", "b"], 9, None), 0);
+    let named = wire.call(&query(&["b", "no-such", "bad name", "b"], 9, None), 0);
     assert_eq!(rows(&named), [row("b", 0, &[0, 1]), row("bad name", 17, &[]), row("no-such", 3, &[])]);
     for (names, cursor) in [(&["a", "b"][..], at("c", 0)), (&["a"], at("a", -1))] {
-        let rejected = wire.call(&ask(names, 9, cursor), 0);
+        let rejected = wire.call(&query(names, 9, cursor), 0);
         assert!(
             rejected.topics.len() == names.len()
                 && rejected.topics.iter().all(|topic| topic.error_code == 42)
         );
     }
     assert_eq!(
-        rows(&wire.call(&ask(&["a", "b"], 9, at("a", 2)), 0)),
+        rows(&wire.call(&query(&["a", "b"], 9, at("a", 2)), 0)),
         [row("a", 0, &[2]), row("b", 0, &[0, 1])]
     );
 }

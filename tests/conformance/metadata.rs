@@ -1,4 +1,4 @@
-//! Metadata and bootstrap (checklist section M).
+//! Metadata and bootstrap (`CODES.md`, section M).
 
 use std::{
     collections::HashSet,
@@ -35,7 +35,7 @@ fn metadata_has_advertised_addresses() {
     let (host, port) = shared().rsplit_once(':').expect("host:port");
     let broker = &response.brokers[0];
     assert_eq!((&*broker.host, broker.port.to_string().as_str(), broker.node_id), (host, port, 1));
-    assert_eq!(response.controller_id, 1, "a live broker that takes admin requests");
+    assert_eq!(response.controller_id, 1, "a live broker that accepts admin requests");
 
     let elsewhere = Broker::ephemeral_with(&[
         "--listen",
@@ -48,8 +48,8 @@ fn metadata_has_advertised_addresses() {
     let port = elsewhere.bootstrap.rsplit(':').next().expect("a port");
     let response = Wire::open(&format!("127.0.0.1:{port}")).call(&named(&[]), 12);
     let broker = &response.brokers[0];
-    let told = (&*broker.host, broker.port.to_string(), broker.rack.as_deref());
-    assert_eq!(told, ("broker.example", port.to_owned(), Some("r1")));
+    let reported = (&*broker.host, broker.port.to_string(), broker.rack.as_deref());
+    assert_eq!(reported, ("broker.example", port.to_owned(), Some("r1")));
 }
 
 /// The node ID, cluster ID, topic IDs and partitions survive a restart. Each restart increases the leader epoch, which
@@ -70,11 +70,7 @@ fn identities_survive_a_restart() {
             wire.call::<FetchRequest>(&request, 13).responses[0].partitions[0].error_code
         };
         for (partition, epoch) in (0..).zip(&epochs) {
-            assert_eq!(
-                fetch_knowing(partition, *epoch),
-                0,
-                "the epoch that Metadata tells is the one checked"
-            );
+            assert_eq!(fetch_knowing(partition, *epoch), 0, "the epoch in Metadata is the one checked");
             assert_eq!(fetch_knowing(partition, epoch + 1), 75);
             // An epoch of -1 disables the check.
             assert_eq!(fetch_knowing(partition, epoch - 1), if *epoch == 0 { 0 } else { 74 });
@@ -118,7 +114,7 @@ fn unknown_and_invalid_topics_get_errors() {
         assert_eq!(topic.name.as_deref(), Some(name));
         assert!(topic.partitions.is_empty());
     }
-    assert_eq!(describe(&mut wire, "no-such-topic").error_code, 3, "asking did not create it");
+    assert_eq!(describe(&mut wire, "no-such-topic").error_code, 3, "the request did not create the topic");
 }
 
 /// Metadata auto-creates a topic if both the broker and the request allow it. The topic is usable once it is listed
@@ -163,9 +159,9 @@ fn a_leaderless_partition_is_still_listed() {
     broker.terminate();
     assert!(broker.wait().success());
     let log = data.path().join("split-1/00000000000000000000.log");
-    let file = std::fs::OpenOptions::new().write(true).open(&log).expect("its log");
+    let file = std::fs::OpenOptions::new().write(true).open(&log).expect("the log");
     let length = file.metadata().expect("its length").len();
-    file.set_len(length - 10).expect("cutting it");
+    file.set_len(length - 10).expect("truncating the file");
 
     let broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
@@ -188,16 +184,16 @@ fn topic_ids_identify_topics() {
     let name = fresh("ids");
     let id = create(&mut wire, &name, 1, &[]);
     assert!(!id.is_nil());
-    let ask = |topic_id, name: Option<&str>| MetadataRequest {
+    let query = |topic_id, name: Option<&str>| MetadataRequest {
         topics: Some(vec![MetadataRequestTopic { topic_id, name: name.map(Str::from) }]),
         ..MetadataRequest::default()
     };
-    let found = wire.call(&ask(id, None), 12).topics.remove(0);
+    let found = wire.call(&query(id, None), 12).topics.remove(0);
     assert_eq!((found.error_code, found.name.as_deref(), found.topic_id), (0, Some(name.as_str()), id));
-    let missing = wire.call(&ask(Uuid::from_u128(7), None), 12).topics.remove(0);
+    let missing = wire.call(&query(Uuid::from_u128(7), None), 12).topics.remove(0);
     assert_eq!((missing.error_code, missing.topic_id), (100, Uuid::from_u128(7)));
     for version in [10, 11] {
-        assert_eq!(wire.call(&ask(id, Some(&name)), version).topics[0].error_code, 42, "v{version}");
+        assert_eq!(wire.call(&query(id, Some(&name)), version).topics[0].error_code, 42, "v{version}");
     }
     let delete = DeleteTopicsRequest {
         topic_names: vec![Str::from(name.as_str())],
@@ -206,12 +202,12 @@ fn topic_ids_identify_topics() {
     };
     assert_eq!(wire.call(&delete, 4).responses[0].error_code, 0);
     assert_ne!(create(&mut wire, &name, 1, &[]), id, "a new topic has a new id");
-    assert_eq!(wire.call(&ask(id, None), 12).topics[0].error_code, 100);
+    assert_eq!(wire.call(&query(id, None), 12).topics[0].error_code, 100);
 }
 
 /// Proves: M9.
 #[test]
-fn authorized_operations_only_when_asked() {
+fn authorized_operations_only_when_requested() {
     let mut wire = Wire::open(shared());
     let name = fresh("operations");
     create(&mut wire, &name, 1, &[]);
@@ -267,12 +263,12 @@ fn clients_get_their_listeners_address() {
         let id = *id.get_or_insert_with(|| create(&mut wire, "reached", 2, &[]));
         for version in [5, 6, 12] {
             let response = wire.call(&named(&["reached"]), version);
-            let told: Vec<_> = response
+            let reported: Vec<_> = response
                 .brokers
                 .iter()
-                .map(|told| (told.node_id, &*told.host, told.port.to_string()))
+                .map(|reported| (reported.node_id, &*reported.host, reported.port.to_string()))
                 .collect();
-            assert_eq!(told, [(1, host, port.clone())], "v{version}");
+            assert_eq!(reported, [(1, host, port.clone())], "v{version}");
             let leaders = response.topics[0].partitions.iter().map(|one| (one.error_code, one.leader_id));
             assert_eq!(leaders.collect::<Vec<_>>(), [(0, 1); 2], "v{version}");
         }
@@ -334,7 +330,7 @@ fn listening_ports(pid: u32) -> Vec<String> {
     let listening = table.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let port = fields[1].split(':').nth(1)?;
-        // 0A is LISTEN.
+        // State 0A in /proc/net/tcp is LISTEN.
         (fields[3] == "0A" && sockets.contains(fields[9])).then_some(port)
     });
     listening.map(|port| u16::from_str_radix(port, 16).expect("a port").to_string()).collect()
@@ -367,11 +363,11 @@ fn partition_creation_does_not_block_metadata() {
     let broker = Broker::ephemeral();
     // Retry, because a busy machine may send too few requests in time. A broker that blocks Metadata fails every
     // attempt.
-    let passes = |round| answers_during_a_creation(&broker, round) >= 5;
-    assert!((0..10).any(passes), "it is answered when the partitions are there, not before");
+    let passes = |round| responses_during_a_creation(&broker, round) >= 5;
+    assert!((0..10).any(passes), "the response waits until the partitions exist");
 }
 
-fn answers_during_a_creation(broker: &Broker, round: u32) -> u32 {
+fn responses_during_a_creation(broker: &Broker, round: u32) -> u32 {
     let name = format!("many-{round}");
     let mut wire = Wire::open(&broker.bootstrap);
     let mut creating = Wire::open(&broker.bootstrap);
@@ -462,13 +458,13 @@ fn cached_metadata_is_never_stale() {
                 ..MetadataRequest::default()
             };
             for _ in 0..2 {
-                let mut told = wire.call(&all, version);
-                assert_eq!(told.topics.len(), present, "version {version}");
+                let mut reported = wire.call(&all, version);
+                assert_eq!(reported.topics.len(), present, "version {version}");
                 if present > 0 {
                     let mut requested = wire.call(&named(&names[..present]), version);
-                    told.topics.sort_by_key(|topic| topic.name.clone());
+                    reported.topics.sort_by_key(|topic| topic.name.clone());
                     requested.topics.sort_by_key(|topic| topic.name.clone());
-                    assert_eq!(told, requested, "version {version}");
+                    assert_eq!(reported, requested, "version {version}");
                 }
             }
         }
@@ -479,8 +475,10 @@ fn cached_metadata_is_never_stale() {
         ..DeleteTopicsRequest::default()
     };
     assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
-    let told = wire.call(&MetadataRequest::default(), 12);
-    assert!(told.topics.iter().map(|topic| topic.name.as_deref().unwrap_or_default()).eq(["one", "three"]));
+    let reported = wire.call(&MetadataRequest::default(), 12);
+    assert!(
+        reported.topics.iter().map(|topic| topic.name.as_deref().unwrap_or_default()).eq(["one", "three"])
+    );
 }
 
 /// Many concurrent Metadata requests for thousands of partitions do not delay another client's produce.
@@ -501,15 +499,15 @@ fn metadata_storms_do_not_delay_others() {
     assert_eq!(produce(&mut wire, 9, "beside", id, 0, batch(&["x"])).error_code, 0);
     let waited = begun.elapsed();
     for (wire, correlation) in clients.iter_mut().zip(sent) {
-        let told = wire.receive::<MetadataRequest>(12, correlation);
+        let reported = wire.receive::<MetadataRequest>(12, correlation);
         assert_eq!(
-            told.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(),
+            reported.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(),
             PARTITIONS as usize + 1
         );
     }
     let together = broker.cpu_time() - before;
     assert!(waited < Duration::from_millis(500), "a produce waited {waited:?}");
-    assert!(together < Duration::from_secs(1), "{together:?} of processor for 100 answers");
+    assert!(together < Duration::from_secs(1), "{together:?} of CPU time for 100 responses");
 }
 
 /// The cost of creating and deleting a topic does not grow with the number of existing topics.
@@ -518,7 +516,7 @@ fn metadata_storms_do_not_delay_others() {
 fn topic_creation_cost_is_independent_of_topic_count() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
-    let come_and_go = |wire: &mut Wire| {
+    let churn_topics = |wire: &mut Wire| {
         let before = broker.cpu_time();
         for _ in 0..200 {
             let name = fresh("passing");
@@ -532,13 +530,13 @@ fn topic_creation_cost_is_independent_of_topic_count() {
         }
         broker.cpu_time() - before
     };
-    come_and_go(&mut wire);
-    let few = come_and_go(&mut wire);
+    churn_topics(&mut wire);
+    let few = churn_topics(&mut wire);
     for _ in 0..8 {
         let topics = (0..500).map(|_| new_topic(&fresh("other.topic"), 1, &[])).collect();
         let request = CreateTopicsRequest { topics, timeout_ms: 60_000, ..CreateTopicsRequest::default() };
         assert!(wire.call(&request, 5).topics.iter().all(|topic| topic.error_code == 0));
     }
-    let many = come_and_go(&mut wire);
-    assert!(many < 3 * few, "{few:?} beside none, {many:?} beside 4000");
+    let many = churn_topics(&mut wire);
+    assert!(many < 3 * few, "{few:?} with no other topics, {many:?} with 4000");
 }

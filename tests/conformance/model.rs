@@ -110,8 +110,8 @@ impl Model {
                 assert_eq!(response.topics[0].partitions[0].committed_offset, expected, "{group} of {name}");
             }
             96..98 => {
-                let told = describe(wire, name);
-                assert_eq!((told.topic_id, told.partitions.len()), (id, partitions.len()));
+                let reported = describe(wire, name);
+                assert_eq!((reported.topic_id, reported.partitions.len()), (id, partitions.len()));
             }
             _ => {
                 let request = DeleteTopicsRequest {

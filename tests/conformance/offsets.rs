@@ -1,4 +1,4 @@
-//! Offsets, leader epochs and Raft terms (checklist sections L and R).
+//! Offsets, leader epochs and Raft terms (`CODES.md`, sections L and R).
 
 use std::time::{Duration, Instant};
 
@@ -58,34 +58,34 @@ fn special_timestamps_are_resolved() {
     let mut wire = Wire::open(shared());
     let topic = fresh("meanings");
     let id = create(&mut wire, &topic, 1, &[]);
-    let mut ask = |version: i16, timestamp: i64| {
+    let mut query = |version: i16, timestamp: i64| {
         let response = list(&mut wire, version, &topic, wanted(timestamp));
         (response.error_code, response.offset, response.timestamp)
     };
     for version in 1..=10 {
-        assert_eq!(ask(version, -1), (0, 0, -1));
-        assert_eq!(ask(version, -2), (0, 0, -1));
+        assert_eq!(query(version, -1), (0, 0, -1));
+        assert_eq!(query(version, -2), (0, 0, -1));
     }
-    assert_eq!(ask(7, -3), (0, -1, -1), "the largest timestamp of nothing");
+    assert_eq!(query(7, -3), (0, -1, -1), "the largest timestamp of an empty partition");
     let first = now() - 1_000;
     for (values, at) in [(["a", "b"], first), (["c", "d"], first + 500), (["e", "f"], first + 100)] {
         produce(&mut wire, 9, &topic, id, 0, batch_at(&values, at));
     }
-    let mut ask = |version: i16, timestamp: i64| {
+    let mut query = |version: i16, timestamp: i64| {
         let response = list(&mut wire, version, &topic, wanted(timestamp));
         (response.error_code, response.offset, response.timestamp)
     };
     for version in 1..=10 {
-        assert_eq!(ask(version, -1), (0, 6, -1), "v{version}");
-        assert_eq!(ask(version, -2), (0, 0, -1), "v{version}");
+        assert_eq!(query(version, -1), (0, 6, -1), "v{version}");
+        assert_eq!(query(version, -2), (0, 0, -1), "v{version}");
     }
     for version in 7..=10 {
-        assert_eq!(ask(version, -3), (0, 3, first + 501), "v{version}");
+        assert_eq!(query(version, -3), (0, 3, first + 501), "v{version}");
     }
-    assert_eq!(ask(8, -4), (0, 0, -1));
-    assert_eq!(ask(9, -5), (0, -1, -1));
+    assert_eq!(query(8, -4), (0, 0, -1));
+    assert_eq!(query(9, -5), (0, -1, -1));
     for (version, timestamp) in [(6, -3), (7, -4), (8, -5), (10, -6), (10, -7)] {
-        assert_ne!(ask(version, timestamp).0, 0, "v{version} {timestamp}");
+        assert_ne!(query(version, timestamp).0, 0, "v{version} {timestamp}");
     }
     let request = ListOffsetsRequest {
         isolation_level: 1,
@@ -139,7 +139,7 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
         let mut wire = Wire::open(&started.bootstrap);
         let id = *id.get_or_insert_with(|| create(&mut wire, "terms", 1, &[]));
         let epoch = describe(&mut wire, "terms").partitions[0].leader_epoch;
-        assert!(ends.last().is_none_or(|(last, _): &(i32, i64)| *last < epoch), "epochs rise");
+        assert!(ends.last().is_none_or(|(last, _): &(i32, i64)| *last < epoch), "epochs increase");
         // Skip the write once, to get an epoch without records.
         if round != 2 {
             produce(&mut wire, 9, "terms", id, 0, batch(&["a", "b"]));
@@ -289,10 +289,7 @@ fn the_log_start_moves_forward_and_stays() {
     let name = "kafka_consumergroup_lag_sum{consumergroup=\"late\",topic=\"trimmed\"} ";
     let lag: i64 =
         text.lines().find_map(|line| line.strip_prefix(name)).expect("a lag").parse().expect("a number");
-    assert!(
-        (1..=6 - start).contains(&lag),
-        "nobody is behind by what is gone: {lag}, the log starts at {start}"
-    );
+    assert!((1..=6 - start).contains(&lag), "lag excludes deleted records: {lag}, the log starts at {start}");
     let produced = produce(&mut wire, 9, "trimmed", id, 0, batch(&["last"]));
     let later = list(&mut wire, 5, "trimmed", wanted(-2)).offset;
     assert_eq!((produced.error_code, produced.base_offset), (0, 6));

@@ -178,8 +178,8 @@ fn metrics_of_partitions_have_a_bound() {
         assert_eq!(text.contains(",partition=\""), by_partition, "{set}:\n{text}");
         let has_internal = text.contains("{topic=\"__consumer_offsets\",partition=\"");
         assert_eq!(has_internal, by_partition && set != few, "{set}:\n{text}");
-        let told = text.lines().find_map(|line| line.strip_prefix("alluvium_metrics_series_left_out "));
-        assert_eq!(told.map(|told| told.parse().expect("a number")), left_out, "{set}");
+        let reported = text.lines().find_map(|line| line.strip_prefix("alluvium_metrics_series_left_out "));
+        assert_eq!(reported.map(|reported| reported.parse().expect("a number")), left_out, "{set}");
     }
 }
 
@@ -204,7 +204,7 @@ fn lag_metric_is_never_negative() {
         samples.map(|(name, value)| (name.to_owned(), value.parse().expect("a number"))).collect()
     };
     let labels = "consumergroup=\"readers\",topic=\"read\"";
-    let told = |samples: &HashMap<String, i64>| {
+    let reported = |samples: &HashMap<String, i64>| {
         [
             format!("kafka_consumergroup_current_offset{{{labels},partition=\"0\"}}"),
             format!("kafka_consumergroup_lag{{{labels},partition=\"0\"}}"),
@@ -226,16 +226,16 @@ fn lag_metric_is_never_negative() {
             }
         });
         while !reading.is_finished() {
-            let samples = told(&scrape());
+            let samples = reported(&scrape());
             assert!(samples.iter().all(|value| *value >= 0), "{samples:?}");
         }
     });
-    assert_eq!(told(&scrape()), [600, 0, 600, 0, 0, 0]);
+    assert_eq!(reported(&scrape()), [600, 0, 600, 0, 0, 0]);
     assert_eq!(commit_offset(&mut wire, "readers", "read", 590), 0);
-    assert_eq!(told(&scrape()), [590, 10, 590, 10, 10, 10]);
+    assert_eq!(reported(&scrape()), [590, 10, 590, 10, 10, 10]);
     let begun = Instant::now();
     while scrape()["alluvium_consumer_group_lag_seconds{group=\"readers\"}"] < 1 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the unread messages do not get older");
+        assert!(begun.elapsed() < Duration::from_secs(30), "the lag in seconds does not grow");
         std::thread::sleep(Duration::from_millis(100));
     }
     let members = || scrape().get("kafka_consumergroup_members{consumergroup=\"readers\"}").copied();
@@ -244,8 +244,8 @@ fn lag_metric_is_never_negative() {
     assert_eq!(wire.call(&join("readers", &id, &["p"]), 9).error_code, 0);
     assert_eq!(members(), Some(1));
     let events = http_get(&broker.admin, "/events");
-    let told = events.lines().find(|line| line.contains("\"readers\"")).expect("a rebalance");
-    assert!(told.contains(&format!("member {id} joined")), "{events}");
+    let reported = events.lines().find(|line| line.contains("\"readers\"")).expect("a rebalance");
+    assert!(reported.contains(&format!("member {id} joined")), "{events}");
 }
 
 #[test]
@@ -355,7 +355,10 @@ fn shutdown_completes_pending_fetches() {
 #[test]
 fn shutdown_completes_pending_writes() {
     // An attempt is valid only if the fsync was still running. Retry if the machine was too slow.
-    assert!((0..10).any(|_| stopped_in_a_slow_sync()), "this machine is too slow to look in between");
+    assert!(
+        (0..10).any(|_| stopped_in_a_slow_sync()),
+        "this machine is too slow to observe the intermediate state"
+    );
 }
 
 /// During a slow fsync, a produce times out, but Metadata and Fetch do not wait for the fsync.
@@ -363,7 +366,7 @@ fn shutdown_completes_pending_writes() {
 /// Proves: R8.
 #[test]
 fn a_slow_disk_holds_up_only_writes() {
-    let answers_meanwhile = |_| {
+    let responds_meanwhile = |_| {
         let data = tempfile::tempdir().expect("a data directory");
         let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
         let (mut writer, mut reader) = (Wire::open(&broker.bootstrap), Wire::open(&broker.bootstrap));
@@ -375,7 +378,7 @@ fn a_slow_disk_holds_up_only_writes() {
         assert_eq!(super::requests::fetch_all(&mut reader, id, 0).error_code, 0);
         !writer.is_readable()
     };
-    assert!((0..10).any(answers_meanwhile), "the sync always ended first");
+    assert!((0..10).any(responds_meanwhile), "the sync always ended first");
 }
 
 fn stopped_in_a_slow_sync() -> bool {
@@ -395,11 +398,11 @@ fn stopped_in_a_slow_sync() -> bool {
         ("/healthz", 503, "\"check\":\"broker\",\"ok\":false,\"reason\":\"stopping\""),
         ("/metrics", 200, "kafka_brokers 1\n"),
     ];
-    let told = expected.map(|(path, ..)| try_http_get(&broker.admin, path));
+    let reported = expected.map(|(path, ..)| try_http_get(&broker.admin, path));
     let in_between = !wire.is_readable();
     if in_between {
-        for ((path, code, words), text) in expected.into_iter().zip(told) {
-            assert_http_response(path, &text.expect("an answer of the admin port"), code, words);
+        for ((path, code, words), text) in expected.into_iter().zip(reported) {
+            assert_http_response(path, &text.expect("a response from the admin port"), code, words);
         }
     }
     let response = wire.receive::<ProduceRequest>(9, correlation);
@@ -415,7 +418,7 @@ fn stopped_in_a_slow_sync() -> bool {
 /// Each line on stderr is one JSON object, even if values contain quotes or newlines.
 #[test]
 fn log_lines_are_objects_where_json_is_set() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("a \"quoted\"\nname");
     let mut broker = Broker::on(&data, &["--set", "log.format=json"]);
     broker.terminate();
@@ -447,12 +450,12 @@ fn log_lines_are_objects_where_json_is_set() {
 /// startup.
 #[test]
 fn ephemeral_data_is_removed() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let start = || {
         // Use a private temporary directory, so that concurrent tests do not interfere.
         Broker::ephemeral_in(folder.path())
     };
-    let left = || std::fs::read_dir(folder.path()).expect("the folder").count();
+    let left = || std::fs::read_dir(folder.path()).expect("the directory").count();
     let mut stopped = start();
     assert_eq!(left(), 1);
     stopped.terminate();
@@ -462,7 +465,7 @@ fn ephemeral_data_is_removed() {
     killed.kill();
     assert_eq!(left(), 1);
     let living = start();
-    assert_eq!(left(), 1, "the killed one's is gone, the living one's is there");
+    assert_eq!(left(), 1, "only the running broker's directory remains");
     drop(living);
 }
 
@@ -478,7 +481,7 @@ fn default_replication_factor_is_kept_or_rejected() {
         CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..CreateTopicsRequest::default() };
     assert_eq!(wire.call(&request, 7).topics[0].error_code, 38);
     assert_eq!(wire.call(&named(&["by-itself"]), 12).topics[0].error_code, 38);
-    assert_eq!(wire.call(&named(&["by-itself"]), 12).topics[0].error_code, 38, "nothing was made");
+    assert_eq!(wire.call(&named(&["by-itself"]), 12).topics[0].error_code, 38, "nothing was created");
     create(&mut wire, "numbered", 1, &[]);
     let offsets = wire.call(&named(&["__consumer_offsets"]), 12).topics.remove(0);
     assert_eq!((offsets.error_code, offsets.partitions.len()), (0, 50));

@@ -1,4 +1,4 @@
-//! The Produce API (checklist section P) and malformed record batches (fault I04).
+//! The Produce API (`CODES.md`, section P) and malformed record batches (fault I04).
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ fn invalid_acks_fails_every_partition() {
 ///
 /// Proves: P2.
 #[test]
-fn acks_0_gets_no_answer_and_a_failure_closes() {
+fn acks_0_gets_no_response_and_a_failure_disconnects() {
     let mut wire = Wire::open(shared());
     let topic = fresh("silent");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -158,24 +158,24 @@ fn inconsistent_batches_are_rejected() {
             }
         }
     }
-    let mut taken = 0;
+    let mut accepted = 0;
     for (what, invalid_batch, expected) in invalid_batches {
         let response = produce(&mut wire, 9, &topic, id, 0, invalid_batch);
         // Changing a value or timestamp byte still gives a well-formed batch.
         if what.starts_with("byte")
             && matches!(code(&response), ErrorCode::None | ErrorCode::InvalidTimestamp)
         {
-            taken += i64::from(response.error_code == 0) * 3;
+            accepted += i64::from(response.error_code == 0) * 3;
             continue;
         }
         assert_eq!(code(&response), expected, "{what}");
         assert_eq!((response.base_offset, response.log_append_time_ms), (-1, -1), "{what}");
     }
-    assert_eq!(end_of(&mut wire, &topic, 0), taken);
+    assert_eq!(end_of(&mut wire, &topic, 0), accepted);
     let response =
         produce(&mut wire, 9, &topic, id, 0, with(&well_formed, 21, &TRANSACTIONAL_BIT.to_be_bytes()));
     assert_ne!(response.error_code, 0, "a transactional batch outside of a transaction");
-    assert_eq!(produce(&mut wire, 9, &topic, id, 0, well_formed).base_offset, taken);
+    assert_eq!(produce(&mut wire, 9, &topic, id, 0, well_formed).base_offset, accepted);
 }
 
 /// Proves: P5.
@@ -271,7 +271,7 @@ fn a_wrong_max_timestamp_is_corrected() {
         "{:?}",
         headers(&fetched)
     );
-    assert_eq!(records(&fetched).len(), 9, "with right CRCs");
+    assert_eq!(records(&fetched).len(), 9, "with valid CRCs");
 }
 
 /// Proves: P9.
@@ -298,10 +298,10 @@ fn invalid_timestamps_are_reported_per_record() {
     assert_eq!(
         produce(&mut wire, 9, &anything, id, 0, batch_at(&["old"], 1)).error_code,
         0,
-        "no bound backwards"
+        "no limit on past timestamps"
     );
     let future = produce(&mut wire, 9, &anything, id, 0, batch_at(&["new"], now() + 2 * 3_600_000));
-    assert_eq!(code(&future), ErrorCode::InvalidTimestamp, "an hour forwards");
+    assert_eq!(code(&future), ErrorCode::InvalidTimestamp, "future timestamps are limited to an hour");
 }
 
 /// Proves: P10.
@@ -443,9 +443,9 @@ fn an_lz4_frame_without_its_end_is_rejected() {
     let id = create(&mut wire, &topic, 1, &[]);
     let whole = in_codec(Codec::Lz4, &["x"; 10]);
     let cut = whole.slice(61..whole.len() - 4);
-    let unended = with(&compressed_batch(Codec::Lz4, &cut), 57, &10_i32.to_be_bytes());
-    let unended = with(&unended, 23, &9_i32.to_be_bytes());
-    assert_eq!(code(&produce(&mut wire, 9, &topic, id, 0, unended)), ErrorCode::InvalidRecord);
+    let unterminated = with(&compressed_batch(Codec::Lz4, &cut), 57, &10_i32.to_be_bytes());
+    let unterminated = with(&unterminated, 23, &9_i32.to_be_bytes());
+    assert_eq!(code(&produce(&mut wire, 9, &topic, id, 0, unterminated)), ErrorCode::InvalidRecord);
     assert_eq!(code(&produce(&mut wire, 9, &topic, id, 0, whole)), ErrorCode::None);
 }
 
@@ -608,7 +608,7 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
         well_formed.append(now(), None, Some(&vec![0; 60 << 20]), &[]);
         let well_formed = well_formed.build().to_bytes();
         let bomb = bomb(codec, 1 << 30);
-        let taken = cpu_time_during(&broker, || {
+        let accepted = cpu_time_during(&broker, || {
             for _ in 0..4 {
                 let response = produce(&mut wire, 9, "bombs", id, 0, well_formed.clone());
                 assert_eq!(code(&response), ErrorCode::None, "{response:?}");
@@ -620,7 +620,10 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
                 assert_eq!(code(&response), ErrorCode::InvalidRecord, "{response:?}");
             }
         });
-        assert!(rejected < 3 * taken, "{codec:?}: {rejected:?} to refuse what takes {taken:?} to store");
+        assert!(
+            rejected < 3 * accepted,
+            "{codec:?}: {rejected:?} to reject what takes {accepted:?} to store"
+        );
     }
 }
 
@@ -661,17 +664,21 @@ fn nested_bombs_are_not_decompressed() {
     costs.push(send(&old.into(), 1, ErrorCode::InvalidRecord));
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 16 << 20, "{} MiB", grown >> 20);
-    let inflating = send(&holding(&vec![0; 60 << 20]), 1, ErrorCode::None);
+    let decompression_time = send(&holding(&vec![0; 60 << 20]), 1, ErrorCode::None);
     for cost in costs {
-        assert!(4 * cost < inflating, "{cost:?}; what is inflated to 60 MiB takes {inflating:?}");
+        assert!(4 * cost < decompression_time, "{cost:?}; decompressing 60 MiB takes {decompression_time:?}");
     }
     assert_eq!(end_of(&mut wire, "nested", 1), ROUNDS as i64, "only those without a bomb");
     let fetched = fetch_all(&mut wire, id, 0);
     let (mut decompressor, stored) = (RecordDecompressor::default(), batches::batches(&fetched));
     assert_eq!(stored.len(), ROUNDS);
     for batch in &stored {
-        let record =
-            batch.records_in(&mut decompressor).expect("gzip").next().expect("a record").expect("its form");
+        let record = batch
+            .records_in(&mut decompressor)
+            .expect("gzip")
+            .next()
+            .expect("a record")
+            .expect("a valid encoding");
         assert_eq!(record.value, Some(&batch_inside[..]));
     }
 }
@@ -755,7 +762,7 @@ fn a_timeout_behind_a_pending_produce_does_not_spin() {
         });
         if begun.elapsed() >= SLOW_SYNC / 2 && codes == [ErrorCode::None, ErrorCode::RequestTimedOut] {
             let busy = broker.cpu_time() - before;
-            assert!(busy < SLOW_SYNC / 4, "{busy:?} of processor for waiting");
+            assert!(busy < SLOW_SYNC / 4, "{busy:?} of CPU time while waiting");
             return;
         }
     }

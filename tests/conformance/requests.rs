@@ -103,7 +103,7 @@ pub(crate) fn receive_early_fetch(
 ) -> FetchResponse {
     let response = wire.receive::<FetchRequest>(version, correlation);
     let took = since.elapsed();
-    assert!(took < Duration::from_secs(10), "the poll went on for {took:?}: {response:?}");
+    assert!(took < Duration::from_secs(10), "the poll took {took:?}: {response:?}");
     response
 }
 

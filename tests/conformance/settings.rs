@@ -1,4 +1,4 @@
-//! DescribeConfigs returns Kafka's canonical values, sources and synonyms (checklist section D).
+//! DescribeConfigs returns Kafka's canonical values, sources and synonyms (`CODES.md`, section D).
 
 use std::collections::BTreeMap;
 

@@ -45,7 +45,7 @@ pub(crate) fn retry_coordinator_errors<T>(mut call: impl FnMut() -> (i16, T)) ->
         if ![14, 15, 16, 51].contains(&code) {
             return (code, response);
         }
-        assert!(Instant::now() < deadline, "error {code} for ever");
+        assert!(Instant::now() < deadline, "error {code} persists");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -220,7 +220,7 @@ pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
         if stable == end {
             return values;
         }
-        assert!(Instant::now() < deadline, "{stable} of {end} is stable for ever");
+        assert!(Instant::now() < deadline, "the last stable offset is stuck at {stable} of {end}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -232,15 +232,18 @@ fn v1_transactions_add_partitions_explicitly() {
     let topic = fresh("transactional");
     let id = create(&mut wire, &topic, 1, &[]);
     let mut producer = Transactional::begin(&mut wire, &topic);
-    let place = (topic.as_str(), id);
+    let destination = (topic.as_str(), id);
     // The partition has not been added to the transaction yet.
-    assert_eq!(producer.produce(&mut wire, 9, place, "refused"), ErrorCode::InvalidTxnState.number());
-    assert_eq!(producer.produce(&mut wire, 11, place, "refused"), ErrorCode::TransactionAbortable.number());
+    assert_eq!(producer.produce(&mut wire, 9, destination, "refused"), ErrorCode::InvalidTxnState.number());
+    assert_eq!(
+        producer.produce(&mut wire, 11, destination, "refused"),
+        ErrorCode::TransactionAbortable.number()
+    );
     for version in 0..=3 {
         let commits = version % 2 == 0;
         assert_eq!(producer.add(&mut wire, version, &topic, 0), 0);
         let value = format!("{} {version}", if commits { "committed" } else { "aborted" });
-        assert_eq!(producer.produce(&mut wire, 9, place, &value), 0);
+        assert_eq!(producer.produce(&mut wire, 9, destination, &value), 0);
         let (_, stable, end) = committed(&mut wire, id);
         assert!(stable < end, "the transaction is open");
         assert_eq!(producer.end(&mut wire, version, commits), 0);
@@ -252,10 +255,10 @@ fn v1_transactions_add_partitions_explicitly() {
     assert_eq!(producer.add(&mut wire, 3, "__consumer_offsets", 0), 29);
     // A new producer with the same transactional ID fences this one.
     assert_eq!(producer.add(&mut wire, 3, &topic, 0), 0);
-    assert_eq!(producer.produce(&mut wire, 9, place, "aborted by the next one"), 0);
+    assert_eq!(producer.produce(&mut wire, 9, destination, "aborted by the next one"), 0);
     let next = Transactional::begin(&mut wire, &topic);
     assert!((next.producer_id, next.epoch) > (producer.producer_id, producer.epoch + 1));
-    assert_eq!(producer.produce(&mut wire, 9, place, "late"), 47);
+    assert_eq!(producer.produce(&mut wire, 9, destination, "late"), 47);
     assert_eq!([1, 2].map(|version| producer.end(&mut wire, version, true)), [47, 90]);
     assert_eq!(settled(&mut wire, id).len(), 2);
 }
@@ -267,19 +270,19 @@ fn v2_transactions_add_partitions_implicitly() {
     let topic = fresh("transactional");
     let id = create(&mut wire, &topic, 1, &[]);
     let mut producer = Transactional::begin(&mut wire, &topic);
-    let place = (topic.as_str(), id);
+    let destination = (topic.as_str(), id);
     assert_eq!(producer.end(&mut wire, 5, true), ErrorCode::InvalidTxnState.number());
     assert_eq!(producer.end(&mut wire, 5, false), 0, "nothing to abort, and a new epoch all the same");
     for (value, commits) in [("committed 0", true), ("aborted", false), ("committed 1", true)] {
-        assert_eq!(producer.produce(&mut wire, 12, place, value), 0);
-        assert_eq!(producer.produce(&mut wire, 13, place, value), 0);
+        assert_eq!(producer.produce(&mut wire, 12, destination, value), 0);
+        assert_eq!(producer.produce(&mut wire, 13, destination, value), 0);
         assert_eq!(producer.end(&mut wire, 5, commits), 0);
     }
     assert_eq!(settled(&mut wire, id), ["committed 0", "committed 0", "committed 1", "committed 1"]);
     // A late batch from the previous transaction is fenced.
     producer.epoch -= 1;
     producer.sequence = 2;
-    let code = producer.produce(&mut wire, 12, place, "late");
+    let code = producer.produce(&mut wire, 12, destination, "late");
     assert_eq!(code, ErrorCode::InvalidProducerEpoch.number());
     let described = DescribeProducersRequest {
         topics: vec![TopicRequest { name: topic.as_str().into(), partition_indexes: vec![0] }],
@@ -342,7 +345,7 @@ fn deleted_partitions_block_no_transaction() {
 /// Proves: V9, U14, U17.
 #[test]
 fn the_announced_level_is_served() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let settings = folder.path().join("server.properties");
     std::fs::write(&settings, "transaction.partition.verification.enable=false\n").expect("the settings");
     let broker = Broker::ephemeral_with(&["--config", settings.to_str().expect("a path in UTF-8")]);
@@ -513,7 +516,7 @@ fn offsets_are_stored_with_the_transaction() {
         assert_eq!(producer.end(&mut wire, version, commits), 0);
         let deadline = Instant::now() + Duration::from_secs(30);
         while stored_offset(&mut wire, &topic, true).0 != 0 {
-            assert!(Instant::now() < deadline, "the offset is unstable for ever");
+            assert!(Instant::now() < deadline, "the offset never becomes stable");
         }
         let expected = if commits { (0, offset) } else { before };
         assert_eq!(stored_offset(&mut wire, &topic, true), expected);

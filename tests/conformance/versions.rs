@@ -1,4 +1,4 @@
-//! ApiVersions and the advertised version ranges (checklist section V).
+//! ApiVersions and the advertised version ranges (`CODES.md`, section V).
 
 use alluvium::protocol::{
     Request, Str,
@@ -20,7 +20,7 @@ fn software(name: &str, version: &str) -> ApiVersionsRequest {
     ApiVersionsRequest { client_software_name: Str::from(name), client_software_version: Str::from(version) }
 }
 
-fn ask(version: i16) -> ApiVersionsResponse {
+fn api_versions_response(version: i16) -> ApiVersionsResponse {
     Wire::open(shared()).call(&software("test", "1.0"), version)
 }
 
@@ -47,7 +47,7 @@ fn an_unsupported_version_gets_a_v0_response() {
     let response = wire.receive::<ApiVersionsRequest>(0, 7);
     assert_eq!(response.error_code, 35);
     assert_eq!(range(&response, ApiVersionsRequest::KEY), Some((0, 4)));
-    assert_eq!(wire.call(&software("test", "1.0"), 3).error_code, 0, "the client goes on with that range");
+    assert_eq!(wire.call(&software("test", "1.0"), 3).error_code, 0, "the client continues with that range");
 }
 
 /// Proves: V2.
@@ -72,14 +72,14 @@ fn client_software_is_checked() {
 #[test]
 fn every_version_has_its_own_form() {
     for version in 0..=4 {
-        let response = ask(version);
+        let response = api_versions_response(version);
         assert_eq!(response.error_code, 0, "v{version}");
         assert!(response.api_keys.len() > 20, "v{version}");
     }
     let mut wire = Wire::open(shared());
     wire.send(&software("test", "1.0"), 0);
-    let frame = wire.frame().expect("an answer");
-    let keys = ask(0).api_keys.len();
+    let frame = wire.frame().expect("a response");
+    let keys = api_versions_response(0).api_keys.len();
     assert_eq!(frame.len(), 4 + 2 + 4 + 6 * keys, "correlation id, error, keys and no throttle time");
 }
 
@@ -89,7 +89,7 @@ fn every_version_has_its_own_form() {
 /// Proves: V5, V6, V8, U15.
 #[test]
 fn ranges_are_what_old_clients_need() {
-    let response = ask(3);
+    let response = api_versions_response(3);
     assert_eq!(range(&response, ProduceRequest::KEY), Some((0, 13)));
     for key in [
         FindCoordinatorRequest::KEY,
@@ -108,8 +108,11 @@ fn ranges_are_what_old_clients_need() {
 /// Proves: V7.
 #[test]
 fn nothing_else_is_advertised() {
-    let mut advertised: Vec<_> =
-        ask(4).api_keys.iter().map(|api| (api.api_key, api.min_version, api.max_version)).collect();
+    let mut advertised: Vec<_> = api_versions_response(4)
+        .api_keys
+        .iter()
+        .map(|api| (api.api_key, api.min_version, api.max_version))
+        .collect();
     advertised.sort();
     assert_eq!(
         advertised,
@@ -184,9 +187,14 @@ fn nothing_else_is_advertised() {
 /// Proves: V10.
 #[test]
 fn features_are_left_out_where_old_clients_fail_on_them() {
-    assert!(ask(3).supported_features.iter().all(|feature| feature.min_version > 0));
+    assert!(api_versions_response(3).supported_features.iter().all(|feature| feature.min_version > 0));
     for version in 3..=4 {
-        assert!(ask(version).finalized_features.iter().all(|feature| feature.min_version_level > 0));
+        assert!(
+            api_versions_response(version)
+                .finalized_features
+                .iter()
+                .all(|feature| feature.min_version_level > 0)
+        );
     }
 }
 

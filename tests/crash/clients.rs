@@ -135,7 +135,7 @@ pub(crate) fn produce(
             stopped.get_or_insert_with(Instant::now);
         }
     }
-    panic!("producer {producer}: batches still unanswered {UNREACHABLE:?} after the last restart");
+    panic!("producer {producer}: batches still in flight {UNREACHABLE:?} after the last restart");
 }
 
 /// Produces over one connection. Returns true once `stop` is set and all responses have arrived, or false if the caller
@@ -182,7 +182,7 @@ fn produce_on_connection(
         let Some(partition) = awaited.pop_front() else { return true };
         let Ok(response) = connection.receive::<ProduceRequest>(VERSION) else { return false };
         let reply = &response.responses[0].partition_responses[0];
-        assert_eq!(reply.index, queues[partition].partition, "answers out of order");
+        assert_eq!(reply.index, queues[partition].partition, "responses out of order");
         match reply.error_code {
             0 => {
                 acks.lock().expect("the acknowledgements").push(Instant::now());
@@ -246,13 +246,13 @@ fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), ra
 fn coordinator(brokers: &str, group: &str) -> io::Result<Connection> {
     let mut errors = Vec::new();
     for broker in brokers.split(',') {
-        let Ok(mut requested) = Connection::open(broker) else { continue };
-        match peer::coordinator(&mut requested, group) {
+        let Ok(mut bootstrap_connection) = Connection::open(broker) else { continue };
+        match peer::coordinator(&mut bootstrap_connection, group) {
             Ok(address) => return Connection::open(&address),
             Err(error) => errors.push(format!("{broker}: {error}")),
         }
     }
-    Err(io::Error::other(format!("no broker names a coordinator: {errors:?}")))
+    Err(io::Error::other(format!("no broker reports a coordinator: {errors:?}")))
 }
 
 /// Commits increasing offsets for a group until `stop`, and reads them back to check that no acknowledged commit is
@@ -271,7 +271,7 @@ pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicB
             loop {
                 let response = peer::committed(&mut connection, group, TOPIC);
                 let Ok((0, committed)) = response else {
-                    reason = format!("it answers {response:?}");
+                    reason = format!("unexpected response: {response:?}");
                     break;
                 };
                 assert!(
@@ -347,7 +347,7 @@ pub(crate) fn follow(
             let Ok((records, watermark)) = fetch(&mut connection, partition, offsets[queue], 20) else {
                 break;
             };
-            assert!(watermarks[queue] <= watermark, "the high watermark of partition {partition} fell");
+            assert!(watermarks[queue] <= watermark, "the high watermark of partition {partition} decreased");
             watermarks[queue] = watermark;
             if let Some((last, _)) = records.last() {
                 offsets[queue] = last + 1;

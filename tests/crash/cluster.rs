@@ -182,7 +182,11 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
             Scenario::Silence => silence(&mut cluster, &mut Vec::new, &mut random),
             Scenario::Leaders => {
                 let leader = peer::leader(&brokers, "crashes", 0).expect("a leader");
-                let at = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+                let at = cluster
+                    .bootstrap
+                    .iter()
+                    .position(|broker| *broker == leader)
+                    .expect("the leader's index");
                 cluster.end(at, StopMode::Killed);
                 thread::sleep(Duration::from_secs(2));
                 cluster.start_all(&mut Vec::new);
@@ -208,7 +212,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
         (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
         cluster.start_all(&mut || disk.arguments(&mut random));
     });
-    println!("{acked} records acknowledged while nodes had trouble {rounds} times");
+    println!("{acked} records acknowledged during {rounds} node faults");
 }
 
 /// Proves: fault K01, fault K03, fault T01.
@@ -234,7 +238,7 @@ fn a_cluster_survives_silent_nodes() {
 
 /// After a partition's leader is killed, a new leader accepts writes. The test prints the failover time.
 #[test]
-fn another_leader_is_there_soon() {
+fn leader_failover_is_fast() {
     cluster_run(Disk::Real, Scenario::Leaders);
 }
 
@@ -292,7 +296,7 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
     cluster.program = program();
     for at in [0, 1, 2] {
         let raised = raise();
-        assert!(!raised.status.success(), "{at} nodes are new: {raised:?}");
+        assert!(!raised.status.success(), "{at} nodes are upgraded: {raised:?}");
         cluster.end(at, StopMode::Stopped);
         cluster.start_all(&mut Vec::new);
     }
@@ -311,8 +315,8 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         .arg(cluster.folder.path().join("1"))
         .args(cluster.arguments(0))
         .output()
-        .expect("the earlier program");
+        .expect("the older version");
     assert_eq!(rejected.status.code(), Some(1), "{rejected:?}");
     cluster.start_all(&mut Vec::new);
-    assert!(raise().status.success(), "it stays as it is");
+    assert!(raise().status.success(), "raising the feature level is idempotent");
 }

@@ -30,9 +30,9 @@ const KEYS: u64 = 40;
 type Newest = BTreeMap<u64, (u64, Option<i64>)>;
 
 fn alluvium(line: &str, brokers: &str) {
-    let told = Command::new(program()).args(line.split(' ')).args(["--brokers", brokers]).output();
-    let told = told.expect("the command");
-    assert!(told.status.success(), "{line}: {told:?}");
+    let output = Command::new(program()).args(line.split(' ')).args(["--brokers", brokers]).output();
+    let output = output.expect("the command");
+    assert!(output.status.success(), "{line}: {output:?}");
 }
 
 /// Writes increasing values to the keys. Returns the last acknowledged value of each key.
@@ -106,7 +106,7 @@ fn read(broker: &str) -> std::io::Result<(Newest, usize)> {
 
 /// Waits until all replicas are compacted and agree, and checks that they have the newest acknowledged record of each key.
 pub(super) fn verify(broker: &str, written: &Newest) {
-    assert!(written.len() as u64 == KEYS, "{} keys were written: the run showed nothing", written.len());
+    assert!(written.len() as u64 == KEYS, "{} keys were written: the run proves nothing", written.len());
 
     let begun = Instant::now();
     loop {
@@ -144,7 +144,7 @@ fn run(disk: Disk) {
     alluvium(&format!("topic create {TOPIC} -p 1 -r 3 -c {settings}"), &brokers);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a broker");
     let set = peer::set_for_all_brokers(&mut connection, "log.cleaner.backoff.ms", "100");
-    assert_eq!(set.expect("an answer"), 0);
+    assert_eq!(set.expect("a response"), 0);
 
     let stop = Arc::new(AtomicBool::new(false));
     let writing = {
@@ -160,7 +160,11 @@ fn run(disk: Disk) {
             let mut leaver = cluster.nodes.remove(0).expect("the first node");
             let begun = Instant::now();
             while leaver.is_running() {
-                assert!(begun.elapsed() < Duration::from_secs(120), "it still leaves:\n{}", leaver.log());
+                assert!(
+                    begun.elapsed() < Duration::from_secs(120),
+                    "the node is still being decommissioned:\n{}",
+                    leaver.log()
+                );
                 thread::sleep(Duration::from_millis(100));
             }
             cluster.nodes.insert(0, None);

@@ -97,7 +97,7 @@ fn arguments(at: usize, http: &[String], folder: &Path, random: &mut Random) -> 
 
 impl Nodes {
     pub(super) fn start(mut random: Random) -> Self {
-        let (http, folder, mut at) = (free_addresses(4), tempfile::tempdir().expect("a folder"), 0..);
+        let (http, folder, mut at) = (free_addresses(4), tempfile::tempdir().expect("a directory"), 0..);
         let cluster = Cluster::behind_gates(&mut || {
             arguments(at.next().expect("a node"), &http, folder.path(), &mut random)
         });
@@ -167,7 +167,7 @@ impl Nodes {
     }
 
     fn switch_disk(&self, at: usize, fault: &str) {
-        fs::write(self.folder.path().join(at.to_string()), fault).expect("the switch");
+        fs::write(self.folder.path().join(at.to_string()), fault).expect("writing the fault switch file");
     }
 
     /// Injects a fault. If it involves a restart, waits until the node has started.
@@ -282,7 +282,7 @@ impl Nodes {
             // Repeat the decommission request, because the first may have failed.
             self.command(0, "cluster decommission 4");
             let mut fourth = self.cluster.nodes.pop().flatten().expect("the fourth node");
-            eventually("the fourth node leaves", || !fourth.is_running());
+            eventually("the fourth node is decommissioned", || !fourth.is_running());
             self.cluster.remove_decommissioned();
         } else if self.cluster.nodes.len() == 3 && self.random.below(6) == 0 {
             let Self { cluster, http, folder, fourth, random, .. } = self;
@@ -293,14 +293,14 @@ impl Nodes {
 
     pub(super) fn wait_until_healthy(&self) {
         wait_until_in_sync(&self.cluster, "after a fault");
-        let mut said = Vec::new();
+        let mut health_responses = Vec::new();
         let is_healthy = poll(|| {
             let nodes = self.cluster.nodes.iter().flatten();
-            said = nodes
+            health_responses = nodes
                 .map(|node| try_http_get(&node.current_admin(), "/healthz").unwrap_or_default())
                 .collect();
-            said.iter().all(|it| it.starts_with("HTTP/1.1 200")).then_some(())
+            health_responses.iter().all(|it| it.starts_with("HTTP/1.1 200")).then_some(())
         });
-        assert!(is_healthy.is_some(), "{said:#?}");
+        assert!(is_healthy.is_some(), "{health_responses:#?}");
     }
 }

@@ -56,7 +56,7 @@ fn inject_faults(
 fn unsettled(cluster: &Cluster) -> Vec<String> {
     let metadata = peer::Connection::open(&cluster.bootstrap[0])
         .and_then(|mut connection| connection.call(&MetadataRequest::default().with_topics(None), 9));
-    let Ok(metadata) = metadata else { return vec!["no answer".to_owned()] };
+    let Ok(metadata) = metadata else { return vec!["no response".to_owned()] };
     let mut unsettled = Vec::new();
     for topic in &metadata.topics {
         for it in &topic.partitions {
@@ -75,7 +75,10 @@ pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
         if unsettled.is_empty() {
             return;
         }
-        assert!(begun.elapsed() < TIMEOUT, "{what}: after {TIMEOUT:?} not where they belong: {unsettled:?}");
+        assert!(
+            begun.elapsed() < TIMEOUT,
+            "{what}: partitions still unsettled after {TIMEOUT:?}: {unsettled:?}"
+        );
         thread::sleep(Duration::from_millis(200));
     }
 }
@@ -101,9 +104,9 @@ fn a_cluster_grows_and_shrinks() {
     wait_until_in_sync(&cluster, "three nodes");
     let all = MetadataRequest::default().with_topics(None);
     let metadata = peer::Connection::open(&cluster.bootstrap[0]).and_then(|mut it| it.call(&all, 9));
-    for topic in metadata.expect("an answer").topics {
+    for topic in metadata.expect("a response").topics {
         let first: BTreeSet<_> = topic.partitions.iter().map(|it| it.replica_nodes[0]).collect();
-        assert_eq!(first.len(), 3, "each node is to lead a part of {:?}", topic.name);
+        assert_eq!(first.len(), 3, "each node must lead some of {:?}", topic.name);
     }
     let (begun, mut times) = (Instant::now(), 0);
     while times == 0 || begun.elapsed() < Duration::from_secs(60 * minutes()) {
@@ -114,15 +117,19 @@ fn a_cluster_grows_and_shrinks() {
         // Decommission both nodes at once. Each process exits when it has no replicas left.
         for node in ["4", "5"] {
             let arguments = ["cluster", "decommission", node, "--brokers", &brokers];
-            let told = Command::new(program()).args(arguments).output().expect("the command");
-            assert!(told.status.success(), "{told:?}");
+            let output = Command::new(program()).args(arguments).output().expect("the command");
+            assert!(output.status.success(), "{output:?}");
         }
         let leaving = cluster.nodes.split_off(3);
         inject_faults(&mut cluster, disk, &mut fault_times, &mut random);
         let begun = Instant::now();
         for mut node in leaving.into_iter().flatten() {
             while node.is_running() {
-                assert!(begun.elapsed() < TIMEOUT, "a node still leaves after {TIMEOUT:?}:\n{}", node.log());
+                assert!(
+                    begun.elapsed() < TIMEOUT,
+                    "a node is still being decommissioned after {TIMEOUT:?}:\n{}",
+                    node.log()
+                );
                 thread::sleep(Duration::from_millis(200));
             }
         }
@@ -134,7 +141,7 @@ fn a_cluster_grows_and_shrinks() {
         cluster.start_all(&mut more);
     });
     println!(
-        "{acked} records acknowledged while nodes came and went {times} times, and had trouble {} times",
+        "{acked} records acknowledged during {times} grow-and-shrink cycles and {} faults",
         fault_times.len()
     );
 }

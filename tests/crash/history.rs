@@ -113,7 +113,11 @@ impl History {
     pub(crate) fn check(&self) -> Vec<Anomaly> {
         let mut found = BTreeSet::new();
         let outcomes: HashMap<Value, Outcome> = self.sends.iter().copied().collect();
-        assert_eq!(outcomes.len(), self.sends.len(), "a value was noted twice: the history itself is wrong");
+        assert_eq!(
+            outcomes.len(),
+            self.sends.len(),
+            "a value was recorded twice: the history itself is wrong"
+        );
 
         let mut logs: BTreeMap<i32, BTreeMap<i64, BTreeSet<Value>>> = BTreeMap::new();
         let mut read: BTreeMap<i32, BTreeMap<Value, BTreeSet<i64>>> = BTreeMap::new();
@@ -176,11 +180,11 @@ impl History {
                 }
             }
         }
-        self.check_readers(&logs, &mut found);
+        self.check_consumers(&logs, &mut found);
         found.into_iter().collect()
     }
 
-    fn check_readers(
+    fn check_consumers(
         &self,
         logs: &BTreeMap<i32, BTreeMap<i64, BTreeSet<Value>>>,
         found: &mut BTreeSet<Anomaly>,

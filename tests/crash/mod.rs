@@ -81,7 +81,7 @@ fn verify(history: Arc<Mutex<History>>, brokers: &str, (reader, partitions): (u3
         &anomalies[..anomalies.len().min(5)]
     );
     let acked = history.acked();
-    assert!(acked as u64 > 10 * rounds(), "only {acked} records were acknowledged: the run showed nothing");
+    assert!(acked as u64 > 10 * rounds(), "only {acked} records were acknowledged: the run proves nothing");
     acked
 }
 
@@ -150,7 +150,7 @@ fn crash_run(disk: Disk) {
                 );
             }
         }
-        broker = Broker::again(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
+        broker = Broker::restart(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
         restarts.push((killed, Instant::now()));
     }
     thread::sleep(Duration::from_millis(200));
@@ -158,10 +158,10 @@ fn crash_run(disk: Disk) {
     for producer in producers {
         producer.join().expect("a producer");
     }
-    reader.join().expect("the reader");
+    reader.join().expect("the consumer");
     // Kill once more, so that the final reads see recovered data instead of in-memory state.
     broker.kill();
-    let broker = Broker::again(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
+    let broker = Broker::restart(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
     let acked = verify(history, &bootstrap, (101, PARTITIONS), seed);
     println!("{acked} records acknowledged over {} crashes", rounds() + 1);
     print_outages(std::mem::take(&mut acks.lock().expect("the acknowledgements")), &restarts);

@@ -24,7 +24,7 @@ use super::{progress::Progress, random::Random, router};
 use crate::support::{
     broker::program,
     cluster::{Cluster, StopMode},
-    http::{ask, each, ok, send_within},
+    http::{each, ok, send_json, send_within},
     ports::free_addresses,
     seed::seed,
     wait::{DEADLINE, eventually},
@@ -48,10 +48,10 @@ fn is_delayed(value: u64) -> bool {
 /// One delivery of a record to a consumer.
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
-    requested: Instant,
-    got: Instant,
+    requested_at: Instant,
+    received_at: Instant,
     /// The consumer held the record at least until this time.
-    had_until: Instant,
+    held_until: Instant,
     /// When the broker confirmed the ACCEPT acknowledgement.
     accepted: Option<Instant>,
     is_handled: bool,
@@ -91,7 +91,7 @@ impl History {
         for (&value, &sent) in &self.sent {
             let all = self.deliveries.get(&value).map_or(&[][..], Vec::as_slice);
             let mut pairs = all.iter().flat_map(|one| {
-                all.iter().filter(|other| other.got > one.got).map(move |other| (one, other))
+                all.iter().filter(|other| other.received_at > one.received_at).map(move |other| (one, other))
             });
             let is_done = self.printed.contains(&value)
                 || self.dead.contains(&value)
@@ -100,19 +100,23 @@ impl History {
                 () if !is_done => "is lost",
                 () if self.dead.contains(&value) && !is_poison(value) => "died beside a poison record",
                 () if is_delayed(value)
-                    && all.iter().any(|it| it.got + Duration::from_millis(10) < sent + DELAY) =>
+                    && all.iter().any(|it| it.received_at + Duration::from_millis(10) < sent + DELAY) =>
                 {
                     "came early"
                 }
                 () if pairs
                     .clone()
-                    .any(|(one, later)| one.accepted.is_some_and(|at| at < later.requested)) =>
+                    .any(|(one, later)| one.accepted.is_some_and(|at| at < later.requested_at)) =>
                 {
                     "came after it was accepted"
                 }
                 () if pairs.any(|(one, later)| {
-                    later.got < one.had_until.min(later.had_until)
-                        && self.is_one_leader(value, one.requested.min(later.requested), later.got)
+                    later.received_at < one.held_until.min(later.held_until)
+                        && self.is_one_leader(
+                            value,
+                            one.requested_at.min(later.requested_at),
+                            later.received_at,
+                        )
                 }) =>
                 {
                     "had two owners"
@@ -194,7 +198,7 @@ impl Queue {
     /// Runs the clients concurrently with `faults`, then until the queue is drained.
     pub(super) fn run<T>(&self, mut random: Random, faults: impl FnOnce() -> T) -> T {
         thread::scope(|scope| {
-            let _ending = Ending(self);
+            let _ending = StopOnDrop(self);
             let producer = scope.spawn(|| self.produce());
             scope.spawn(|| self.watch_epochs());
             for own in [(); 3].map(|()| Random::new(random.next())) {
@@ -218,7 +222,7 @@ impl Queue {
             eventually("more records are produced", || sent() >= enough);
             self.is_draining.store(true, Relaxed);
             producer.join().expect("the producer");
-            let group = || ask(&self.bases[0], "GET /v1/groups/g", Value::Null).1;
+            let group = || send_json(&self.bases[0], "GET /v1/groups/g", Value::Null).1;
             let is_empty = |_| {
                 sleep(Duration::from_millis(500));
                 each(&group()["partitions"], "lag") == json!([0, 0, 0])
@@ -230,11 +234,11 @@ impl Queue {
 
     pub(super) fn verify(&self) {
         let (base, history) = (&self.bases[0], &mut self.history.lock().expect("the history"));
-        let letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
-        history.dead.extend(values(&letters));
+        let dead_letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
+        history.dead.extend(values(&dead_letters));
         let at_the_limit = r#"["__dlq.errors.delivery.count","10"]"#;
-        let headers = each(&letters, "headers").to_string();
-        assert_eq!(headers.matches(at_the_limit).count(), values(&letters).len(), "{headers}");
+        let headers = each(&dead_letters, "headers").to_string();
+        assert_eq!(headers.matches(at_the_limit).count(), values(&dead_letters).len(), "{headers}");
         assert!(history.in_sessions > 0);
         let deliveries: usize = history.deliveries.values().map(Vec::len).sum();
         println!(
@@ -284,8 +288,8 @@ impl Queue {
     fn read(&self, mut random: Random) {
         let mut silent = None;
         while !self.is_over.load(Relaxed) {
-            let (base, requested) = (&self.bases[random.below(3) as usize], Instant::now());
-            if silent.is_some_and(|(node, until)| node == base && requested < until) {
+            let (base, requested_at) = (&self.bases[random.below(3) as usize], Instant::now());
+            if silent.is_some_and(|(node, until)| node == base && requested_at < until) {
                 continue;
             }
             let (status, response) =
@@ -294,18 +298,18 @@ impl Queue {
                 silent = Some((base, Instant::now() + 2 * TIMEOUT));
             }
             let records = &response["records"];
-            let (got, values) = (Instant::now(), values(records));
+            let (received_at, values) = (Instant::now(), values(records));
             sleep(Duration::from_millis(random.below(20)));
             let mut delivery = Delivery {
-                requested,
-                got,
-                had_until: requested + LOCK.mul_f32(0.99),
+                requested_at,
+                received_at,
+                held_until: requested_at + LOCK.mul_f32(0.99),
                 accepted: None,
                 is_handled: false,
             };
             if !values.iter().any(|it| is_poison(*it)) && random.below(30) > 0 {
-                (delivery.had_until, delivery.is_handled) =
-                    (delivery.had_until.min(Instant::now()), random.below(30) > 0);
+                (delivery.held_until, delivery.is_handled) =
+                    (delivery.held_until.min(Instant::now()), random.below(30) > 0);
                 let path = if delivery.is_handled { "/v1/queues/g/ack" } else { "/v1/queues/g/release" };
                 let (status, _) =
                     post(base, path, &[], &json!({"receipts": each(records, "receipt")}).to_string());
@@ -333,12 +337,12 @@ impl Queue {
         };
         let all = (0..3).map(|partition_index| FetchPartition { partition_index, ..Default::default() });
         for epoch in (0..20).step_by(2).take_while(|_| !self.is_over.load(Relaxed)) {
-            let requested = Instant::now();
+            let requested_at = Instant::now();
             let response = wire.try_call(
                 &request(epoch, vec![FetchTopic { topic_id, partitions: all.clone().collect() }]),
                 2,
             )?;
-            let got = Instant::now();
+            let received_at = Instant::now();
             let (mut values, mut partitions) = (Vec::new(), Vec::new());
             for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
                 values.extend(acquired_values(partition));
@@ -352,7 +356,7 @@ impl Queue {
                 partitions.push(FetchPartition { partition_index, acknowledgement_batches });
             }
             sleep(Duration::from_millis(5 + random.below(20)));
-            let had_until = Instant::now().min(requested + LOCK.mul_f32(0.99));
+            let held_until = Instant::now().min(requested_at + LOCK.mul_f32(0.99));
             let is_handled = !values.iter().any(|it| is_poison(*it));
             let accepts = ShareFetchRequest {
                 max_records: 0,
@@ -363,8 +367,13 @@ impl Queue {
                     let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
                     response.error_code == 0 && partitions.all(|it| it.acknowledge_error_code == 0)
                 });
-            let delivery =
-                Delivery { requested, got, had_until, accepted: is_confirmed.then(Instant::now), is_handled };
+            let delivery = Delivery {
+                requested_at,
+                received_at,
+                held_until,
+                accepted: is_confirmed.then(Instant::now),
+                is_handled,
+            };
             self.note(|history| history.in_sessions += values.len());
             self.delivered(&values, delivery);
             is_confirmed.then_some(())?;
@@ -393,9 +402,9 @@ impl Queue {
 }
 
 /// Stops the clients on drop, including after a panic.
-struct Ending<'a>(&'a Queue);
+struct StopOnDrop<'a>(&'a Queue);
 
-impl Drop for Ending<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         [&self.0.is_draining, &self.0.is_over].into_iter().for_each(|flag| flag.store(true, Relaxed));
     }
@@ -463,9 +472,9 @@ fn the_checker_of_queues_finds_faults() {
     let begun = Instant::now();
     let at = |seconds: u32| begun + LOCK * seconds;
     let delivery = |from, is_handled: bool| Delivery {
-        requested: at(from),
-        got: at(from),
-        had_until: at(from + 2),
+        requested_at: at(from),
+        received_at: at(from),
+        held_until: at(from + 2),
         accepted: is_handled.then(|| at(from + 2)),
         is_handled,
     };

@@ -41,7 +41,7 @@ const SLOW_REQUEST: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Committed,
-    /// The producer never asked for a commit.
+    /// The producer never requested a commit.
     Aborted,
     Unknown,
 }

@@ -94,7 +94,7 @@ impl Image {
             };
             for entry in listed {
                 let path = entry.expect("an entry").path();
-                let relative = path.strip_prefix(folder).expect("below it").to_owned();
+                let relative = path.strip_prefix(folder).expect("a path in the directory").to_owned();
                 if path.is_dir() {
                     folders.push(path);
                     entries.insert(relative, None);
@@ -114,13 +114,13 @@ impl Image {
         for (path, content) in &self.0 {
             let path = folder.join(path);
             match content {
-                None => fs::create_dir_all(path).expect("a folder"),
+                None => fs::create_dir_all(path).expect("a directory"),
                 Some(bytes) => fs::write(path, bytes).expect("a file"),
             }
         }
     }
 
-    /// The entries at a path and below it.
+    /// The subtree at `path`.
     fn part(&self, path: &Path) -> Self {
         let inside = self.0.iter().filter(|(name, _)| name.starts_with(path));
         Self(inside.map(|(name, content)| (name.clone(), content.clone())).collect())
@@ -169,7 +169,7 @@ async fn append(partition: &Arc<Partition>, values: &[String]) -> Result<i64, St
 /// Appends some batches to each partition of a topic.
 async fn fill(node: &Arc<Node>, topic: &str, partitions: i32, owner: &str, acknowledged: &mut Acknowledged) {
     for index in 0..partitions {
-        let partition = partition(node, topic, index).expect("it serves");
+        let partition = partition(node, topic, index).expect("an online partition");
         let values = acknowledged.entry((topic.to_owned(), index)).or_default();
         for _ in 0..3 {
             let next: Vec<_> = (values.len()..values.len() + 2)
@@ -210,7 +210,7 @@ async fn build_directory(data: &Path, owner: &str) -> Directory {
         if !dying(&image) {
             break image;
         }
-        assert!(Instant::now() < end, "files of a deleted topic stay");
+        assert!(Instant::now() < end, "files of a deleted topic remain");
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
     node.shutdown().await;
@@ -330,9 +330,9 @@ async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec
 
 /// Runs a case. Returns its outcome, or a description of the violation.
 async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static str, String> {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
-    fs::create_dir(&data).expect("a folder");
+    fs::create_dir(&data).expect("a directory");
     case.image.write(&data);
     let path = data.join(case.path);
     match &case.instead {
@@ -356,7 +356,7 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
                 after.0.get(*path) != Some(content) && *path != case.path && !may_change(path)
             });
             if let Some((path, _)) = lost {
-                return Err(format!("the start was refused, and {} is another: {error}", path.display()));
+                return Err(format!("startup failed, and {} has changed: {error}", path.display()));
             }
             ("start refused", vec![error.to_string()])
         }
@@ -379,20 +379,21 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     }
     // Restore the original file.
     case.image.part(case.path).write(&data);
-    let node = start(&data).await.map_err(|error| format!("{outcome}, and for good: {error}"))?;
+    let node =
+        start(&data).await.map_err(|error| format!("{outcome}, even after restoring the file: {error}"))?;
     let rejected =
         verify(&node, &mut acknowledged).await.map_err(|error| format!("{outcome}, then {error}"))?;
     node.shutdown().await;
     match rejected.is_empty() {
         true => Ok(outcome),
-        false => Err(format!("{outcome}, and for good: {rejected:?}")),
+        false => Err(format!("{outcome}, even after restoring the file: {rejected:?}")),
     }
 }
 
 /// Proves: fault D12, fault D13, fault D19, fault D20, fault D25 (of a whole file).
 #[test]
 fn no_file_that_is_missing_or_wrong_loses_records() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let [ours, other] =
         ["ours", "another's"].map(|owner| block_on(build_directory(&folder.path().join(owner), owner)));
     let mut all = cases("clean stop", &ours.stopped, &ours.older, &other.stopped);
@@ -418,5 +419,5 @@ fn no_file_that_is_missing_or_wrong_loses_records() {
         }
     }
     assert!(wrong.is_empty(), "{} of {} cases:\n{}", wrong.len(), results.len(), wrong.join("\n"));
-    assert_eq!(outcomes.len(), 3, "each outcome is met: {outcomes:?}");
+    assert_eq!(outcomes.len(), 3, "each outcome occurs: {outcomes:?}");
 }

@@ -26,7 +26,7 @@ use crate::support::{
 fn rejected(arguments: &[String]) -> String {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match Broker::try_start(&arguments) {
-        Ok(broker) => panic!("it was taken:\n{}", broker.log()),
+        Ok(broker) => panic!("the node was not rejected:\n{}", broker.log()),
         Err(rejected) => {
             assert_eq!(rejected.code, Some(1), "{}", rejected.log);
             rejected.log
@@ -80,7 +80,7 @@ fn a_node_on_the_wrong_directory_is_rejected() {
     let broker = cluster.nodes[2].as_ref().expect("the right directory");
     let leader = settled_leader(&cluster.brokers());
     let mut connection = peer::Connection::open(&leader).expect("a connection");
-    assert_eq!(peer::fetch(&mut connection, "orders", 0, 0, 0).expect("an answer").high_watermark, 100);
+    assert_eq!(peer::fetch(&mut connection, "orders", 0, 0, 0).expect("a response").high_watermark, 100);
     drop(connect(broker));
     assert!(fs::exists(cluster.folder.path().join("3/meta.toml")).expect("the directory"));
 }
@@ -100,9 +100,9 @@ fn a_node_that_would_mislead_clients_is_rejected() {
         let mut server = Command::new("timeout");
         server.arg("60").arg(program()).args(line.split(' ')).arg("--data-dir").arg(folder);
         server.args(["--admin-listen=127.0.0.1:0"]).args((number == 4).then_some("--port=0"));
-        let ended = server.output().expect("the program");
-        let said = String::from_utf8_lossy(&ended.stderr);
-        assert!(ended.status.code() == Some(1) && said.contains(words), "{said}");
+        let ended = server.output().expect("the binary");
+        let output = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.code() == Some(1) && output.contains(words), "{output}");
     }
 }
 
@@ -118,12 +118,12 @@ fn any_member_can_be_a_seed() {
         Broker::on(&cluster.folder.path().join(&number), &arguments)
     });
     let joined: Vec<Broker> = joined.collect();
-    eventually("every node knows the six", || {
+    eventually("every node lists six brokers", || {
         let mut brokers = cluster.bootstrap.iter().chain(joined.iter().map(|broker| &broker.bootstrap));
         brokers.all(|broker| {
             let mut connection = peer::Connection::open(broker).expect("a connection");
             let metadata = connection.call(&MetadataRequest::default().with_topics(None), 9);
-            metadata.expect("an answer").brokers.len() == 6
+            metadata.expect("a response").brokers.len() == 6
         })
     });
 }
@@ -156,14 +156,14 @@ fn a_slow_link_does_not_block_writes() {
     let cluster = Cluster::behind_gates(&mut Vec::new);
     let brokers = cluster.brokers();
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
-    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("a response"), 0);
     let leader = settled_leader(&brokers);
-    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = peer::batch(&vec!["x".repeat(100_000); 10]);
     cluster.gates[(leads + 1) % 3].limit_bandwidth(125_000);
     for _ in 0..300 {
-        let (code, _) = peer::produce(&mut connection, "orders", 0, batch.clone()).expect("an answer");
+        let (code, _) = peer::produce(&mut connection, "orders", 0, batch.clone()).expect("a response");
         assert_eq!(code, 0);
     }
     let peak = cluster.nodes[leads].as_ref().expect("the leader").peak_resident_bytes();
@@ -185,24 +185,24 @@ fn a_slow_link_does_not_block_writes() {
 fn an_isolated_leader_acknowledges_nothing() {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
-    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("a response"), 0);
     let leader = settled_leader(&cluster.brokers());
-    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = || peer::batch(&["x".to_owned()]);
-    assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("an answer"), (0, 0));
-    assert_eq!(peer::end_offset(&mut connection, "orders").expect("an answer"), (0, 1));
+    assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("a response"), (0, 0));
+    assert_eq!(peer::end_offset(&mut connection, "orders").expect("a response"), (0, 1));
     // Pause both followers, so that nothing can commit.
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
     others.iter().for_each(|node| cluster.nodes[*node].as_ref().expect("a node").signal(Signal::STOP));
     let begun = Instant::now();
-    let (code, _) = peer::produce(&mut connection, "orders", 0, batch()).expect("an answer");
+    let (code, _) = peer::produce(&mut connection, "orders", 0, batch()).expect("a response");
     assert!([6, 19, 20].contains(&code), "error {code}");
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
-    let (code, _) = peer::end_offset(&mut connection, "orders").expect("an answer");
+    let (code, _) = peer::end_offset(&mut connection, "orders").expect("a response");
     assert_eq!(code, 6);
     others.iter().for_each(|node| cluster.nodes[*node].as_ref().expect("a node").signal(Signal::CONT));
-    eventually("the partition is whole again", || {
+    eventually("the partition is repaired", || {
         let Ok(leader) = peer::leader(&cluster.brokers(), "orders", 0) else { return false };
         let mut connection = peer::Connection::open(&leader).expect("a connection");
         peer::end_offset(&mut connection, "orders").is_ok_and(|(code, end)| code == 0 && end >= 1)
@@ -210,23 +210,23 @@ fn an_isolated_leader_acknowledges_nothing() {
 
     // Now isolate the leader by cutting the peer links.
     let leader = settled_leader(&cluster.brokers());
-    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     cluster.gates.iter().for_each(|gate| gate.shut(true));
     thread::sleep(Duration::from_secs(2));
     let mut connection = peer::Connection::open(&leader).expect("a connection");
-    assert_eq!(peer::end_offset(&mut connection, "orders").expect("an answer").0, 6);
+    assert_eq!(peer::end_offset(&mut connection, "orders").expect("a response").0, 6);
     // NOT_LEADER_OR_FOLLOWER makes clients refresh their metadata. It still lists all brokers, so they can find one
     // that knows the new leader.
-    assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("an answer").0, 6);
-    let read = peer::fetch(&mut connection, "orders", 0, 0, 0).expect("an answer");
-    assert_eq!(read.error_code, 0, "what is there can be read");
+    assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("a response").0, 6);
+    let read = peer::fetch(&mut connection, "orders", 0, 0, 0).expect("a response");
+    assert_eq!(read.error_code, 0, "existing records are readable");
     assert_eq!(
-        peer::fetch(&mut connection, "orders", 0, read.high_watermark, 100).expect("an answer").error_code,
+        peer::fetch(&mut connection, "orders", 0, read.high_watermark, 100).expect("a response").error_code,
         6
     );
-    let metadata = connection.call(&MetadataRequest::default().with_topics(None), 9).expect("an answer");
+    let metadata = connection.call(&MetadataRequest::default().with_topics(None), 9).expect("a response");
     assert_eq!(metadata.brokers.len(), 3, "{metadata:?}");
-    eventually("a client that keeps asking is disconnected", || {
+    eventually("a client that keeps retrying is disconnected", || {
         connection.leader("orders", 0).is_err_and(|it| it.kind() == std::io::ErrorKind::UnexpectedEof)
     });
     let health = http_get(&cluster.nodes[leads].as_ref().expect("a node").admin, "/healthz");
@@ -264,7 +264,7 @@ fn damaged_replicas_are_replaced() {
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     let leads = |cluster: &Cluster| {
         let leader = settled_leader(&cluster.brokers());
-        cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number")
+        cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index")
     };
     let is_whole = |cluster: &Cluster, damaged: &Path| {
         let metrics = cluster.nodes.iter().flatten().map(|node| http_get(&node.admin, "/metrics"));
@@ -275,25 +275,25 @@ fn damaged_replicas_are_replaced() {
 
     let follower = (leads(&cluster) + 1) % 3;
     let before = corrupt_segment(&cluster, follower);
-    let rotten = fs::read(&before).expect("the segment");
+    let corrupted = fs::read(&before).expect("the segment");
     assert_eq!(
-        peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("an answer"),
+        peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("a response"),
         0
     );
-    eventually("the follower has a new copy", || {
-        is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != rotten)
+    eventually("the follower has a new replica", || {
+        is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != corrupted)
     });
 
-    let told =
+    let any_node_reports =
         |path, words| cluster.nodes.iter().flatten().any(|node| http_get(&node.admin, path).contains(words));
-    assert!(told("/metrics", "alluvium_raft_repaired_replicas_total 1"));
-    assert!(told("/events", "replacing corrupt replicas"));
+    assert!(any_node_reports("/metrics", "alluvium_raft_repaired_replicas_total 1"));
+    assert!(any_node_reports("/events", "replacing corrupt replicas"));
 
     let leader = leads(&cluster);
     let before = corrupt_segment(&cluster, leader);
-    let rotten = fs::read(&before).expect("the segment");
-    eventually("the former leader has a new copy", || {
-        is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != rotten)
+    let corrupted = fs::read(&before).expect("the segment");
+    eventually("the former leader has a new replica", || {
+        is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != corrupted)
     });
 
     let third = (leads(&cluster) + 1) % 3;
@@ -321,15 +321,15 @@ fn damaged_replicas_are_replaced() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_that_waits_for_the_others_can_be_stopped() {
-    let (folder, addresses) = (tempfile::tempdir().expect("a folder"), free_addresses(3));
+    let (folder, addresses) = (tempfile::tempdir().expect("a directory"), free_addresses(3));
     let mut node = Command::new(program())
         .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--peer-listen", &addresses[0]])
         .args(["--seeds", &addresses.join(","), "--set", "wal.file.bytes=4194304", "--data-dir"])
         .arg(folder.path())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("the program");
-    let mut log = BufReader::new(node.stderr.take().expect("its log")).lines().map_while(Result::ok);
+        .expect("the binary");
+    let mut log = BufReader::new(node.stderr.take().expect("the log")).lines().map_while(Result::ok);
     let waits = log.any(|line| line.contains("waiting for a majority"));
     _ = kill_process(Pid::from_child(&node), Signal::TERM);
     // A node that is still waiting logs every few seconds, so reading five lines cannot block forever.
@@ -337,7 +337,7 @@ fn a_node_that_waits_for_the_others_can_be_stopped() {
     if !stops {
         _ = node.kill();
     }
-    let status = node.wait().expect("its end");
+    let status = node.wait().expect("the exit status");
     assert!(waits && stops && status.success(), "{waits}, {stops}, {status}");
 }
 
@@ -352,7 +352,10 @@ fn make_stale_backup(cluster: &mut Cluster) -> PathBuf {
     let mut connection = peer::Connection::open(&settled_leader(&cluster.brokers())).expect("a connection");
     for start in (100..200).step_by(10) {
         let batch = peer::batch(&values("orders", start..start + 10));
-        assert_eq!(peer::produce(&mut connection, "orders", 0, batch).expect("an answer"), (0, start as i64));
+        assert_eq!(
+            peer::produce(&mut connection, "orders", 0, batch).expect("a response"),
+            (0, start as i64)
+        );
     }
     run(cluster, "cluster health --wait");
     kept
@@ -369,14 +372,14 @@ fn run(cluster: &Cluster, line: &str) -> String {
 fn assert_rejoined(cluster: &mut Cluster) {
     let log = cluster.nodes[2].as_ref().expect("the third node").log();
     assert!(log.contains("an old copy") && log.contains("The node will rejoin"), "{log}");
-    eventually("its replicas vote", || {
+    eventually("the node's replicas are voters", || {
         !run(cluster, "cluster moves").contains("orders")
             && run(cluster, "cluster quorum -O csv").lines().filter(|it| !it.contains("observer")).count()
                 == 4
     });
     cluster.end(0, StopMode::Killed);
     run(cluster, "cluster reassign orders 0:3,1,2");
-    eventually("it leads", || {
+    eventually("the preferred replica is the leader", || {
         peer::leader(&cluster.bootstrap[2], "orders", 0).is_ok_and(|leader| leader == cluster.bootstrap[2])
     });
     let mut connection = peer::Connection::open(&cluster.bootstrap[2]).expect("a connection");
@@ -418,7 +421,7 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
         thread::sleep(Duration::from_secs(after));
         let arguments = cluster.arguments(at);
         let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
-        Broker::again(&cluster.folder.path().join((at + 1).to_string()), &cluster.bootstrap[at], &arguments)
+        Broker::restart(&cluster.folder.path().join((at + 1).to_string()), &cluster.bootstrap[at], &arguments)
     };
     let nodes = thread::scope(|scope| {
         let starting = [(0, 2), (1, 2), (2, 0)].map(|(at, after)| scope.spawn(move || start(at, after)));
@@ -430,7 +433,7 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
 
 /// Starts the restored node with a peer that is unaware of its lost writes. Once both are ready, starts the remaining
 /// node, which reports the loss.
-fn tell_a_ready_node_of_its_loss(cluster: &mut Cluster, kept: &Path) {
+fn notify_ready_node_of_lost_writes(cluster: &mut Cluster, kept: &Path) {
     // Wait until the nodes persist what their peers acknowledged, which they do once a second.
     thread::sleep(Duration::from_secs(2));
     (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
@@ -451,9 +454,9 @@ fn remove_promises_file(cluster: &Cluster, node: usize) {
 fn a_ready_node_that_learns_of_lost_writes_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = make_stale_backup(&mut cluster);
-    tell_a_ready_node_of_its_loss(&mut cluster, &kept);
+    notify_ready_node_of_lost_writes(&mut cluster, &kept);
     let third = cluster.nodes[2].as_ref().expect("the third node");
-    eventually("it is ready a second time", || third.log().matches(" ready ").count() == 2);
+    eventually("the node is ready a second time", || third.log().matches(" ready ").count() == 2);
     assert_rejoined(&mut cluster);
 }
 
@@ -464,7 +467,7 @@ fn a_node_remembers_its_loss_across_a_restart() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = make_stale_backup(&mut cluster);
     run(&cluster, "cluster balance pause");
-    tell_a_ready_node_of_its_loss(&mut cluster, &kept);
+    notify_ready_node_of_lost_writes(&mut cluster, &kept);
     cluster.nodes[2].as_ref().expect("the third node").wait_for_log("waiting until this node's replicas");
     cluster.end(2, StopMode::Killed);
     run(&cluster, "cluster balance on");
@@ -488,15 +491,15 @@ fn corruption_on_a_majority_is_reported() {
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 30_000, 100);
     let expected = values("orders", 0..30_000);
     let leader = settled_leader(&brokers);
-    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     corrupt_segment(&cluster, leads);
     corrupt_segment(&cluster, (leads + 1) % 3);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(
-        peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("an answer"),
+        peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("a response"),
         0
     );
-    eventually("somebody says it", || {
+    eventually("a node reports the partition as unhealthy", || {
         let health = cluster.nodes.iter().flatten().map(|node| http_get(&node.admin, "/healthz"));
         health.into_iter().any(|health| health.contains(" 503 ") && health.contains("orders-0"))
     });
@@ -517,7 +520,7 @@ fn corruption_on_a_majority_is_reported() {
     let leader = peer::leader(&brokers, "others", 0).expect("a leader");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = peer::batch(&["x".to_owned()]);
-    assert_eq!(peer::produce(&mut connection, "others", 0, batch).expect("an answer"), (0, 0));
+    assert_eq!(peer::produce(&mut connection, "others", 0, batch).expect("a response"), (0, 0));
 }
 
 /// 500 producers write to a leader that has lost its followers. Each promptly gets a retriable error, memory use stays
@@ -530,9 +533,9 @@ fn producers_without_a_quorum_cost_little() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let brokers = cluster.brokers();
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
-    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("a response"), 0);
     let leader = settled_leader(&brokers);
-    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
+    let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
     others.iter().for_each(|node| cluster.end(*node, StopMode::Killed));
     thread::scope(|scope| {
@@ -543,7 +546,7 @@ fn producers_without_a_quorum_cost_little() {
                 for _ in 0..5 {
                     let begun = Instant::now();
                     let response = peer::produce_within(&mut connection, "orders", 0, batch.clone(), 1000);
-                    let (code, _) = response.expect("an answer");
+                    let (code, _) = response.expect("a response");
                     assert!([6, 7, 19, 20].contains(&code), "error {code}");
                     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
                 }
@@ -553,7 +556,7 @@ fn producers_without_a_quorum_cost_little() {
     let peak = cluster.nodes[leads].as_ref().expect("the leader").peak_resident_bytes();
     assert!(peak < 400 << 20, "{} MiB", peak >> 20);
     cluster.start_all(&mut Vec::new);
-    eventually("records are taken again", || {
+    eventually("produce succeeds again", || {
         let Ok(leader) = peer::leader(&brokers, "orders", 0) else { return false };
         let mut connection = peer::Connection::open(&leader).expect("a connection");
         peer::produce(&mut connection, "orders", 0, peer::batch(&["x".to_owned()]))

@@ -39,7 +39,7 @@ fn pause_all_but(cluster: &Cluster, node: i32) {
 /// Proves: fault T04.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_coordinator_without_a_majority_confirms_no_commit() {
+fn a_coordinator_without_a_majority_acknowledges_no_commit() {
     let cluster = Cluster::start(&mut || vec!["--set=transaction.state.log.num.partitions=1".to_owned()]);
     let id = || StrBytes::from_static_str("writer");
     let (node, mut coordinator, commit) = wait_for(|| {

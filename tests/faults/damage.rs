@@ -48,7 +48,7 @@ fn damaged_indexes_are_rebuilt() {
             }
         }
     }
-    assert!(files(data.path(), "indexed-0", "log").len() > 3, "the test wants several segments");
+    assert!(files(data.path(), "indexed-0", "log").len() > 3, "the test needs several segments");
     let broker = Broker::on(data.path(), &SEGMENTS);
     assert_eq!(read(&broker, "indexed"), values("indexed", 0..30_000));
     let mut connection = connect(&broker);
@@ -76,10 +76,10 @@ fn stale_files_are_harmless() {
     {
         fs::write(partition.join(name), b"half").expect("writing");
     }
-    fs::create_dir(data.path().join("gone-0.0123456789abcdef0123456789abcdef-delete")).expect("a folder");
+    fs::create_dir(data.path().join("gone-0.0123456789abcdef0123456789abcdef-delete")).expect("a directory");
     let broker = Broker::on(data.path(), &[]);
     assert_eq!(read(&broker, "stale"), values("stale", 0..1000));
-    assert!(data.path().join("notes.txt").exists(), "what is not ours is left alone");
+    assert!(data.path().join("notes.txt").exists(), "foreign files are not modified");
 }
 
 /// An unknown partition directory, such as one a user copied in, is moved aside intact. The log and the health check
@@ -92,7 +92,7 @@ fn unknown_partition_directories_are_preserved() {
     stop(Broker::on(data.path(), &SMALL_WAL));
     let write = |path: &str, bytes: &[u8]| {
         let path = data.path().join(path);
-        fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
+        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
         fs::write(path, bytes).expect("writing");
     };
     write("copied-0/00000000000000000000.log", b"records");
@@ -106,7 +106,7 @@ fn unknown_partition_directories_are_preserved() {
             health.starts_with("HTTP/1.1 503") && health.contains("unclaimed holds copied-0"),
             "{health}"
         );
-        assert_eq!(peer::create_topic(&mut connect(&broker), "copied", 1).expect("an answer"), code);
+        assert_eq!(peer::create_topic(&mut connect(&broker), "copied", 1).expect("a response"), code);
         assert_eq!(read(&broker, "copied"), values("copied", 0..0));
         stop(broker);
     }
@@ -114,8 +114,8 @@ fn unknown_partition_directories_are_preserved() {
     assert_eq!(found("unclaimed/copied-0/00000000000000000000.log").as_deref(), Some(&b"records"[..]));
     assert_eq!(found("photos-2024/holiday.jpg").as_deref(), Some(&b"sun"[..]));
     assert_eq!(found("draft.tmp").as_deref(), Some(&b"words"[..]));
-    assert!(!data.path().join("begun-0").exists(), "what holds no record is as if it never was");
-    fs::remove_dir_all(data.path().join("unclaimed")).expect("taking it away");
+    assert!(!data.path().join("begun-0").exists(), "leftovers without records are ignored");
+    fs::remove_dir_all(data.path().join("unclaimed")).expect("moving it aside");
     let broker = Broker::on(data.path(), &SMALL_WAL);
     assert!(http_get(&broker.admin, "/healthz").starts_with("HTTP/1.1 200"));
 }
@@ -131,8 +131,8 @@ fn an_unreadable_partition_is_offline_alone() {
     fill(&broker, "good", 100, 10);
     fill(&broker, "barred", 100, 10);
     stop(broker);
-    let barred = data.path().join("barred-0");
-    let mode = |mode| fs::set_permissions(&barred, fs::Permissions::from_mode(mode)).expect("chmod");
+    let unreadable = data.path().join("barred-0");
+    let mode = |mode| fs::set_permissions(&unreadable, fs::Permissions::from_mode(mode)).expect("chmod");
     let broker = if rustix::process::geteuid().is_root() {
         let owned = Command::new("chown").args(["-R", "65534:65534"]).arg(data.path()).status();
         assert!(owned.is_ok_and(|status| status.success()), "chown");
@@ -145,7 +145,7 @@ fn an_unreadable_partition_is_offline_alone() {
     assert_eq!(read(&broker, "good"), values("good", 0..100));
     for (version, code) in [(4, 6), (5, 6), (6, 56), (11, 56)] {
         let fetched = peer::fetch_in_version(&mut connect(&broker), version, "barred", 0, 0, 0);
-        assert_eq!(fetched.expect("an answer").error_code, code, "v{version}");
+        assert_eq!(fetched.expect("a response").error_code, code, "v{version}");
     }
     // The tuples are (error code, leader, ISR, offline replicas). Offline replicas were added in v5. The replica list
     // is always complete.
@@ -168,7 +168,7 @@ fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>,
     let name = TopicName(StrBytes::from_string(topic.to_owned()));
     let wanted = MetadataRequestTopic::default().with_name(Some(name));
     let request = MetadataRequest::default().with_topics(Some(vec![wanted]));
-    let response = connect(broker).call(&request, version).expect("an answer");
+    let response = connect(broker).call(&request, version).expect("a response");
     assert_eq!((response.topics[0].error_code, response.topics[0].partitions.len()), (0, 1));
     let partition = &response.topics[0].partitions[0];
     let numbers = |ids: &[BrokerId]| ids.iter().map(|id| id.0).collect();
@@ -182,7 +182,7 @@ fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>,
 fn rejected(data: &Path, arguments: &[&str]) -> String {
     let data = data.to_str().expect("UTF-8");
     match Broker::try_start(&[&["--data-dir", data], arguments, &SMALL_WAL].concat()) {
-        Ok(_) => panic!("it started"),
+        Ok(_) => panic!("the broker started unexpectedly"),
         Err(StartFailure { log, code }) => {
             assert_eq!(code, Some(1), "{log}");
             log
@@ -193,12 +193,12 @@ fn rejected(data: &Path, arguments: &[&str]) -> String {
 /// Small WAL files, so that the data directory is quick to read.
 const SMALL_WAL: [&str; 2] = ["--set", "wal.file.bytes=1048576"];
 
-/// Every file below a folder with its contents.
+/// Reads every file under a directory, recursively.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut contents = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder") {
+        for entry in fs::read_dir(&folder).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
                 contents.insert(path.clone(), Vec::new());
@@ -211,12 +211,12 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     contents
 }
 
-/// Asserts that nothing below a folder has changed.
+/// Asserts that no file under a directory has changed.
 fn assert_unchanged(folder: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
     let after = contents(folder);
     assert_eq!(before.keys().collect::<Vec<_>>(), after.keys().collect::<Vec<_>>());
     for (path, bytes) in before {
-        assert!(after[path] == *bytes, "{} is another", path.display());
+        assert!(after[path] == *bytes, "{} has changed", path.display());
     }
 }
 
@@ -224,7 +224,7 @@ fn assert_unchanged(folder: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
 fn fetch_both(connection: &mut Connection, topics: [&str; 2]) -> [(i16, usize); 2] {
     let mut request = peer::fetch_request(topics[0], 0, 0, 0);
     request.topics.extend(peer::fetch_request(topics[1], 0, 0, 0).topics);
-    let response = connection.call(&request, 11).expect("an answer");
+    let response = connection.call(&request, 11).expect("a response");
     let found = |number: usize| {
         let data = &response.responses[number].partitions[0];
         let mut bytes = data.records.clone().unwrap_or_default();
@@ -260,16 +260,20 @@ fn a_shortened_segment_takes_its_partition_offline() {
     let mut connection = connect(&broker);
     assert_eq!(fetch_both(&mut connection, ["cut", "whole"]), [(56, 0), (0, 100)]);
     let more = || peer::batch(&values("cut", 100..101));
-    assert_eq!(peer::produce(&mut connection, "cut", 0, more()).expect("an answer").0, 56);
+    assert_eq!(peer::produce(&mut connection, "cut", 0, more()).expect("a response").0, 56);
     assert!(unhealthy(&broker).contains(&*segment.to_string_lossy()));
     assert!(broker.log().contains(&*segment.to_string_lossy()), "{}", broker.log());
     stop(broker);
-    assert_eq!(fs::metadata(&segment).expect("a segment").len(), bytes.len() as u64 - 10, "it is as it was");
+    assert_eq!(
+        fs::metadata(&segment).expect("a segment").len(),
+        bytes.len() as u64 - 10,
+        "nothing has changed"
+    );
 
-    fs::write(&segment, bytes).expect("putting it back");
+    fs::write(&segment, bytes).expect("restoring it");
     let broker = Broker::on(data.path(), &[]);
     assert_eq!(read(&broker, "cut"), values("cut", 0..100));
-    assert_eq!(peer::produce(&mut connect(&broker), "cut", 0, more()).expect("an answer"), (0, 100));
+    assert_eq!(peer::produce(&mut connect(&broker), "cut", 0, more()).expect("a response"), (0, 100));
 }
 
 /// A segment is truncated while the broker runs. A fetch fails for that partition only, and the connection stays open.
@@ -297,13 +301,9 @@ fn truncating_a_live_segment_fails_only_its_partition() {
     // The produce that hits the damage gets NOT_LEADER_OR_FOLLOWER, as whenever a partition stops. Later ones get
     // KAFKA_STORAGE_ERROR.
     let codes =
-        [(); 2].map(|()| peer::produce(&mut connection, "cut", 0, batch.clone()).expect("an answer").0);
+        [(); 2].map(|()| peer::produce(&mut connection, "cut", 0, batch.clone()).expect("a response").0);
     assert_eq!(codes, [6, 56]);
-    assert_eq!(
-        fs::metadata(&segment).expect("a segment").len(),
-        30_000,
-        "nothing was written behind the hole"
-    );
+    assert_eq!(fs::metadata(&segment).expect("a segment").len(), 30_000, "nothing was written after the gap");
     // Wait, because the broker's log is collected by another thread.
     broker.wait_for_log("partition is offline");
     assert_eq!([lines("cannot be read"), lines("offline")], [1, 1], "{}", broker.log());
@@ -323,12 +323,12 @@ fn only_the_corrupt_batch_fails() {
     let segment = files(data.path(), "rotten-0", "log").pop().expect("a segment");
     let file = fs::OpenOptions::new().read(true).write(true).open(&segment).expect("opening it");
     let middle = fs::metadata(&segment).expect("its length").len() / 2 + 10_000;
-    file.write_all_at(b"rotten", middle).expect("spoiling it");
+    file.write_all_at(b"rotten", middle).expect("corrupting the file");
     let broker = Broker::on(data.path(), &[]);
     let mut connection = connect(&broker);
     let code = |connection: &mut Connection, offset| {
         let request = peer::fetch_request("rotten", 0, offset, 0);
-        connection.call(&request, 11).expect("an answer").responses[0].partitions[0].error_code
+        connection.call(&request, 11).expect("a response").responses[0].partitions[0].error_code
     };
     assert_eq!(code(&mut connection, 0), 0);
     eventually("the check is done", || broker.log().contains("cannot be read"));
@@ -351,8 +351,8 @@ fn a_corrupt_commit_does_not_rewind_groups() {
     let mut connection = connect(&broker);
     for offset in [37, 50] {
         eventually("the offset is committed", || {
-            peer::find_coordinator(&mut connection, "group").expect("an answer") == 0
-                && peer::commit(&mut connection, "group", "topic", offset).expect("an answer") == 0
+            peer::find_coordinator(&mut connection, "group").expect("a response") == 0
+                && peer::commit(&mut connection, "group", "topic", offset).expect("a response") == 0
         });
     }
     stop(broker);
@@ -360,11 +360,11 @@ fn a_corrupt_commit_does_not_rewind_groups() {
     let mut bytes = fs::read(&log).expect("a segment");
     let last = bytes.len() - 20;
     bytes[last] ^= 1;
-    fs::write(&log, bytes).expect("spoiling it");
+    fs::write(&log, bytes).expect("corrupting the file");
     let broker = Broker::on(data.path(), &arguments);
     let found = peer::committed(&mut connect(&broker), "group", "topic");
     assert!(!matches!(found, Ok((0, _))), "{found:?}");
-    eventually("it is said", || broker.log().contains("damaged"));
+    eventually("the corruption is logged", || broker.log().contains("damaged"));
 }
 
 /// If a partition's directory is missing after kill -9, the partition goes offline and its WAL records are preserved.
@@ -377,7 +377,7 @@ fn a_partition_without_its_folder_can_be_deleted() {
     stop(broker);
     let mut broker = Broker::on(data.path(), &SMALL_WAL);
     let batch = peer::batch(&values("lost", 100..110));
-    assert_eq!(peer::produce(&mut connect(&broker), "lost", 0, batch).expect("an answer"), (0, 100));
+    assert_eq!(peer::produce(&mut connect(&broker), "lost", 0, batch).expect("a response"), (0, 100));
     broker.kill();
     fs::remove_dir_all(data.path().join("lost-0")).expect("removing");
     let rescued = || files(data.path(), "", "rescued").len();
@@ -388,7 +388,7 @@ fn a_partition_without_its_folder_can_be_deleted() {
     let topic = DeleteTopicsRequest::default()
         .with_topic_names(vec![TopicName(StrBytes::from_static_str("lost"))])
         .with_timeout_ms(30_000);
-    assert_eq!(connect(&broker).call(&topic, 5).expect("an answer").responses[0].error_code, 0);
+    assert_eq!(connect(&broker).call(&topic, 5).expect("a response").responses[0].error_code, 0);
     fill(&broker, "lost", 10, 10);
     stop(broker);
     let broker = Broker::on(data.path(), &SMALL_WAL);
@@ -408,7 +408,7 @@ fn a_lost_file_of_the_write_ahead_log_is_rejected() {
     let last = files(data.path(), "wal", "wal")
         .into_iter()
         .rfind(|path| fs::read(path).expect("a file").iter().any(|byte| *byte != 0))
-        .expect("a file with rounds");
+        .expect("a non-empty WAL file");
     let bytes = fs::read(&last).expect("a file");
     for is_empty in [true, false] {
         match is_empty {
@@ -416,11 +416,14 @@ fn a_lost_file_of_the_write_ahead_log_is_rejected() {
             false => fs::remove_file(&last).expect("removing"),
         }
         let before = contents(data.path());
-        let said = rejected(data.path(), &[]);
-        assert!(said.contains("write-ahead log") && said.contains("alluvium doctor --data-dir"), "{said}");
+        let output = rejected(data.path(), &[]);
+        assert!(
+            output.contains("write-ahead log") && output.contains("alluvium doctor --data-dir"),
+            "{output}"
+        );
         assert_unchanged(data.path(), &before);
     }
-    fs::write(&last, bytes).expect("putting it back");
+    fs::write(&last, bytes).expect("restoring it");
     let broker = Broker::on(data.path(), &SMALL_WAL);
     assert_eq!(read(&broker, "acknowledged"), values("acknowledged", 0..20_000));
 }
@@ -428,23 +431,23 @@ fn a_lost_file_of_the_write_ahead_log_is_rejected() {
 /// A directory with unrelated contents is rejected before anything is created in it, even a lock file.
 #[test]
 fn foreign_directories_are_not_modified() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let path = |name: &str| folder.path().join(name);
-    fs::create_dir(path("pictures")).expect("a folder");
+    fs::create_dir(path("pictures")).expect("a directory");
     fs::write(path("pictures/holiday.jpg"), b"sun").expect("writing");
     let before = contents(folder.path());
-    let said = rejected(&path("pictures"), &[]);
-    assert!(said.contains("holiday.jpg") && said.contains("empty directory"), "{said}");
+    let output = rejected(&path("pictures"), &[]);
+    assert!(output.contains("holiday.jpg") && output.contains("empty directory"), "{output}");
     assert_unchanged(folder.path(), &before);
 
     let wal_dir = format!("wal.dir={}", path("wal").display());
     stop(Broker::on(&path("first"), &[&SMALL_WAL[..], &["--set", &wal_dir]].concat()));
     let before = contents(folder.path());
-    let said = rejected(&path("second"), &["--set", &wal_dir]);
-    assert!(said.contains("another data directory"), "{said}");
+    let output = rejected(&path("second"), &["--set", &wal_dir]);
+    assert!(output.contains("another data directory"), "{output}");
     assert_unchanged(folder.path(), &before);
-    let said = rejected(&path("first"), &[]);
-    assert!(said.contains("set wal.dir"), "{said}");
+    let output = rejected(&path("first"), &[]);
+    assert!(output.contains("set wal.dir"), "{output}");
     assert_unchanged(folder.path(), &before);
 }
 
@@ -455,13 +458,13 @@ fn a_data_directory_is_guarded() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "guarded", 10, 10);
-    let said = rejected(data.path(), &[]);
-    assert!(said.contains("in use") || said.contains("another process"), "{said}");
+    let output = rejected(data.path(), &[]);
+    assert!(output.contains("in use") || output.contains("another process"), "{output}");
     stop(broker);
 
     let before = contents(data.path());
-    let said = rejected(data.path(), &["--node-id", "7"]);
-    assert!(said.contains('7') && said.contains("node"), "{said}");
+    let output = rejected(data.path(), &["--node-id", "7"]);
+    assert!(output.contains('7') && output.contains("node"), "{output}");
     assert_unchanged(data.path(), &before);
 
     let meta = data.path().join("meta.toml");
@@ -481,8 +484,8 @@ fn a_data_directory_is_guarded() {
     ] {
         fs::write(&meta, identity).expect("writing");
         let before = contents(data.path());
-        let said = rejected(data.path(), &[]);
-        assert!(words.iter().all(|word| said.contains(word)), "{said}");
+        let output = rejected(data.path(), &[]);
+        assert!(words.iter().all(|word| output.contains(word)), "{output}");
         assert_unchanged(data.path(), &before);
     }
     fs::write(&meta, text).expect("writing");

@@ -37,17 +37,17 @@ fn doctor(data: &Path, arguments: &[&str]) -> (Option<i32>, Value) {
     (status.code(), document)
 }
 
-/// The row of a partition.
+/// A partition's row in the doctor's report.
 fn row<'a>(document: &'a Value, partition: &str) -> &'a Value {
     let rows = document["data"].as_array().expect("rows");
     let row = rows.iter().find(|row| row["path"].as_str().is_some_and(|path| path.ends_with(partition)));
     row.unwrap_or_else(|| panic!("no {partition} in {document}"))
 }
 
-/// Every file below a folder with its contents.
+/// Reads every file under a directory, recursively.
 pub(super) fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut contents = BTreeMap::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
+    for entry in fs::read_dir(folder).expect("a directory") {
         let path = entry.expect("an entry").path();
         match path.is_dir() {
             true => contents.extend(self::contents(&path)),
@@ -83,16 +83,18 @@ fn repair_restores_all_intact_records() {
     let before = contents(data.path());
     let (code, document) = doctor(data.path(), &[]);
     assert_eq!((code, document["errors"].as_array().map(Vec::len)), (Some(0), Some(0)), "{document}");
-    assert!(before == contents(data.path()), "it changed something");
+    assert!(before == contents(data.path()), "doctor modified a file");
 
     let open = |file: &Path| fs::OpenOptions::new().read(true).write(true).open(file).expect("opening it");
     let cut = files(data.path(), "cut-0", "log").pop().expect("a segment");
-    open(&cut).set_len(fs::metadata(&cut).expect("its length").len() - 10).expect("cutting it");
-    open(&files(data.path(), "rotten-0", "log")[1]).write_all_at(b"rotten", 100_000).expect("spoiling it");
+    open(&cut).set_len(fs::metadata(&cut).expect("its length").len() - 10).expect("truncating the file");
+    open(&files(data.path(), "rotten-0", "log")[1])
+        .write_all_at(b"rotten", 100_000)
+        .expect("corrupting the file");
     let removed = files(data.path(), "removed-0", "log");
-    assert!(removed.len() > 3, "the test wants several segments");
-    fs::remove_file(&removed[0]).expect("making room by hand");
-    fs::remove_file(&removed[2]).expect("making room by hand");
+    assert!(removed.len() > 3, "the test needs several segments");
+    fs::remove_file(&removed[0]).expect("freeing disk space");
+    fs::remove_file(&removed[2]).expect("freeing disk space");
 
     let before = contents(data.path());
     let (code, document) = doctor(data.path(), &[]);
@@ -106,7 +108,7 @@ fn repair_restores_all_intact_records() {
     }
     assert_eq!((lost["cut"], lost["rotten"]), (500, 500));
     assert_eq!(command(data.path(), &["--repair"]).output().expect("running it").status.code(), Some(2));
-    assert!(before == contents(data.path()), "it changed something");
+    assert!(before == contents(data.path()), "doctor modified a file");
 
     let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
     assert_eq!(code, Some(0), "{document}");
@@ -121,9 +123,9 @@ fn repair_restores_all_intact_records() {
         assert!(left.iter().all(|value| expected.any(|one| one == value)), "{topic}: in order, unchanged");
         let batch = peer::batch(&values(topic, 30_000..30_010));
         assert_eq!(
-            peer::produce(&mut connect(&broker), topic, 0, batch).expect("an answer"),
+            peer::produce(&mut connect(&broker), topic, 0, batch).expect("a response"),
             (0, 30_000),
-            "no offset is given out again"
+            "no offset is reused"
         );
     }
     stop(broker);
@@ -140,8 +142,8 @@ fn repair_recreates_a_missing_wal() {
         fill(&broker, "kept", 5_000, 500);
         let mut connection = connect(&broker);
         eventually("the offset is committed", || {
-            peer::find_coordinator(&mut connection, "group").expect("an answer") == 0
-                && peer::commit(&mut connection, "group", "kept", 77).expect("an answer") == 0
+            peer::find_coordinator(&mut connection, "group").expect("a response") == 0
+                && peer::commit(&mut connection, "group", "kept", 77).expect("a response") == 0
         });
         match clean {
             true => stop(broker),
@@ -155,7 +157,7 @@ fn repair_recreates_a_missing_wal() {
         assert_eq!(read(&broker, "kept"), values("kept", 0..5_000), "clean: {clean}");
         let mut connection = connect(&broker);
         eventually("the coordinator has loaded", || {
-            peer::committed(&mut connection, "group", "kept").expect("an answer") == (0, 77)
+            peer::committed(&mut connection, "group", "kept").expect("a response") == (0, 77)
         });
     }
 }
@@ -169,7 +171,7 @@ fn a_repair_that_was_killed_is_repeated() {
     stop(broker);
     for file in files(data.path(), "rotten-0", "log") {
         let file = fs::OpenOptions::new().write(true).open(file).expect("opening it");
-        file.write_all_at(b"rotten", 200_000).expect("spoiling it");
+        file.write_all_at(b"rotten", 200_000).expect("corrupting the file");
     }
     fs::remove_dir_all(data.path().join("wal")).expect("removing it");
     let lost = row(&doctor(data.path(), &[]).1, "rotten-0")["lost_records"].as_i64().expect("a number");
@@ -194,7 +196,7 @@ fn a_repair_that_was_killed_is_repeated() {
 fn only_a_stopped_broker_is_examined() {
     let data = tempfile::tempdir().expect("a data directory");
     assert_eq!(doctor(data.path(), &[]).0, Some(2));
-    assert_eq!(fs::read_dir(data.path()).expect("a folder").count(), 0);
+    assert_eq!(fs::read_dir(data.path()).expect("a directory").count(), 0);
     let _broker = Broker::on(data.path(), &SMALL);
     let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
     assert_eq!(code, Some(1));
@@ -221,9 +223,9 @@ fn a_topic_survives_corrupt_metadata() {
     let name = bytes.windows(6).position(|part| part == b"rotten").expect("the topic's record");
     // Flip a bit in the last byte of the first replica's ID, which follows the topic name and ID.
     bytes[name + 6 + 16 + 7] ^= 2;
-    fs::write(&log, bytes).expect("spoiling it");
+    fs::write(&log, bytes).expect("corrupting the file");
     let path = data.path().to_str().expect("UTF-8");
-    let rejected = Broker::try_start(&["--data-dir", path]).err().expect("it started");
+    let rejected = Broker::try_start(&["--data-dir", path]).err().expect("the broker started unexpectedly");
     assert!(
         rejected.log.contains("metadata") && rejected.log.contains("alluvium doctor"),
         "{}",
@@ -237,7 +239,7 @@ fn a_topic_survives_corrupt_metadata() {
     }
     stop(broker);
     let broker = Broker::on(data.path(), &SMALL);
-    assert_eq!(read(&broker, "rotten"), values("rotten", 0..100), "also after another start");
+    assert_eq!(read(&broker, "rotten"), values("rotten", 0..100), "also after a restart");
 }
 
 /// A repair restores records acknowledged after the last checkpoint even if the preceding segment is truncated, whether
@@ -251,14 +253,14 @@ fn repair_restores_wal_records_of_a_truncated_partition() {
         stop(broker);
         let mut broker = Broker::on(data.path(), &SMALL);
         let batch = peer::batch(&values("cut", 1_000..1_100));
-        assert_eq!(peer::produce(&mut connect(&broker), "cut", 0, batch).expect("an answer"), (0, 1_000));
+        assert_eq!(peer::produce(&mut connect(&broker), "cut", 0, batch).expect("a response"), (0, 1_000));
         broker.kill();
         let segment = files(data.path(), "cut-0", "log").pop().expect("a segment");
         fs::OpenOptions::new()
             .write(true)
             .open(segment)
             .and_then(|it| it.set_len(50_000))
-            .expect("cutting it");
+            .expect("truncating the file");
         (0..starts).for_each(|_| stop(Broker::on(data.path(), &SMALL)));
         let lost = row(&doctor(data.path(), &[]).1, "cut-0")["lost_records"].as_i64().expect("a number");
         let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
@@ -293,7 +295,7 @@ fn repair_preserves_file_ownership() {
 fn recoverable_crash_states_are_not_damage() {
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));
     for seeds in Vec::from_iter(1..=rounds).chunks(10) {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let mut last: Option<String> = None;
         for seed in seeds {
             let cuts = format!("--simulate-power-cuts=seed={seed}");

@@ -54,16 +54,16 @@ fn only_sole_replicas_are_repaired() {
 
     corrupt(&data, "shared-0");
     let before = contents(&data);
-    let (code, said) = repair(&data);
-    assert!(code == Some(6) && said.contains("Start the node"), "{code:?}: {said}");
-    assert!(before == contents(&data), "it changed something");
+    let (code, output) = repair(&data);
+    assert!(code == Some(6) && output.contains("Start the node"), "{code:?}: {output}");
+    assert!(before == contents(&data), "doctor modified a file");
 
     corrupt(&data, "sole-0");
     let untouched = ["shared-0", "__cluster_metadata-0"];
     let segments = || untouched.map(|it| fs::read(&files(&data, it, "log")[0]).expect("a segment"));
     let before = segments();
     assert_eq!(repair(&data).0, Some(6), "the shared partition is still corrupt");
-    assert!(before == segments(), "it changed a replica that has peers");
+    assert!(before == segments(), "doctor modified a replica that has peers");
     cluster.start_all(&mut Vec::new);
     fill(cluster.nodes[0].as_ref().expect("a node"), "later", 0, 1);
     eventually("node 2 follows the metadata, and serves what is left of its partition", || {
@@ -79,7 +79,7 @@ fn only_sole_replicas_are_repaired() {
         }
     }
     let before = contents(&data);
-    let (code, said) = repair(&data);
-    assert!(code == Some(6) && said.contains("start it with the same ID"), "{code:?}: {said}");
-    assert!(before == contents(&data), "it changed something");
+    let (code, output) = repair(&data);
+    assert!(code == Some(6) && output.contains("start it with the same ID"), "{code:?}: {output}");
+    assert!(before == contents(&data), "doctor modified a file");
 }

@@ -21,7 +21,7 @@ struct SmallDisk {
 
 impl SmallDisk {
     fn mount(mebibytes: u64) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let image = folder.path().join("image");
         std::fs::File::create(&image).and_then(|file| file.set_len(mebibytes << 20)).expect("an image");
         std::fs::create_dir(folder.path().join("mounted")).expect("a mount point");
@@ -78,7 +78,7 @@ const TOPIC: &str = "filling";
 fn produce_until_rejected(connection: &mut Connection, mut next: usize) -> (usize, i16) {
     loop {
         let batch = peer::batch(&values(TOPIC, next..next + 1000));
-        match peer::produce(connection, TOPIC, 0, batch).expect("an answer") {
+        match peer::produce(connection, TOPIC, 0, batch).expect("a response") {
             (0, base) => {
                 assert_eq!(base, next as i64);
                 next += 1000;
@@ -101,10 +101,10 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
     eventually("there is a coordinator", || {
-        peer::find_coordinator(&mut connection, "group").expect("an answer") == 0
-            && peer::commit(&mut connection, "group", TOPIC, 1).expect("an answer") == 0
+        peer::find_coordinator(&mut connection, "group").expect("a response") == 0
+            && peer::commit(&mut connection, "group", TOPIC, 1).expect("a response") == 0
     });
 
     // Use up most of the disk, as another program might, so that the broker's writes hit its free-space reserve.
@@ -119,15 +119,18 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
         health.starts_with("HTTP/1.1 503") && health.contains("produce requests are rejected"),
         "{health}"
     );
-    assert!(http_get(&broker.admin, "/livez").starts_with("HTTP/1.1 200"), "full is no reason to restart it");
-    assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..acknowledged), "fetch goes on");
+    assert!(
+        http_get(&broker.admin, "/livez").starts_with("HTTP/1.1 200"),
+        "a full disk must not fail the liveness check"
+    );
+    assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..acknowledged), "Fetch still works");
     for offset in 2..100 {
         assert_eq!(
-            peer::commit(&mut connection, "group", TOPIC, offset).expect("an answer"),
+            peer::commit(&mut connection, "group", TOPIC, offset).expect("a response"),
             0,
-            "commits go on"
+            "offset commits still work"
         );
-        assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, offset));
+        assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("a response"), (0, offset));
     }
 
     // Now fill the disk completely. The broker must keep running.
@@ -135,24 +138,24 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
     disk.fill("more");
     assert_eq!(produce_until_rejected(&mut connection, acknowledged), (acknowledged, 56));
     assert_eq!(read(&broker, TOPIC).len(), acknowledged);
-    assert_eq!(peer::leader(&broker.bootstrap, TOPIC, 0).expect("Metadata goes on"), broker.bootstrap);
-    assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, 99));
+    assert_eq!(peer::leader(&broker.bootstrap, TOPIC, 0).expect("Metadata still works"), broker.bootstrap);
+    assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("a response"), (0, 99));
 
     for file in [more, ballast] {
         std::fs::remove_file(file).expect("freeing");
     }
-    eventually("produce works again once there is room", || {
+    eventually("produce works again once space is free", || {
         let batch = peer::batch(&values(TOPIC, acknowledged..acknowledged + 1000));
-        peer::produce(&mut connection, TOPIC, 0, batch).expect("an answer").0 == 0
+        peer::produce(&mut connection, TOPIC, 0, batch).expect("a response").0 == 0
     });
     broker.kill();
     let broker = Broker::on(&data, &arguments);
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..acknowledged + 1000));
     let mut connection = connect(&broker);
     eventually("the coordinator has loaded", || {
-        peer::committed(&mut connection, "group", TOPIC).expect("an answer").0 == 0
+        peer::committed(&mut connection, "group", TOPIC).expect("a response").0 == 0
     });
-    assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, 99));
+    assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("a response"), (0, 99));
 }
 
 /// Once the file system turns read-only, no write is acknowledged. After a remount and restart, all earlier
@@ -167,11 +170,11 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
     let produce = |connection: &mut Connection| {
         peer::produce(connection, TOPIC, 0, peer::batch(&values(TOPIC, 0..1000)))
     };
-    assert_eq!(produce(&mut connection).expect("an answer"), (0, 0));
+    assert_eq!(produce(&mut connection).expect("a response"), (0, 0));
     assert!(disk.turn_read_only(), "this kernel cannot inject an error into ext4");
     for _ in 0..3 {
         // The broker may exit when it can no longer write.
@@ -182,7 +185,7 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     assert!(broker.log().contains("Read-only file system"), "{}", broker.log());
     broker.kill();
     disk.unmount();
-    assert!(disk.mount_again(), "mounting it anew");
+    assert!(disk.mount_again(), "remounting");
     let broker = Broker::on(&data, &arguments);
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..1000));
 }
@@ -202,12 +205,12 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, "needless", 1).expect("an answer"), 0);
-    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "needless", 1).expect("a response"), 0);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
     for start in (0..400_000).step_by(4000) {
         let batch = peer::batch(&values(TOPIC, start..start + 4000));
         assert_eq!(
-            peer::produce(&mut connection, "needless", 0, batch).expect("an answer"),
+            peer::produce(&mut connection, "needless", 0, batch).expect("a response"),
             (0, start as i64)
         );
     }
@@ -217,19 +220,19 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
     assert!(matches!(produce_until_rejected(&mut connection, 0).1, 6 | 56));
     let names = vec![TopicName(StrBytes::from_static_str("needless"))];
     let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(30_000);
-    let response = connection.call(&request, 3).expect("an answer");
+    let response = connection.call(&request, 3).expect("a response");
     assert_eq!(response.responses[0].error_code, 0, "{}", broker.log());
-    eventually("there is room again", || {
+    eventually("disk space is free again", || {
         // The high watermark is -1 while the partition restarts after ENOSPC.
-        let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").high_watermark;
+        let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("a response").high_watermark;
         let Ok(next) = usize::try_from(next) else { return false };
         let batch = peer::batch(&values(TOPIC, next..next + 1000));
-        peer::produce(&mut connection, TOPIC, 0, batch).expect("an answer").0 == 0
+        peer::produce(&mut connection, TOPIC, 0, batch).expect("a response").0 == 0
     });
     for _ in 0..20 {
-        let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").high_watermark as usize;
+        let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("a response").high_watermark as usize;
         let batch = peer::batch(&values(TOPIC, next..next + 4000));
-        assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("an answer").0, 0);
+        assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("a response").0, 0);
     }
 
     // Restart on a full disk with a 2 s retention, so that the existing records expire.
@@ -240,7 +243,7 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
     let mut connection = connect(&broker);
     eventually("records expire", || {
         // 1 is OFFSET_OUT_OF_RANGE.
-        peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").error_code == 1
+        peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("a response").error_code == 1
     });
 }
 
@@ -255,10 +258,10 @@ fn recovery_works_on_a_full_disk() {
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
     for start in (0..20_000).step_by(1000) {
         let batch = peer::batch(&values(TOPIC, start..start + 1000));
-        assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("an answer"), (0, start as i64));
+        assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("a response"), (0, start as i64));
     }
     broker.kill();
     disk.fill("ballast");
@@ -281,7 +284,7 @@ fn a_full_disk_causes_coordinator_errors() {
     ];
     let broker = Broker::on(&disk.path().join("data"), &arguments);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
     // A long name makes large records.
     let name = StrBytes::from_string("n".repeat(30_000));
     let init = InitProducerIdRequest::default()
@@ -289,19 +292,19 @@ fn a_full_disk_causes_coordinator_errors() {
         .with_transaction_timeout_ms(60_000);
     let mut write = |key_type: i8| {
         let find = FindCoordinatorRequest::default().with_key(name.clone()).with_key_type(key_type);
-        connection.call(&find, 2).expect("an answer");
+        connection.call(&find, 2).expect("a response");
         let code = match key_type {
-            0 => peer::commit(&mut connection, &name, TOPIC, 1).expect("an answer"),
-            _ => connection.call(&init, 4).expect("an answer").error_code,
+            0 => peer::commit(&mut connection, &name, TOPIC, 1).expect("a response"),
+            _ => connection.call(&init, 4).expect("a response").error_code,
         };
         assert!([0, 14, 15, 16].contains(&code), "error {code} of coordinator {key_type}");
         code == 0
     };
-    eventually("both serve", || write(0) && write(1));
+    eventually("both coordinators are available", || write(0) && write(1));
     disk.fill("ballast");
     for key_type in [0, 1] {
         assert!((0..5000).any(|_| !write(key_type)), "the disk is never full");
     }
     std::fs::remove_file(disk.path().join("ballast")).expect("freeing");
-    eventually("both serve again", || write(0) && write(1));
+    eventually("both coordinators are available again", || write(0) && write(1));
 }

@@ -28,7 +28,7 @@ fn descriptors_are_reserved_for_the_offsets_topic() {
                 .with_num_partitions(partitions)
                 .with_replication_factor(1);
             let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
-            let response = connection.call(&request, 5).expect("an answer").topics.remove(0);
+            let response = connection.call(&request, 5).expect("a response").topics.remove(0);
             if response.error_code != 0 {
                 break response;
             }
@@ -39,10 +39,10 @@ fn descriptors_are_reserved_for_the_offsets_topic() {
         let words = rejected.error_message.expect("words").to_string();
         assert!(words.contains("ulimit -n"), "{words}");
         eventually("the group has a coordinator", || {
-            peer::find_coordinator(&mut connection, "first").expect("an answer") == 0
+            peer::find_coordinator(&mut connection, "first").expect("a response") == 0
         });
-        eventually("and commits", || {
-            peer::commit(&mut connection, "first", "topic-0", 1).expect("an answer") == 0
+        eventually("the offset commit succeeds", || {
+            peer::commit(&mut connection, "first", "topic-0", 1).expect("a response") == 0
         });
     }
 }
@@ -61,7 +61,7 @@ fn clients_beyond_the_limit_of_descriptors_are_shed() {
     let served = others.iter_mut().filter_map(|other| peer::fetch(other, "kept", 0, 0, 0).ok()).count();
     assert!((20..=64).contains(&served), "{served} of {} are served", others.len());
     let batch = peer::batch(&values("kept", 100..110));
-    assert_eq!(peer::produce(&mut first, "kept", 0, batch).expect("an answer"), (0, 100));
+    assert_eq!(peer::produce(&mut first, "kept", 0, batch).expect("a response"), (0, 100));
     let log = broker.log();
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("connection rejected")).collect();
     assert!(
@@ -69,7 +69,7 @@ fn clients_beyond_the_limit_of_descriptors_are_shed() {
         "{log}"
     );
     drop(others);
-    eventually("places are free again", || {
+    eventually("connection slots are free again", || {
         Connection::open(&broker.bootstrap)
             .is_ok_and(|mut new| peer::fetch(&mut new, "kept", 0, 0, 0).is_ok())
     });
@@ -85,29 +85,29 @@ fn the_file_size_limit_does_not_kill_the_broker() {
     let broker = Broker::ephemeral_after_shell("ulimit -f 16384", &[]);
     fill(&broker, "small", 100, 10);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, "large", 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "large", 1).expect("a response"), 0);
     let mut acknowledged = 0;
     let code = loop {
         let batch = peer::batch(&values("large", acknowledged..acknowledged + 5000));
-        match peer::produce(&mut connection, "large", 0, batch).expect("an answer") {
+        match peer::produce(&mut connection, "large", 0, batch).expect("a response") {
             (0, base) => assert_eq!(base, acknowledged as i64),
             (code, _) => break code,
         }
         acknowledged += 5000;
         assert!(acknowledged < 1_000_000, "8 MiB were never full");
     };
-    assert!(matches!(code, 6 | 56), "{code}: clients try it again");
+    assert!(matches!(code, 6 | 56), "error {code} must be retriable");
     assert!(acknowledged > 0);
-    eventually("other partitions take records", || {
+    eventually("other partitions accept records", || {
         let batch = peer::batch(&values("small", 100..110));
-        peer::produce(&mut connection, "small", 0, batch).expect("an answer") == (0, 100)
+        peer::produce(&mut connection, "small", 0, batch).expect("a response") == (0, 100)
     });
     assert_eq!(read(&broker, "small"), values("small", 0..110));
 }
 
 /// SIGHUP shuts the broker down gracefully, unless it was started with the signal ignored, as by nohup.
 #[test]
-fn a_hangup_ends_the_broker_unless_it_was_ignored() {
+fn sighup_stops_the_broker_unless_ignored() {
     // Reset SIGHUP to its default action, because the tests may themselves run under nohup.
     let mut broker = Broker::ephemeral_after_shell(r#"exec env --default-signal=HUP "$0" "$@""#, &[]);
     broker.signal(Signal::HUP);

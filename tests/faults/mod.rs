@@ -10,7 +10,7 @@ mod doctor_in_cluster;
 mod full_disk;
 mod limits;
 mod process;
-mod room;
+mod wal_size;
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use crate::support::{
 };
 
 fn connect(broker: &Broker) -> Connection {
-    Connection::open(&broker.bootstrap).expect("a ready broker takes connections")
+    Connection::open(&broker.bootstrap).expect("a ready broker accepts connections")
 }
 
 /// Record values that contain their topic name and sequence number.
@@ -31,10 +31,10 @@ fn values(topic: &str, numbers: std::ops::Range<usize>) -> Vec<String> {
 /// Creates a single-partition topic and produces `count` values in batches of `per_batch`.
 fn fill(broker: &Broker, topic: &str, count: usize, per_batch: usize) {
     let mut connection = connect(broker);
-    assert_eq!(peer::create_topic(&mut connection, topic, 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, topic, 1).expect("a response"), 0);
     for start in (0..count).step_by(per_batch) {
         let batch = peer::batch(&values(topic, start..(start + per_batch).min(count)));
-        assert_eq!(peer::produce(&mut connection, topic, 0, batch).expect("an answer"), (0, start as i64));
+        assert_eq!(peer::produce(&mut connection, topic, 0, batch).expect("a response"), (0, start as i64));
     }
 }
 
@@ -46,7 +46,7 @@ fn read(broker: &Broker, topic: &str) -> Vec<String> {
 /// Files of a partition with this extension, in order.
 fn files(data: &Path, partition: &str, extension: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(data.join(partition))
-        .expect("the partition's folder")
+        .expect("the partition's directory")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.extension().is_some_and(|found| found == extension))
         .collect();

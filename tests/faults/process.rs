@@ -34,7 +34,7 @@ fn produce_until_gone(broker: &Broker, topic: &str) -> usize {
 fn a_failed_sync_aborts_the_process() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &["--simulate-power-cuts", "seed=7,fail-sync=60"]);
-    let code = peer::create_topic(&mut connect(&broker), "synced", 1).expect("an answer");
+    let code = peer::create_topic(&mut connect(&broker), "synced", 1).expect("a response");
     assert_eq!(code, 0);
     let acknowledged = produce_until_gone(&broker, "synced");
     while let Ok(mut connection) = Connection::open(&broker.bootstrap) {
@@ -43,9 +43,9 @@ fn a_failed_sync_aborts_the_process() {
         assert!(!matches!(response, Ok((0, _))), "acknowledged after a failed sync: {response:?}");
     }
     let status = broker.wait();
-    assert_eq!(status.signal(), Some(6), "it aborts: {status}\n{}", broker.log());
+    assert_eq!(status.signal(), Some(6), "the broker must abort: {status}\n{}", broker.log());
     assert!(broker.log().to_lowercase().contains("sync"), "{}", broker.log());
-    assert!(acknowledged > 0, "the sync failed before anything was acknowledged: the test shows nothing");
+    assert!(acknowledged > 0, "the sync failed before anything was acknowledged: the test proves nothing");
     let broker = Broker::on(data.path(), &[]);
     let found = read(&broker, "synced");
     assert!(
@@ -57,7 +57,7 @@ fn a_failed_sync_aborts_the_process() {
     let mut connection = connect(&broker);
     let batch = peer::batch(&values("synced", found.len()..found.len() + 1));
     assert_eq!(
-        peer::produce(&mut connection, "synced", 0, batch).expect("an answer"),
+        peer::produce(&mut connection, "synced", 0, batch).expect("a response"),
         (0, found.len() as i64)
     );
 }
@@ -71,7 +71,7 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
     let mut connection = connect(&broker);
-    assert_eq!(peer::create_topic(&mut connection, "slow", 1).expect("an answer"), 0);
+    assert_eq!(peer::create_topic(&mut connection, "slow", 1).expect("a response"), 0);
     let mut sent = 0;
     let mut timeouts = Vec::new();
     while timeouts.is_empty() || sent < 1000 {
@@ -79,7 +79,7 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
         let batch = peer::batch(&values("slow", sent..sent + 10));
         // Use a long timeout after the first one expires, because later batches wait for the same fsync.
         let timeout_ms = if timeouts.is_empty() { 200 } else { 30_000 };
-        match peer::produce_within(&mut connection, "slow", 0, batch, timeout_ms).expect("an answer") {
+        match peer::produce_within(&mut connection, "slow", 0, batch, timeout_ms).expect("a response") {
             (0, base) => assert_eq!(base, sent as i64),
             response => timeouts.push(response),
         }
@@ -93,11 +93,11 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
 ///
 /// Proves: fault O03.
 #[test]
-fn a_second_sigterm_ends_at_once() {
+fn a_second_sigterm_exits_immediately() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
-    peer::create_topic(&mut connect(&broker), "loaded", 1).expect("an answer");
-    peer::create_topic(&mut connect(&broker), "quiet", 1).expect("an answer");
+    peer::create_topic(&mut connect(&broker), "loaded", 1).expect("a response");
+    peer::create_topic(&mut connect(&broker), "quiet", 1).expect("a response");
     // Leave a fetch pending, which the graceful shutdown after the first signal waits for.
     let mut held = connect(&broker);
     held.send(&peer::fetch_request("quiet", 0, 0, 20_000), 11).expect("sending");

@@ -54,8 +54,8 @@ fn finish(mut child: Child, mut stdout: impl Read) -> String {
     let mut text = String::new();
     stdout.read_to_string(&mut text).expect("its output");
     let mut errors = String::new();
-    child.stderr.take().expect("a piped stderr").read_to_string(&mut errors).expect("its errors");
-    assert!(child.wait().expect("its end").success(), "{text}\n{errors}");
+    child.stderr.take().expect("a piped stderr").read_to_string(&mut errors).expect("stderr");
+    assert!(child.wait().expect("the exit status").success(), "{text}\n{errors}");
     text.lines().last().unwrap_or_default().to_owned()
 }
 
@@ -101,7 +101,7 @@ fn three_groups_and_a_kill() {
         );
     }
     broker.kill();
-    let broker = Broker::again(data.path(), &bootstrap, &[]);
+    let broker = Broker::restart(data.path(), &bootstrap, &[]);
     assert_eq!(finish(producer, progress), format!("produced {records}"));
 
     let since = flights.json(&["since", &bootstrap, "flights", "B", &totals["since_ms"].to_string()]);
@@ -160,7 +160,7 @@ fn follow(mut group: Child, records: usize) -> ByTail {
     let pid = i32::try_from(group.id()).ok().and_then(Pid::from_raw).expect("a process id");
     kill_process(pid, Signal::INT).expect("interrupting the group");
     assert!(lines.all(|line| line.is_ok_and(|line| line.contains("offset"))), "nothing new is left");
-    assert_eq!(group.wait().expect("its end").code(), Some(130));
+    assert_eq!(group.wait().expect("the exit status").code(), Some(130));
     by_tail(read)
 }
 
@@ -173,7 +173,7 @@ fn follow(mut group: Child, records: usize) -> ByTail {
 fn from_the_command_line() {
     let flights = Flights::fetch();
     let totals = flights.json(&["totals", flights.csv()]);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let jsonl = folder.path().join("flights.jsonl");
     let lines = run_checked(&mut flights.command(&["jsonl", flights.csv()]), "").stdout;
     std::fs::write(&jsonl, &lines).expect("writing");
@@ -197,12 +197,12 @@ fn from_the_command_line() {
     let mut producer =
         spawn(&broker, &["produce", "flights", "--jsonl", "-F", jsonl.to_str().expect("a path in UTF-8")]);
     while written(&broker) < records / 4 {
-        assert!(producer.try_wait().expect("the producer").is_none(), "it is to be killed midway");
+        assert!(producer.try_wait().expect("the producer").is_none(), "the kill must happen midway");
     }
     let bootstrap = broker.bootstrap.clone();
     broker.kill();
-    assert!(producer.try_wait().expect("the producer").is_none(), "it is to be killed midway");
-    let broker = Broker::again(data.path(), &bootstrap, &[]);
+    assert!(producer.try_wait().expect("the producer").is_none(), "the kill must happen midway");
+    let broker = Broker::restart(data.path(), &bootstrap, &[]);
     assert!(producer.wait().expect("the producer").success());
 
     let since = totals["since_ms"].as_i64().expect("a time");
@@ -222,7 +222,7 @@ fn from_the_command_line() {
     assert_eq!(
         run_checked(&mut alluvium(&broker, &c), "").stdout,
         "",
-        "a group goes on behind what it committed"
+        "a group resumes at its committed offsets"
     );
 }
 

@@ -32,7 +32,7 @@ fn compaction_retention_and_deletion_erase() {
     }
     run_ok(&broker, "topic config set expired retention.ms=1", "");
     run_ok(&broker, "topic delete deleted --yes", "");
-    eventually("the values are in no file", || {
+    eventually("no file contains the values", || {
         run_ok(&broker, "produce compacted -k k newer", "");
         ["compacted", "expired", "deleted"]
             .iter()
@@ -45,5 +45,8 @@ fn compaction_retention_and_deletion_erase() {
     run_ok(&broker, "produce gone secret-gone", "");
     run_ok(&broker, "topic delete gone --yes", "");
     broker.terminate();
-    assert!(broker.wait().success() && !is_in(data.path(), "secret-gone"), "a clean stop wipes, too");
+    assert!(
+        broker.wait().success() && !is_in(data.path(), "secret-gone"),
+        "a clean shutdown also erases the records"
+    );
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     broker::{Broker, http_get, program},
-    http::{ask, each, ok, send},
+    http::{each, ok, send, send_json},
     toolchain,
     wait::eventually,
 };
@@ -91,7 +91,7 @@ fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
     assert!(memory_in_use(&broker) <= 96 << 20);
     ok(base, POST, json!({"records": [{"value": "x".repeat(300_000)}]}));
     drop(uploads);
-    eventually("the readers are disconnected", || memory_in_use(&broker) < 1 << 20);
+    eventually("the consumers are disconnected", || memory_in_use(&broker) < 1 << 20);
 }
 
 #[test]
@@ -103,19 +103,19 @@ fn fragments_of_a_websocket_message_count_although_pings_come_between() {
     let mut socket = open(&broker.http, upgrade.as_bytes());
     assert_eq!(status(&mut socket), "101");
     for opcode in std::iter::once(2).chain([0; 249]) {
-        // a fragment of 4,096 bytes and an empty ping, both with a mask of zeros
+        // a WebSocket fragment of 4,096 bytes and an empty ping, both with a mask of zeros
         let frames = [&[opcode, 0xfe, 0x10, 0, 0, 0, 0, 0][..], &[b' '; 4096], &[0x89, 0x80, 0, 0, 0, 0]];
         socket.write_all(&frames.concat()).expect("sending");
     }
-    eventually("the message counts", || memory_in_use(&broker) > 1_000_000);
+    eventually("the message counts toward the memory budget", || memory_in_use(&broker) > 1_000_000);
     drop(socket);
-    eventually("it is freed", || memory_in_use(&broker) < 100_000);
+    eventually("the memory is freed", || memory_in_use(&broker) < 100_000);
 }
 
 /// Creating the first user must be cheap, because it runs on the thread that sends heartbeats.
 #[test]
 #[ignore = ".ci/run timing"]
-fn the_first_user_costs_little_processor_time() {
+fn the_first_user_costs_little_cpu_time() {
     let broker = Broker::ephemeral();
     let before = broker.cpu_time();
     run_ok(&broker, "user create alice", "secret-enough\n");
@@ -143,8 +143,9 @@ fn decompressed_records_are_bounded() {
     let batch = batch.build().to_bytes();
     let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
     crate::support::peer::produce(&mut connection, "huge", 0, batch).expect("a response");
-    let read =
-        |offset| ask(&broker.http, &format!("GET /v1/topics/huge/records?offset={offset}"), Value::Null);
+    let read = |offset| {
+        send_json(&broker.http, &format!("GET /v1/topics/huge/records?offset={offset}"), Value::Null)
+    };
     assert_eq!(
         [each(&read(0).1["records"], "value"), each(&read(2).1["records"], "value")],
         [json!(["before"]), json!(["after"])]
@@ -155,7 +156,7 @@ fn decompressed_records_are_bounded() {
         ok(&broker.http, &format!("POST /v1/queues/h/receive?topic=huge&limit=9&wait={wait}"), Value::Null)["records"].take()
     };
     assert_eq!(each(&receive(20), "value"), json!(["before", "after"]));
-    eventually("it becomes a dead letter without its record", || {
+    eventually("the dead-letter record omits the original record", || {
         receive(0) == json!([])
             && ok(&broker.http, "GET /v1/topics/dead/records", Value::Null)
                 .to_string()
@@ -176,7 +177,7 @@ fn idle_connections_of_the_admin_port_take_no_descriptors_of_the_log() {
 }
 
 #[test]
-fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
+fn a_foreign_host_header_is_rejected_only_for_browsers() {
     let broker = Broker::ephemeral_with(&[
         "--set=http.listen=127.0.0.1:0",
         "--set=http.allowed.origins=http://console.example",
@@ -205,7 +206,7 @@ fn queues_of_many_groups_share_one_bound() {
     let broker = Broker::ephemeral_with(&SMALL_BUDGET);
     ok(&broker.http, "POST /v1/topics/t/records", json!(vec![json!({"value": ""}); 15_000]));
     let receive = |group: usize| {
-        ask(
+        send_json(
             &broker.http,
             &format!("POST /v1/queues/g{group}/receive?topic=t&limit=1000&wait=20"),
             Value::Null,
@@ -250,7 +251,7 @@ fn a_stream_counts_its_records_as_they_are_encoded() {
     crate::support::peer::produce(&mut connection, "t", 0, batch.build().to_bytes()).expect("a response");
     let mut stalled =
         open(&broker.http, b"GET /v1/topics/t/tail?offset=start HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    eventually("the event counts", || memory_in_use(&broker) > 18 << 20);
+    eventually("the event counts toward the memory budget", || memory_in_use(&broker) > 18 << 20);
     let mut head = [0; 1000];
     stalled.read_exact(&mut head).expect("the response");
     assert!(
@@ -258,5 +259,5 @@ fn a_stream_counts_its_records_as_they_are_encoded() {
         "nginx would hold the events back"
     );
     drop(stalled);
-    eventually("it is freed", || memory_in_use(&broker) < 1 << 20);
+    eventually("the memory is freed", || memory_in_use(&broker) < 1 << 20);
 }

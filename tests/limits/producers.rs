@@ -75,7 +75,7 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
     });
     let rejected = (1..=88).find(|at| {
         let mut code = 0;
-        eventually("the leader decides", || {
+        eventually("the leader accepts or rejects the producer", || {
             code = produce(&mut leader, 0, at * 1000..(at + 1) * 1000, 0).0;
             matches!(code, 0 | 56)
         });

@@ -35,7 +35,7 @@ impl Site {
 /// Proves: fault D10.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn readers_get_past_a_corrupt_batch_of_a_running_leader() {
+fn consumers_get_past_a_corrupt_batch_of_a_running_leader() {
     let site = Site { cuts_power: false, ..Site::new() }.started(3);
     for topic in ["orders", "jobs", "intact"] {
         site.create_on(topic, &[1, 2, 3]);
@@ -82,7 +82,9 @@ fn a_new_node_gets_the_metadata_although_the_controllers_is_corrupt() {
                 .get(..5)
                 .is_some_and(|rows| rows.iter().all(|it| it["well"] == true))
         });
-        eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+        eventually("the quorum has three voters", || {
+            site.run("cluster quorum").stdout.matches("voter").count() == 2
+        });
     }
     site.wait_until_healthy();
 }

@@ -105,7 +105,9 @@ fn the_only_seed_rejoins_after_losing_its_disk() {
     site.seeds = site.hosts[&1].peer.clone();
     [1, 2, 3].into_iter().for_each(|id| site.start(&[id]));
     site.fill();
-    eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+    eventually("the quorum has three voters", || {
+        site.run("cluster quorum").stdout.matches("voter").count() == 2
+    });
     site.lose(&[1]);
     site.start(&[1]);
     site.wait_until_healthy();

@@ -37,11 +37,11 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
 
     write(&mut producer, &mut coordinator, "aborted");
     site.gate(2).block(site.nodes[&1].pid());
-    eventually("it aborts", || producer.end(&mut coordinator, 3, false) == 0);
+    eventually("the transaction aborts", || producer.end(&mut coordinator, 3, false) == 0);
     write(&mut producer, &mut coordinator, "committed");
     site.gate(2).unblock();
     site.nodes[&1].wait_for_log("connecting to a node directly again");
-    eventually("it commits", || producer.end(&mut coordinator, 3, true) == 0);
+    eventually("the transaction commits", || producer.end(&mut coordinator, 3, true) == 0);
     producer.ended(&mut coordinator);
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
 }
@@ -55,7 +55,7 @@ fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
     site.create_on("other", &[1]);
     site.run("produce other first --tx=other").succeeds();
     site.run("cluster reassign __transaction_state 0:3 1:3 2:3 3:3 4:3").succeeds();
-    eventually("node 3 alone coordinates", || site.assignment("__transaction_state") == [[3]; 5]);
+    eventually("only node 3 is a coordinator", || site.assignment("__transaction_state") == [[3]; 5]);
     let open = || Wire::open(&site.hosts[&3].client);
     let mut producer = Transactional::begin(&mut open(), "writer");
     site.gate(3).shut(true);

@@ -79,7 +79,7 @@ fn run(brokers: &str, line: &str, input: &str) -> CliOutput {
         .spawn()
         .expect("starting alluvium");
     drop(child.stdin.take().expect("a pipe").write_all(input.as_bytes()));
-    let output = child.wait_with_output().expect("its end");
+    let output = child.wait_with_output().expect("the exit status");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
     CliOutput {
         code: output.status.code().unwrap_or(-1),
@@ -120,7 +120,7 @@ impl Site {
         let hosts: BTreeMap<_, _> = (1..=5).map(|id| (id, Host::new())).collect();
         let seeds = hosts.values().take(3).map(|it| &*it.peer).collect::<Vec<_>>().join(",");
         Self {
-            folder: tempfile::tempdir().expect("a folder"),
+            folder: tempfile::tempdir().expect("a directory"),
             hosts,
             nodes: BTreeMap::new(),
             seeds,

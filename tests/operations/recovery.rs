@@ -55,7 +55,7 @@ impl Site {
                 .lines()
                 .any(|it| it.starts_with("alluvium_replication_bytes_behind") && !it.ends_with(" 0"))
         };
-        eventually("all replicas have everything", || !self.nodes.values().any(behind));
+        eventually("all replicas have caught up", || !self.nodes.values().any(behind));
         self.wait_until_healthy();
     }
 
@@ -77,7 +77,7 @@ impl Site {
         );
         self.run("produce ledger later --tx=a").succeeds();
         let expected = [vec!["first", "second"], vec!["later"; round + 1]].concat();
-        eventually("the transactions are whole", || self.committed("ledger") == expected);
+        eventually("the transactions are atomic", || self.committed("ledger") == expected);
         assert!(self.run("user list").succeeds().stdout.contains("alice"));
     }
 
@@ -154,7 +154,7 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
         &json!({"topic": "orders", "partition": 0, "end_offset": 60, "loss": "possible", "state": "online"})
     ));
     site.run(&format!("recover --data-dir {}", site.data(1).display())).fails(2, "--yes");
-    assert!(files(&site.data(1)) == before, "neither a preview nor a refusal changes a file");
+    assert!(files(&site.data(1)) == before, "neither a dry run nor a rejected command changes a file");
 
     let first = site.run_documented(recover, 1).succeeds();
     // Simulate a recovery that found no replica of `ledger-0` and was interrupted just before finishing.
@@ -184,12 +184,12 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.run_documented("cluster health --wait", 1).succeeds();
     assert!(
         topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3),
-        "the topics have grown back"
+        "the replication factors are restored"
     );
     assert_eq!(site.assignment("ledger"), [[1]], "its factor was set after the recovery");
     site.run("topic set-replication ledger -r 3 --wait").succeeds();
     assert!(site.run_documented("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
-    eventually("three nodes vote", || !site.run("cluster quorum").stdout.contains("observer"));
+    eventually("the quorum has three voters", || !site.run("cluster quorum").stdout.contains("observer"));
     site.wait_until_replicated();
     site.lose(&[1]);
     site.assert_filled(1);
@@ -233,7 +233,7 @@ fn two_survivors_of_five_keep_what_either_has() {
 /// Each survivor was recovered with itself listed first, or the second was recovered without `--survivors`.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn survivors_that_were_recovered_apart_do_not_stop_each_other() {
+fn separately_recovered_survivors_do_not_stop_each_other() {
     let mut site = Site::of(3);
     site.fill();
     site.end(&[1, 2, 3], StopMode::Stopped);
@@ -269,7 +269,7 @@ fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
     site.start(&[2]);
     site.nodes[&1].signal(Signal::CONT);
     for node in site.nodes.values() {
-        eventually("it reports the other", || {
+        eventually("each survivor reports the other", || {
             let ran = run(&node.bootstrap, "cluster health", "");
             ran.code == 6 && (ran.stdout + &ran.stderr).contains("after a separate recovery")
         });
@@ -279,9 +279,9 @@ fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
 }
 
 /// A node that never gets ready. It is killed when this is dropped.
-struct Unready(std::process::Child);
+struct UnreadyNode(std::process::Child);
 
-impl Drop for Unready {
+impl Drop for UnreadyNode {
     fn drop(&mut self) {
         _ = self.0.kill();
         _ = self.0.wait();
@@ -306,8 +306,8 @@ fn recover_does_not_trust_a_node_that_waits_to_rejoin() {
     copy(&backup, &site.data(3));
     let mut third = Command::new(program());
     third.args(["server", "--admin-listen", "127.0.0.1:0"]).args(site.arguments(3)).stderr(Stdio::null());
-    let third = Unready(third.spawn().expect("starting alluvium"));
-    eventually("it is told of its loss", || site.data(3).join("rejoining").exists());
+    let third = UnreadyNode(third.spawn().expect("starting alluvium"));
+    eventually("the node learns of its lost writes", || site.data(3).join("rejoining").exists());
     site.lose(&[2]);
     let preview =
         |id, format| site.run(&format!("recover --data-dir {} --dry-run {format}", site.data(id).display()));
@@ -371,7 +371,10 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     site.run("cluster reassign __transaction_state 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
     site.wait_until_replicated();
     let abort = "transaction abort-hanging --yes";
-    assert!(site.run_documented(abort, 1).succeeds().rows().is_empty(), "its coordinator knows it");
+    assert!(
+        site.run_documented(abort, 1).succeeds().rows().is_empty(),
+        "the coordinator knows the transaction"
+    );
     site.end(&[1], StopMode::Killed);
     eventually("the coordinator aborts it", || site.run("transaction abort a --yes").code == 0);
     eventually("the marker is written", || {
@@ -381,7 +384,7 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     drop(producer);
     site.lose(&[4, 5]);
     site.start(&[1]);
-    eventually("it names what it cannot check", || {
+    eventually("the command reports what it cannot check", || {
         site.run("transaction abort-hanging --dry-run --timeout 1s").stderr.contains("could not be checked")
     });
     eventually("the partition is recovered", || site.run("cluster recover ledger --yes").code == 0);
@@ -426,7 +429,9 @@ fn each_of_three_disks_dies_in_turn() {
         site.start(&[id]);
         site.run_documented("cluster health --wait", id).succeeds();
         site.wait_until_healthy();
-        eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+        eventually("the quorum has three voters", || {
+            site.run("cluster quorum").stdout.matches("voter").count() == 2
+        });
     }
     site.assert_filled(0);
 }
@@ -567,7 +572,7 @@ fn one_nodes_backup_rejoins_on_a_new_host() {
 
 #[test]
 fn a_start_sets_an_unknown_segment_aside() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let [old, new] = [("old", "precious"), ("new", "")].map(|(name, input)| {
         let data = folder.path().join(name);
         let mut broker = Broker::on(&data, &[]);
@@ -586,7 +591,7 @@ fn a_start_sets_an_unknown_segment_aside() {
 
 #[test]
 fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let [data, backup] = ["data", "backup"].map(|name| folder.path().join(name));
     let serve = |line: &str, input: &str| {
         let mut broker = Broker::on(&data, &[]);

@@ -119,14 +119,14 @@ impl Site {
     }
 
     fn set_disk(&self, id: usize, fault: &str) {
-        fs::write(self.switch(id), fault).expect("the switch");
+        fs::write(self.switch(id), fault).expect("writing the fault switch file");
         // Trigger a write, so that the node detects the fault.
         self.run("produce orders -p 0 x");
     }
 
     /// Crashes a replica's Raft task repeatedly, until the node stops restarting it.
     fn crash_raft_task(&self, id: usize, topic: &str) {
-        fs::write(self.switch(id), format!("panic {topic}")).expect("the switch");
+        fs::write(self.switch(id), format!("panic {topic}")).expect("writing the fault switch file");
         let produce = || {
             let request = peer::produce_request(topic, 0, peer::batch(&["x".to_owned()]), 100).with_acks(1);
             self.nodes
@@ -307,7 +307,7 @@ fn all_signals_agree_about_disks_and_partitions() {
         },
         State {
             name: "a full disk",
-            enter: |site| fs::write(site.switch(3), "full").expect("the switch"),
+            enter: |site| fs::write(site.switch(3), "full").expect("writing the fault switch file"),
             leave: |site| site.set_disk(3, ""),
             ..on_node_3
         },
@@ -379,7 +379,7 @@ fn all_signals_agree_about_crashed_raft_tasks_and_stuck_leaders() {
         name: "the Raft task of the only replica keeps crashing",
         enter: |site| site.crash_raft_task(3, "one"),
         leave: |site| {
-            fs::write(site.switch(3), "").expect("the switch");
+            fs::write(site.switch(3), "").expect("writing the fault switch file");
             site.end(&[3], StopMode::Killed);
             site.start(&[3]);
         },
@@ -411,5 +411,5 @@ fn a_lost_voter_is_replaced_and_its_node_stays_visible() {
     site.end(&[3], StopMode::Killed);
     site.assert_signals("its replicas and its vote have moved", &[1, 2, 4], &[DOWN], &[3]);
     site.end(&[2], StopMode::Killed);
-    eventually("the rest has a controller", || site.run("topic create later -r 1").code == 0);
+    eventually("the other nodes have a controller", || site.run("topic create later -r 1").code == 0);
 }

@@ -62,7 +62,7 @@ pub(crate) fn commit(
     wire.call(&request, version).topics[0].partitions[0].error_code
 }
 
-pub(crate) fn partitions_change_hands(at: &str) {
+pub(crate) fn partitions_are_reassigned(at: &str) {
     topic(at, "hands", 2);
     let (wire, [a, b]) = (&mut Wire::open(at), &mut ["a", "b"].map(|id| joining("hands", id)));
     wait_for_assignment(wire, a, 2);
@@ -130,7 +130,7 @@ pub(crate) fn partitions_change_hands(at: &str) {
     assert_eq!(send_heartbeat(wire, a), Err(25));
 }
 
-pub(crate) fn wrong_requests(at: &str) {
+pub(crate) fn invalid_requests(at: &str) {
     topic(at, "wrong", 1);
     let (wire, join) = (&mut Wire::open(at), || joining("wrong", "a"));
     for (request, code) in [

@@ -16,7 +16,7 @@ use super::{run_ok, start};
 use crate::support::{
     broker::Broker,
     cluster::{Cluster, StopMode},
-    http::{ask, each, ok, send},
+    http::{each, ok, send, send_json},
 };
 
 const POST: &str = "POST /v1/topics/t/records";
@@ -72,7 +72,7 @@ fn records_round_trip_in_every_format() {
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| read(base, "offset=0:4&wait=50"));
         run_ok(&broker.bootstrap, "produce t", "awaited");
-        assert_eq!(waiting.join().expect("an answer")["records"][0]["value"], "awaited");
+        assert_eq!(waiting.join().expect("a response")["records"][0]["value"], "awaited");
     });
     run_ok(&broker.bootstrap, "topic trim t --before 4 --yes", "");
     assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
@@ -106,7 +106,7 @@ fn large_bodies_do_not_block_small_ones_and_quotas_apply() {
     run_ok(&broker.bootstrap, "quota set --for-user * producer_byte_rate=1000", "");
     let begun = Instant::now();
     assert_eq!(send(base, POST, &bytes, &[0; 13_000]).0, 200);
-    assert!(begun.elapsed() >= Duration::from_secs(1), "the quota does not count");
+    assert!(begun.elapsed() >= Duration::from_secs(1), "the quota is not enforced");
 }
 
 #[test]
@@ -116,8 +116,9 @@ fn a_stop_ends_streams_and_polls() {
     ok(&base, POST, json!({"records": [{"value": "x"}]}));
     let mut stream = tail(&base, "");
     assert!(stream.any(|line| line == "event: position"));
-    let poll =
-        std::thread::spawn(move || ask(&base, "GET /v1/topics/t/records?offset=end&wait=60", Value::Null));
+    let poll = std::thread::spawn(move || {
+        send_json(&base, "GET /v1/topics/t/records?offset=end&wait=60", Value::Null)
+    });
     broker.terminate();
     assert!(broker.wait().success() && stream.all(|line| !line.contains("value")));
     assert!(poll.join().expect("the poll").1["records"][0].is_null());
@@ -137,7 +138,7 @@ fn json_keeps_its_text() {
     );
     assert_eq!(each(&read(&broker.http, "")["records"], "value"), json!([text, text]));
     assert_eq!(read(&broker.http, "offset=0:999")["next"], "0:2");
-    let (_, rejection) = ask(&broker.http, POST, json!({"records": vec![0; 250_001]}));
+    let (_, rejection) = send_json(&broker.http, POST, json!({"records": vec![0; 250_001]}));
     assert!(rejection["message"].to_string().contains("at most 250000"), "{rejection}");
 }
 
@@ -153,7 +154,7 @@ fn invalid_requests_are_explained_and_change_nothing() {
         (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "timestamp 2200"),
         (json!({"value": "x", "headers": {"alluvium-delay": "soon"}}), 400, "a duration such as"),
     ] {
-        let response = ask(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
+        let response = send_json(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
         assert!(
             response.0 == status && response.1["message"].as_str().is_some_and(|it| it.contains(words)),
             "{response:?}"
@@ -175,18 +176,18 @@ fn invalid_requests_are_explained_and_change_nothing() {
         ("GET /v1/none", 404),
         ("GET /v1/groups/none", 404),
     ] {
-        let response = ask(base, line, Value::Null);
+        let response = send_json(base, line, Value::Null);
         assert!(response.0 == status && response.1["message"].is_string(), "{line}: {response:?}");
     }
     let fuzzed = TestRunner::new(Config { cases: 150, failure_persistence: None, ..Config::default() }).run(&"([-:,.@hT]|[0-9]{1,20}|%2B|%C3%A9){0,7}", |text| {
-        prop_assert!([200, 400, 404].contains(&ask(base, &("GET /v1/topics/t/records?offset=".to_owned() + &text), Value::Null).0));
+        prop_assert!([200, 400, 404].contains(&send_json(base, &("GET /v1/topics/t/records?offset=".to_owned() + &text), Value::Null).0));
         let header = json!({"records": [{"value": "", "headers": {"alluvium-deliver-at": text, "alluvium-delay": text}}]});
-        prop_assert!([200, 400].contains(&ask(base, POST, header).0));
+        prop_assert!([200, 400].contains(&send_json(base, POST, header).0));
         let receipt = json!({"receipts": [text]});
-        prop_assert!([400, 404].contains(&ask(base, "POST /v1/queues/a/ack", receipt).0));
+        prop_assert!([400, 404].contains(&send_json(base, "POST /v1/queues/a/ack", receipt).0));
         Ok(())
     });
-    fuzzed.expect("an answer to each");
+    fuzzed.expect("a response to each request");
 }
 
 /// A retried request is stored once and a stream resumes at its position, even on another node after the first crashes.
@@ -265,7 +266,7 @@ fn the_api_describes_itself() {
 }
 
 #[test]
-fn a_port_that_was_asked_for_has_to_be_free() {
+fn an_explicit_port_must_be_free() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let setting = format!("--set=http.listen={}", taken.local_addr().expect("its address"));
     assert!(

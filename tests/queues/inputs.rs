@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{run, run_ok, start};
-use crate::support::http::{ask, each, ok, send};
+use crate::support::http::{each, ok, send, send_json};
 
 const POST: &str = "POST /v1/topics/t/records";
 
@@ -42,13 +42,13 @@ fn http_parses_a_body_or_explains_the_error() {
         send(&broker.http, POST, &[("Content-Type", "text/plain"), ("Content-Encoding", "gzip")], b"x").0,
         415
     );
-    let response = ask(&broker.http, "GET /v1/topics/t/records?limit=many", Value::Null);
+    let response = send_json(&broker.http, "GET /v1/topics/t/records?limit=many", Value::Null);
     assert_eq!(response.1["message"], "limit: expected a whole number");
 }
 
 #[test]
 fn cli_parses_a_file_or_explains_the_error() {
-    let (broker, folder) = (start(&[]), tempfile::tempdir().expect("a folder"));
+    let (broker, folder) = (start(&[]), tempfile::tempdir().expect("a directory"));
     let (at, table) = (&broker.bootstrap, "id,name,at\n1,\"Meyer,\nAnna\",2013-01-15T10:00Z\n");
     run_ok(at, "topic create t", "");
     run_ok(at, "produce t --csv --key-column id --timestamp-column at", table);
@@ -131,19 +131,23 @@ fn rest_proxy_accepts_its_clients_formats() {
         produce("/topics/u/partitions/1", r#"{"records":[{"partition":"0","value":1}]}"#).1["offsets"][0]["partition"],
         0
     );
-    assert_eq!(ask(base, "GET /topics/u/partitions/99", Value::Null).1["error_code"], 40402);
+    assert_eq!(send_json(base, "GET /topics/u/partitions/99", Value::Null).1["error_code"], 40402);
 
-    let (instance, place) = ("/consumers/g/instances/i", json!({"topic": "u", "partition": 0}));
+    let (instance, topic_partition) = ("/consumers/g/instances/i", json!({"topic": "u", "partition": 0}));
     let read = || {
         let new = json!({"id": "i", "format": "JSON", "auto.offset.reset": "earliest", "auto.commit.enable": "False"});
         ok(base, "POST /consumers/g/", new);
-        ok(base, &format!("POST {instance}/assignments"), json!({"partitions": [place]}));
+        ok(base, &format!("POST {instance}/assignments"), json!({"partitions": [topic_partition]}));
         each(&ok(base, &format!("GET {instance}/records?max_bytes=-1"), Value::Null), "value")
     };
     assert_eq!(read(), json!([1]));
     assert_eq!(
-        [json!({"offsets": []}), json!({})]
-            .map(|body| ask(base, &format!("POST {instance}/offsets"), body).0),
+        [json!({"offsets": []}), json!({})].map(|body| send_json(
+            base,
+            &format!("POST {instance}/offsets"),
+            body
+        )
+        .0),
         [200, 400]
     );
     ok(base, &format!("DELETE {instance}"), Value::Null);
@@ -154,7 +158,8 @@ fn rest_proxy_accepts_its_clients_formats() {
         json!({"offsets": [{"topic": "u", "partition": 0, "offset": 0, "metadata": "mine"}]}),
     );
     assert_eq!(
-        ok(base, &format!("GET {instance}/offsets"), json!({"partitions": [place]}))["offsets"][0]["metadata"],
+        ok(base, &format!("GET {instance}/offsets"), json!({"partitions": [topic_partition]}))["offsets"][0]
+            ["metadata"],
         "mine"
     );
     for timestamp in [json!("2020-01-01T00:00:00Z"), json!(0), json!(1_577_836_800_000_i64)] {
@@ -162,7 +167,7 @@ fn rest_proxy_accepts_its_clients_formats() {
         ok(base, &format!("POST {instance}/positions"), json!({"timestamps": [time]}));
         assert_eq!(each(&ok(base, &format!("GET {instance}/records"), Value::Null), "value"), json!([1]));
     }
-    assert_eq!(ask(base, "POST /consumers/g", json!({"auto.commit.enable": "no"})).0, 400);
+    assert_eq!(send_json(base, "POST /consumers/g", json!({"auto.commit.enable": "no"})).0, 400);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::{configure, run, run_ok, start};
 use crate::support::{
     broker::{Broker, http_get},
     cluster::Cluster,
-    http::{ask, each, ok},
+    http::{each, ok, send_json},
     ports::free_addresses,
     wait::{eventually, wait_for},
 };
@@ -17,7 +17,7 @@ fn receive(base: &str, limit: usize) -> Value {
 }
 
 fn settle(base: &str, verb: &str, body: Value) -> (u16, Value) {
-    ask(base, &format!("POST /v1/queues/g/{verb}"), body)
+    send_json(base, &format!("POST /v1/queues/g/{verb}"), body)
 }
 
 /// The numbers of ready, in-flight, delayed and dead-lettered records.
@@ -57,7 +57,7 @@ fn a_queue_has_one_start_position_on_all_nodes() {
         &(0..60).map(|job| format!("{job}:{job}\n")).collect::<String>(),
     );
     assert_eq!(settle(base, "ack", json!({"receipts": each(&receive(base, 1), "receipt")})).0, 200);
-    eventually("all partitions count", || counts(base) == json!([59, 0, 0, 0]));
+    eventually("all partitions are counted", || counts(base) == json!([59, 0, 0, 0]));
     run_ok(brokers, "topic add-partitions jobs -p 7", "");
     run_ok(brokers, "produce jobs -p 6 added", "");
     let printed = run_ok(brokers, "consume jobs --share-group g -n 60 -f%v\\n", "");
@@ -78,17 +78,17 @@ fn records_are_counted_by_state_everywhere() {
         json!([{"value": "bad"}, {"value": "a"}, {"value": "b"}, later]),
     );
     keep_dead_letters(at);
-    let taken = receive(base, 2);
+    let acquired = receive(base, 2);
     assert_eq!(counts(base), json!([2, 2, 1, 0]));
     assert_eq!(
-        settle(base, "reject", json!({"receipts": [taken[1]["receipt"]], "reason": "no such user"})).0,
+        settle(base, "reject", json!({"receipts": [acquired[1]["receipt"]], "reason": "no such user"})).0,
         200
     );
     assert_eq!(counts(base), json!([2, 1, 1, 1]));
-    let letters = ok(base, "GET /v1/topics/dead/records?wait=20", Value::Null);
+    let dead_letters = ok(base, "GET /v1/topics/dead/records?wait=20", Value::Null);
     assert!(
-        letters["records"][0]["headers"].to_string().contains("rejected by its reader: no such user"),
-        "{letters}"
+        dead_letters["records"][0]["headers"].to_string().contains("rejected by its reader: no such user"),
+        "{dead_letters}"
     );
     let listed = wait_for(|| {
         Some(run_ok(at, "queue list -O csv", "")).filter(|it| it.contains("g,jobs,Stable,2,1,1,1,"))
@@ -109,7 +109,7 @@ fn records_are_counted_by_state_everywhere() {
     ] {
         assert!(metrics.contains(line), "{line}: {metrics}");
     }
-    assert_eq!(settle(base, "release", json!({"receipts": [taken[0]["receipt"]], "delay": "1h"})).0, 200);
+    assert_eq!(settle(base, "release", json!({"receipts": [acquired[0]["receipt"]], "delay": "1h"})).0, 200);
     assert_eq!(counts(base), json!([2, 0, 2, 1]));
     run_ok(at, "group delete g --yes", "");
     assert_eq!(run(at, "queue describe g", "").code, Some(3));
@@ -127,7 +127,7 @@ fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     run_ok(at, "produce jobs last --tx=writer", "");
     eventually("the backlog is counted", || counts(base) == json!([5000, 1, 30, 0]));
     configure(at, "g", "share.delivery.delay.ms=3600000");
-    eventually("it is counted anew", || counts(base) == json!([0, 1, 5030, 0]));
+    eventually("the count is updated", || counts(base) == json!([0, 1, 5030, 0]));
 }
 
 /// One log read covers all records, so the next leader finds the delayed ones in state pages beyond its lookahead
@@ -216,10 +216,10 @@ fn a_new_isolation_level_applies_to_released_and_waiting_records() {
         run(at, "produce jobs --jsonl --tx=t", "{\"value\":\"aborted\"}\n{\"value\":\"aborted\"}\nwrong");
     assert!(aborted.stderr.contains("was aborted"), "{}", aborted.stderr);
     run_ok(at, "produce jobs last", "");
-    let taken = receive(base, 2);
-    assert_eq!(each(&taken, "value"), json!(["plain", "aborted"]));
+    let acquired = receive(base, 2);
+    assert_eq!(each(&acquired, "value"), json!(["plain", "aborted"]));
     configure(at, "g", "share.isolation.level=read_committed");
-    assert_eq!(settle(base, "release", json!({"receipts": each(&taken, "receipt")})).0, 200);
+    assert_eq!(settle(base, "release", json!({"receipts": each(&acquired, "receipt")})).0, 200);
     eventually("two records are left", || counts(base) == json!([2, 0, 0, 0]));
     assert_eq!(each(&receive(base, 9), "value"), json!(["plain", "last"]));
 }

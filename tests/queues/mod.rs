@@ -1,8 +1,8 @@
 //! Tests KIP-848 groups, share groups, Alluvium's queue extensions and HTTP against the real binary. Third-party client
 //! and browser tests are in `tests/clients`.
 
-mod beyond;
 mod consumers;
+mod extensions;
 mod http;
 mod inputs;
 mod jobs;
@@ -66,17 +66,17 @@ fn configure(at: &str, group: &str, setting: &str) {
     });
 }
 
-/// Checks that take the address of a broker.
+/// Checks that can run against any broker, given its address.
 const CHECKS: [fn(&str); 10] = [
-    consumers::partitions_change_hands,
-    consumers::wrong_requests,
+    consumers::partitions_are_reassigned,
+    consumers::invalid_requests,
     consumers::static_members,
     consumers::patterns,
     shares::members,
     shares::sessions,
     shares::acknowledgements,
     shares::limits_and_locks,
-    shares::places,
+    shares::start_offsets,
     shares::administration,
 ];
 

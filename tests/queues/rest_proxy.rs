@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::start;
 use crate::support::{
-    http::{ask, each, ok, send},
+    http::{each, ok, send, send_json},
     wait::wait_for,
 };
 
@@ -37,10 +37,10 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!([get(base, "/topics"), get(base, "/brokers")], [json!(["t"]), json!({"brokers": [1]})]);
     assert_eq!(get(base, "/topics/t")["partitions"][1], get(base, "/topics/t/partitions/1"));
     assert_eq!(get(base, "/topics/t/partitions/1/offsets"), json!({"beginning_offset": 0, "end_offset": 2}));
-    assert_eq!(ask(base, "GET /topics/none", Value::Null).1["error_code"], 40401);
+    assert_eq!(send_json(base, "GET /topics/none", Value::Null).1["error_code"], 40401);
 
     let create = |name: &str, format: &str| {
-        ask(
+        send_json(
             base,
             "POST /consumers/g",
             json!({"name": name, "format": format, "auto.offset.reset": "earliest"}),
@@ -56,7 +56,7 @@ fn producers_and_consumers_of_rest_proxy_work() {
     ok(&b, "POST /subscription", json!({"topic_pattern": "t.*"}));
     wait_for(|| (get(&b, "/assignments")["partitions"] != json!([])).then_some(()));
     ok(&a, "DELETE ", Value::Null);
-    assert_eq!(ask(&a, "GET /records", Value::Null).1["error_code"], 40403);
+    assert_eq!(send_json(&a, "GET /records", Value::Null).1["error_code"], 40403);
     let second = json!({"partitions": [{"topic": "t", "partition": 1}]});
     assert_eq!(ok(&b, "GET /offsets", second.clone())["offsets"][0]["offset"], 2);
 

@@ -86,7 +86,7 @@ impl Member {
     }
 
     /// Builds the next ShareFetch request of this member's session.
-    fn next(&mut self, max_records: i32, said: AckBatches<'_>) -> ShareFetchRequest {
+    fn next(&mut self, max_records: i32, ack_batches: AckBatches<'_>) -> ShareFetchRequest {
         let batch = |&(first_offset, last_offset, types): &(i64, i64, &[i8])| AcknowledgementBatch {
             first_offset,
             last_offset,
@@ -94,7 +94,7 @@ impl Member {
         };
         let partitions = vec![FetchPartition {
             partition_index: 0,
-            acknowledgement_batches: said.iter().map(batch).collect(),
+            acknowledgement_batches: ack_batches.iter().map(batch).collect(),
         }];
         self.epoch += 1;
         ShareFetchRequest {
@@ -120,8 +120,9 @@ impl Member {
         wait_for(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
     }
 
-    fn send_acks(&mut self, said: AckBatches<'_>, is_renew_ack: bool) -> i16 {
-        let ShareFetchRequest { group_id, member_id, share_session_epoch, topics, .. } = self.next(0, said);
+    fn send_acks(&mut self, ack_batches: AckBatches<'_>, is_renew_ack: bool) -> i16 {
+        let ShareFetchRequest { group_id, member_id, share_session_epoch, topics, .. } =
+            self.next(0, ack_batches);
         let request = make!(share_acknowledge::ShareAcknowledgeRequest {
             group_id,
             member_id,
@@ -180,10 +181,10 @@ pub(crate) fn members(at: &str) {
 
 pub(crate) fn sessions(at: &str) {
     let mut a = begin(at, "sessions", &[3]);
-    for (epoch, said, code) in
+    for (epoch, ack_batches, code) in
         [(5, &[][..], 122), (0, &[(0, 0, &[1_i8][..])], 42), (0, &[], 0), (5, &[], 123)]
     {
-        let request = ShareFetchRequest { share_session_epoch: epoch, ..a.next(0, said) };
+        let request = ShareFetchRequest { share_session_epoch: epoch, ..a.next(0, ack_batches) };
         assert_eq!(a.wire.call(&request, 1).error_code, code);
     }
     a.epoch = 0;
@@ -221,7 +222,9 @@ pub(crate) fn acknowledgements(at: &str) {
         (&[(50, 50, &[1])], 42),
         (&[(0, 0, &[1]), (5, 5, &[1])], 121),
     ];
-    wrong.into_iter().for_each(|(said, code)| assert_eq!(a.send_acks(said, false), code, "{said:?}"));
+    wrong
+        .into_iter()
+        .for_each(|(ack_batches, code)| assert_eq!(a.send_acks(ack_batches, false), code, "{ack_batches:?}"));
     assert_eq!(a.send_acks(&[(0, 4, &[4])], true), 0);
     assert_eq!(a.send_acks(&[(0, 4, &[1, 3, 2, 0, 1])], false), 0);
     assert_eq!([a.send_acks(&[(0, 0, &[1])], false), a.send_acks(&[(4, 4, &[1])], false)], [0, 121]);
@@ -244,7 +247,7 @@ pub(crate) fn limits_and_locks(at: &str) {
     assert_eq!(a.send_acks(&[(1, 1, &[1])], false), 121);
 }
 
-pub(crate) fn places(at: &str) {
+pub(crate) fn start_offsets(at: &str) {
     topic(at, "places", 1);
     let mut a = Member::join(at, "places");
     append(at, "places", 2);
@@ -272,11 +275,11 @@ pub(crate) fn places(at: &str) {
 
 pub(crate) fn administration(at: &str) {
     let (mut a, wire) = (begin(at, "admin", &[4, 4]), &mut Wire::open(at));
-    let stands = |row: &str| {
+    let assert_state = |row: &str| {
         wait_for(|| run(at, "queue describe admin -O csv", "").stdout.contains(row).then_some(()))
     };
     assert_eq!((a.take(4, 0), a.send_acks(&[(0, 3, &[2, 1, 1, 1])], false)), (vec![(0, 3, 1)], 0));
-    stands("admin,0,0,5");
+    assert_state("admin,0,0,5");
     let forget = |wire: &mut Wire, group: &str| {
         let topics = vec![make!(delete_share_group_offsets::RequestTopic { topic_name: "admin".into() })];
         let response = wire.call(
@@ -296,7 +299,7 @@ pub(crate) fn administration(at: &str) {
     assert!(run(at, "queue seek admin admin --to 6", "").stderr.contains("NON_EMPTY_GROUP"));
     a.leave();
     run_ok(at, "queue seek admin admin --to 6", "");
-    stands("admin,0,6,");
+    assert_state("admin,0,6,");
     assert_eq!(run_ok(at, "consume admin --share-group admin -n 2 -f %o", ""), "67");
     assert_eq!(
         [forget(wire, "admin"), forget(wire, "admin"), wire.call(&delete, 2).results[0].error_code],

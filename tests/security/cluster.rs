@@ -21,11 +21,11 @@ use crate::support::{
 fn roll(
     cluster: &mut Cluster,
     arguments: impl Fn(usize) -> String + Send,
-    (brokers, sign_in): (&str, &str),
+    (brokers, auth_flags): (&str, &str),
     written: &mut String,
 ) {
     let mut producer = Command::new(program());
-    producer.args(format!("produce orders --timeout 60s -B {brokers} {sign_in}").split(' '));
+    producer.args(format!("produce orders --timeout 60s -B {brokers} {auth_flags}").split(' '));
     let mut producer = producer.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("a producer");
     let mut input = producer.stdin.take().expect("its input");
     thread::scope(|scope| {
@@ -33,8 +33,8 @@ fn roll(
             for at in 0..3 {
                 cluster.end(at, StopMode::Stopped);
                 cluster.start_all(&mut || arguments(at).split(' ').map(str::to_owned).collect());
-                eventually("all copies are in sync", || {
-                    run(brokers, &format!("cluster health {sign_in}"), "").success
+                eventually("all replicas are in sync", || {
+                    run(brokers, &format!("cluster health {auth_flags}"), "").success
                 });
             }
         });
@@ -46,7 +46,7 @@ fn roll(
         }
     });
     drop(input);
-    assert!(producer.wait().expect("its end").success());
+    assert!(producer.wait().expect("the exit status").success());
 }
 
 /// Proves: fault A07.
@@ -106,7 +106,7 @@ fn security_is_enabled_by_rolling_restarts() {
             cluster.seeds[0]
         );
         eventually(reason, || {
-            let data = tempfile::tempdir().expect("a folder");
+            let data = tempfile::tempdir().expect("a directory");
             Broker::killed_while_starting(
                 data.path(),
                 "0",
@@ -133,12 +133,12 @@ fn the_controller_reauthorizes_forwarded_requests() {
     };
     let mut cluster = Cluster::start(&mut arguments);
     let brokers = cluster.bootstrap.clone();
-    let another_decides =
+    let has_other_controller =
         |at: usize| Wire::open(&brokers[at]).call(&make!(metadata::MetadataRequest {}), 12).controller_id > 1;
     cluster.end(0, StopMode::Killed);
-    eventually("another node decides", || another_decides(1));
+    eventually("another node is the controller", || has_other_controller(1));
     cluster.start_all(&mut arguments);
-    eventually("the first node knows that", || another_decides(0));
+    eventually("the first node knows the new controller", || has_other_controller(0));
     fails(&brokers[0], "acl create ANONYMOUS all cluster", 5, "CLUSTER_AUTHORIZATION_FAILED");
     assert_eq!(run_ok(&brokers[0], "acl list -O jsonl"), "");
 }

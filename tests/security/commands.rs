@@ -23,25 +23,25 @@ fn a_user_gets_permissions() {
         rows(admin, "user list"),
         json!([{"user": "a=n,n", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}])
     );
-    fails(&endpoints.guarded, &format!("produce orders-eu x {ann}"), 5, "AUTHORIZATION_FAILED");
+    fails(&endpoints.secured, &format!("produce orders-eu x {ann}"), 5, "AUTHORIZATION_FAILED");
     run_ok(admin, "acl create a=n,n Read,write topic:orders-* group:billing");
     run_ok(admin, "acl create * write orders-us --deny --from-host 127.0.0.1");
     for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
-        run_ok(&endpoints.guarded, &format!("produce orders-eu x {ann} -X mechanism={mechanism}"));
+        run_ok(&endpoints.secured, &format!("produce orders-eu x {ann} -X mechanism={mechanism}"));
         fails(
-            &endpoints.guarded,
+            &endpoints.secured,
             &format!("topic list {ann}x -X mechanism={mechanism}"),
             5,
             "cannot authenticate",
         );
     }
     assert_eq!(
-        run_ok(&endpoints.guarded, &format!("consume orders-eu -g billing -o start -e -f %v {ann}")),
+        run_ok(&endpoints.secured, &format!("consume orders-eu -g billing -o start -e -f %v {ann}")),
         "xxx"
     );
-    fails(&endpoints.guarded, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
-    fails(&endpoints.guarded, "topic list", 4, "-X user=");
-    fails(&endpoints.guarded, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
+    fails(&endpoints.secured, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
+    fails(&endpoints.secured, "topic list", 4, "-X user=");
+    fails(&endpoints.secured, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
 
     assert_eq!(
         rows(admin, "acl check a=n,n read orders-us"),
@@ -73,7 +73,7 @@ fn a_user_gets_permissions() {
 
 /// A broker without security settings logs who can reach it, and rejects ACL changes.
 #[test]
-fn a_broker_without_security_says_so() {
+fn a_broker_reports_that_security_is_disabled() {
     let broker = Broker::ephemeral();
     broker.wait_for_log("only clients on this machine");
     fails(&broker.bootstrap, "acl create ann read orders", 5, "authorizer.class.name");
@@ -82,7 +82,7 @@ fn a_broker_without_security_says_so() {
 /// Proves: fault A08.
 #[test]
 fn no_secret_is_shown_or_stored() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let jaas = format!("--set=sasl.jaas.config=user_root='{PASSWORD}'");
     let listens = "--listen SASL_PLAINTEXT://127.0.0.1:0 --set=sasl.enabled.mechanisms=PLAIN --set=wal.file.bytes=4194304";
     let broker =
@@ -125,7 +125,9 @@ fn no_secret_is_shown_or_stored() {
     let found = Command::new("grep").args(["-rqF", PASSWORD]).arg(folder.path().join("data")).status();
     assert_eq!(found.expect("grep").code(), Some(1));
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", broker.pid())).expect("its limits");
-    let core =
-        limits.lines().find_map(|line| line.strip_prefix("Max core file size")).expect("that of cores");
+    let core = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max core file size"))
+        .expect("the core file size limit");
     assert_eq!(Vec::from_iter(core.split_whitespace()), ["0", "0", "bytes"]);
 }

@@ -15,7 +15,7 @@ use crate::support::{broker::Broker, http::send, tokens::Issuer, wire::Wire};
 
 #[test]
 fn requests_are_authenticated_and_authorized() {
-    assert_eq!(start(&[]).0.http, "", "a guarded broker opens no door that nobody asked for");
+    assert_eq!(start(&[]).0.http, "", "a secured broker has no HTTP listener by default");
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");
     let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());

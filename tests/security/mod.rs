@@ -8,7 +8,7 @@ mod http;
 mod permissions;
 mod quotas;
 mod requests;
-mod sign_in;
+mod sasl;
 mod tls;
 
 use std::process::Command;
@@ -22,10 +22,10 @@ use crate::support::{
 /// The password of most users here.
 const PASSWORD: &str = "canary-of-a-password";
 
-/// A broker's two listeners: `open` for the super user ANONYMOUS, and `guarded` for SASL users.
+/// A broker's two listeners: `open` for the super user ANONYMOUS, and `secured` for SASL users.
 struct Endpoints {
     open: String,
-    guarded: String,
+    secured: String,
 }
 
 /// Settings applied to both Alluvium and Kafka. The users `u0` to `u63` authenticate with SASL/PLAIN.
@@ -44,15 +44,15 @@ fn settings() -> Vec<String> {
 
 /// Starts a broker with `settings()` plus `more`.
 fn start(more: &[&str]) -> (Broker, Endpoints) {
-    let guarded = free_addresses(1).remove(0);
-    let listeners = format!("PLAINTEXT://127.0.0.1:0,SASL_PLAINTEXT://{guarded}");
+    let secured = free_addresses(1).remove(0);
+    let listeners = format!("PLAINTEXT://127.0.0.1:0,SASL_PLAINTEXT://{secured}");
     let settings = settings();
     let all = settings.iter().map(String::as_str).chain(more.iter().copied());
     let arguments: Vec<&str> =
         all.flat_map(|setting| ["--set", setting]).chain(["--listen", &listeners]).collect();
     let broker = Broker::ephemeral_with(&arguments);
     let open = broker.bootstrap.clone();
-    (broker, Endpoints { open, guarded })
+    (broker, Endpoints { open, secured })
 }
 
 /// Runs an `alluvium` command.
@@ -81,9 +81,9 @@ fn fails(brokers: &str, line: &str, code: i32, words: &str) {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_real_kafka_does_the_same() {
-    let guarded = free_addresses(1).remove(0);
+    let secured = free_addresses(1).remove(0);
     let kafka = toolchain::kafka_with(|port| {
-        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{guarded}");
+        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{secured}");
         let map = "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT";
         let own = vec![
             format!("advertised.{listeners}"),
@@ -92,9 +92,9 @@ fn a_real_kafka_does_the_same() {
         ];
         [own, settings()].concat()
     });
-    let theirs = Endpoints { open: kafka.bootstrap.clone(), guarded };
+    let theirs = Endpoints { open: kafka.bootstrap.clone(), secured };
     let (_broker, ours) = start(&[]);
     assert_eq!(permissions::check(&ours), permissions::check(&theirs));
-    sign_in::check_order(&theirs);
+    sasl::check_order(&theirs);
     administration::check(&theirs);
 }

@@ -92,7 +92,7 @@ fn fields<'a>(response: &'a str, end: &'a str) -> impl Iterator<Item = i64> + 'a
 }
 
 /// Sends requests as one principal at a time and accumulates the results.
-struct Survey {
+struct AccessProbe {
     who: Principal,
     wire: Wire,
     is_ours: bool,
@@ -102,7 +102,7 @@ struct Survey {
     operations: BTreeSet<String>,
 }
 
-impl Survey {
+impl AccessProbe {
     #[track_caller]
     fn expect<R: Request<Response: Debug>>(
         &mut self,
@@ -631,17 +631,17 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     // Create the share group first, because Kafka checks that it exists before reporting topic authorization errors.
     for member_epoch in [0, -1] {
         let (group_id, subscribed_topic_names) = ("g-share".into(), Some(vec!["t-none".into()]));
-        let beat = make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
+        let share_heartbeat = make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
             group_id,
             member_id: "m".into(),
             member_epoch,
             subscribed_topic_names
         });
-        eventually("there is a share group", || admin.call(&beat, 1).error_code == 0);
+        eventually("there is a share group", || admin.call(&share_heartbeat, 1).error_code == 0);
     }
     let is_ours = admin.call(&make!(api_versions::ApiVersionsRequest {}), 0).api_keys.len() == APIS.len();
     let (requested, wrong, operations) = Default::default();
-    let mut survey = Survey {
+    let mut survey = AccessProbe {
         who: Principal::Super,
         wire: endpoints.connect_as("u0"),
         is_ours,
@@ -746,12 +746,12 @@ fn groups_show_no_hidden_topic() {
         )
         .groups
         .remove(0);
-    let sharers = user
+    let share_groups = user
         .call(&make!(share_group_describe::ShareGroupDescribeRequest { group_ids: vec!["g2".into()] }), 1)
         .groups
         .remove(0);
     assert_eq!(
-        (consumers.error_code, sharers.error_code, consumers.members.len() + sharers.members.len()),
+        (consumers.error_code, share_groups.error_code, consumers.members.len() + share_groups.members.len()),
         (29, 29, 0)
     );
 }

@@ -30,15 +30,15 @@ pub(crate) fn sasl_authenticate_with(
 }
 
 /// Authenticates with SASL/PLAIN.
-pub(crate) fn sign_in(wire: &mut Wire, user: &str, password: &str) -> SaslAuthenticateResponse {
+pub(crate) fn authenticate(wire: &mut Wire, user: &str, password: &str) -> SaslAuthenticateResponse {
     assert_eq!(handshake(wire, "PLAIN", 1), 0);
     sasl_authenticate_with(wire, &format!("\0{user}\0{password}"), 2)
 }
 
 impl Endpoints {
     pub(crate) fn connect_as(&self, user: &str) -> Wire {
-        let mut wire = Wire::open(&self.guarded);
-        assert_eq!(sign_in(&mut wire, user, PASSWORD).error_code, 0, "{user}");
+        let mut wire = Wire::open(&self.secured);
+        assert_eq!(authenticate(&mut wire, user, PASSWORD).error_code, 0, "{user}");
         wire
     }
 }

@@ -17,7 +17,7 @@ use crate::support::{
 
 /// Runs `generate certs` in a temporary directory. Returns the directory and its path.
 pub(crate) fn certificates() -> (TempDir, String) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let name = folder.path().display().to_string();
     run_ok("localhost", &format!("generate certs {name}"));
     (folder, name)
@@ -148,7 +148,7 @@ fn certificates_that_java_accepts_work() {
 }
 
 #[test]
-fn a_listed_certificate_that_is_no_ca_vouches_for_nobody_else() {
+fn a_trusted_non_ca_certificate_cannot_sign_others() {
     let (_folder, certs) = certificates();
     let write = |name: &str, pem: String| fs::write(format!("{certs}/{name}.pem"), pem).expect("writing");
     let [(key, ann), (other_key, admin)] = ["ann", "admin"].map(|name| {

@@ -99,7 +99,7 @@ impl Broker {
         Self::ready(Self::spawn(command, "0", &["--ephemeral"]))
     }
 
-    /// Starts a broker on the persistent directory `data`. Its port stays reserved for `Broker::again`.
+    /// Starts a broker on the persistent directory `data`. Its port stays reserved for `Broker::restart`.
     pub(crate) fn on(data: &Path, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
         let port = ports::reserve(1).start.to_string();
@@ -109,8 +109,10 @@ impl Broker {
     /// Starts a broker on `data` as the user `nobody`, so that file permissions apply.
     pub(crate) fn on_as_nobody(data: &Path) -> Self {
         // Run a copy of the binary, because `nobody` may not have access to the build directory.
-        let folder =
-            tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("a folder");
+        let folder = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o755))
+            .tempdir()
+            .expect("a directory");
         let copy = folder.path().join("alluvium");
         // Copy with `cp`. If this process opened the file, another test's child could inherit it, and `exec` would fail
         // with ETXTBSY.
@@ -123,19 +125,19 @@ impl Broker {
     }
 
     /// Restarts a broker on `data` at its previous address, `bootstrap`.
-    pub(crate) fn again(data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
-        Self::again_as(&program(), data, bootstrap, arguments)
+    pub(crate) fn restart(data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
+        Self::restart_as(&program(), data, bootstrap, arguments)
     }
 
-    /// Like `Broker::again`, with a different binary.
-    pub(crate) fn again_as(program: &Path, data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
+    /// Like `Broker::restart`, with a different binary.
+    pub(crate) fn restart_as(program: &Path, data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
         let port = bootstrap.rsplit(':').next().expect("a port");
         let arguments = [&["--data-dir", data], arguments].concat();
         Self::ready(Self::spawn(Command::new(program), port, &arguments))
     }
 
-    /// Starts a broker like `Broker::again` and kills it after the given delay, whether or not it is ready.
+    /// Starts a broker like `Broker::restart` and kills it after the given delay, whether or not it is ready.
     pub(crate) fn killed_while_starting(data: &Path, bootstrap: &str, arguments: &[&str], after: Duration) {
         let port = bootstrap.rsplit(':').next().expect("a port");
         let mut child = Command::new(program())
@@ -290,21 +292,21 @@ impl Broker {
     }
 
     pub(crate) fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("looking at the broker").is_none()
+        self.child.try_wait().expect("polling the broker process").is_none()
     }
 
     /// Peak resident memory in bytes. The result never decreases, although the kernel's VmHWM can drop by a few pages.
     pub(crate) fn peak_resident_bytes(&self) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("its status");
-        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("a line about memory");
+        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("the VmHWM line");
         let kib: u64 = line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number");
         self.peak.fetch_max(kib * 1024, Ordering::Relaxed).max(kib * 1024)
     }
 
     /// The CPU time that the broker has used so far.
     pub(crate) fn cpu_time(&self) -> Duration {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("its times");
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("the CPU times");
         // utime and stime are fields 14 and 15, in 10 ms ticks. Count from the end of field 2, the parenthesized name.
         let fields = stat.rsplit(')').next().expect("fields").split_whitespace().skip(11).take(2);
         fields.map(|ticks| Duration::from_millis(10 * ticks.parse::<u64>().expect("a number"))).sum()
@@ -322,7 +324,7 @@ impl Drop for Broker {
 
 /// Sends a GET request to the admin port and returns the response, including headers.
 pub(crate) fn http_get(admin: &str, path: &str) -> String {
-    try_http_get(admin, path).expect("an answer of the admin port")
+    try_http_get(admin, path).expect("a response from the admin port")
 }
 
 /// Like `http_get`, but returns an error if the broker has exited.

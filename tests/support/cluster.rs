@@ -52,19 +52,19 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 impl Cluster {
     /// Starts three nodes. `more` is called for each node's extra arguments.
     pub(crate) fn start(more: &mut dyn FnMut() -> Vec<String>) -> Self {
-        Self::on(tempfile::tempdir().expect("a folder"), "".as_ref(), more)
+        Self::on(tempfile::tempdir().expect("a directory"), "".as_ref(), more)
     }
 
     /// Starts three nodes with the given binary.
     pub(crate) fn start_as(program: PathBuf) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let data = folder.path().to_owned();
         Self::with(program, folder, data, (free_addresses(3), Vec::new()), &mut Vec::new)
     }
 
     /// Starts a single node behind a `Gate` proxy. Use `Cluster::add` to add more.
     pub(crate) fn alone(more: &mut dyn FnMut() -> Vec<String>) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let data = folder.path().to_owned();
         let mut cluster = Self {
             folder,
@@ -115,7 +115,7 @@ impl Cluster {
 
     /// Starts three nodes, each with a `Gate` proxy in front of its peer port.
     pub(crate) fn behind_gates(more: &mut dyn FnMut() -> Vec<String>) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let data = folder.path().to_owned();
         let (seeds, behind) = (free_addresses(3), free_addresses(3));
         let gates = seeds.iter().zip(&behind).map(|(seed, node)| Gate::open(seed, node)).collect();
@@ -159,7 +159,7 @@ impl Cluster {
         });
         if started.iter().any(Result::is_err) {
             let others = self.nodes.iter().flatten().map(|node| node.log());
-            panic!("a node did not start; the others say:\n{}", others.collect::<Vec<_>>().join("\n"));
+            panic!("a node did not start; logs of the others:\n{}", others.collect::<Vec<_>>().join("\n"));
         }
         for (at, broker) in started.into_iter().flatten() {
             self.nodes[at] = Some(broker);
@@ -187,7 +187,7 @@ impl Cluster {
                 broker.terminate();
                 assert!(
                     broker.wait().success(),
-                    "node {} did not stop in good order:\n{}",
+                    "node {} did not shut down cleanly:\n{}",
                     at + 1,
                     broker.log()
                 );
@@ -203,7 +203,7 @@ impl Cluster {
     /// Sets a cluster-wide broker config through the first node.
     pub(crate) fn set_for_all(&self, name: &str, value: &str) {
         let mut first = peer::Connection::open(&self.bootstrap[0]).expect("a connection");
-        assert_eq!(peer::set_for_all_brokers(&mut first, name, value).expect("an answer"), 0, "{name}");
+        assert_eq!(peer::set_for_all_brokers(&mut first, name, value).expect("a response"), 0, "{name}");
     }
 
     /// The comma-separated client addresses of all nodes.
@@ -214,5 +214,5 @@ impl Cluster {
 
 fn start(program: &Path, folder: &Path, at: usize, bootstrap: &str, arguments: &[String]) -> Broker {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    Broker::again_as(program, &folder.join((at + 1).to_string()), bootstrap, &arguments)
+    Broker::restart_as(program, &folder.join((at + 1).to_string()), bootstrap, &arguments)
 }

@@ -31,7 +31,7 @@ struct State {
     /// The PIDs whose connections are blocked.
     blocked: Mutex<Vec<u32>>,
     /// A temporary destination for new connections, and its expiry time.
-    detour: Mutex<Option<(SocketAddr, Instant)>>,
+    redirect: Mutex<Option<(SocketAddr, Instant)>>,
 }
 
 /// A fault-injecting TCP proxy for one node.
@@ -46,7 +46,7 @@ impl Gate {
     /// Listens on `address` and forwards connections to `node`.
     pub(crate) fn open(address: &str, node: &str) -> Self {
         let listener = TcpListener::bind(address).expect("the gate's port");
-        listener.set_nonblocking(true).expect("a listener that does not wait");
+        listener.set_nonblocking(true).expect("a non-blocking listener");
         let node: SocketAddr = node.parse().expect("an address");
         let port = listener.local_addr().expect("an address").port();
         let state = Arc::new(State::default());
@@ -58,10 +58,13 @@ impl Gate {
                         thread::sleep(POLL_INTERVAL);
                         continue;
                     };
-                    let detour =
-                        state.detour.lock().expect("the detour").filter(|(_, until)| Instant::now() < *until);
+                    let redirect = state
+                        .redirect
+                        .lock()
+                        .expect("the redirect")
+                        .filter(|(_, until)| Instant::now() < *until);
                     // If the node is down, drop the connection, as a closed port would.
-                    let Ok(far) = TcpStream::connect(detour.map_or(node, |(other, _)| other)) else {
+                    let Ok(far) = TcpStream::connect(redirect.map_or(node, |(other, _)| other)) else {
                         continue;
                     };
                     let clone = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
@@ -86,16 +89,16 @@ impl Gate {
 
     /// Blocks the connections opened by one process, including traffic that it relays for other nodes.
     pub(crate) fn block(&self, pid: u32) {
-        self.state.blocked.lock().expect("the callers").push(pid);
+        self.state.blocked.lock().expect("the blocked processes").push(pid);
     }
 
     pub(crate) fn unblock(&self) {
-        self.state.blocked.lock().expect("the callers").clear();
+        self.state.blocked.lock().expect("the blocked processes").clear();
     }
 
     /// Temporarily redirects new connections to the node behind `other`, like a stale DNS entry.
     pub(crate) fn misdirect(&self, other: &Self, time: Duration) {
-        *self.state.detour.lock().expect("the detour") = Some((other.node, Instant::now() + time));
+        *self.state.redirect.lock().expect("the redirect") = Some((other.node, Instant::now() + time));
     }
 
     /// Limits each connection to `rate` bytes/s in each direction. 0 means unlimited.
@@ -123,7 +126,7 @@ struct Caller {
 
 impl Caller {
     fn is_blocked(&self, state: &State) -> bool {
-        let blocked = state.blocked.lock().expect("the callers").clone();
+        let blocked = state.blocked.lock().expect("the blocked processes").clone();
         let mut owners = self.owners.lock().expect("the owners");
         blocked.into_iter().any(|pid| *owners.entry(pid).or_insert_with(|| self.may_be(pid)))
     }

@@ -33,14 +33,14 @@ pub(crate) fn send_within(
 }
 
 /// Like `send`, with a JSON body. `Value::Null` sends an empty body.
-pub(crate) fn ask(base: &str, line: &str, body: Value) -> (u16, Value) {
+pub(crate) fn send_json(base: &str, line: &str, body: Value) -> (u16, Value) {
     send(base, line, &[], if body.is_null() { String::new() } else { body.to_string() }.as_bytes())
 }
 
 /// Sends a request, asserts a 2xx status, and returns the response body.
 #[track_caller]
 pub(crate) fn ok(base: &str, line: &str, body: Value) -> Value {
-    let (status, response) = ask(base, line, body);
+    let (status, response) = send_json(base, line, body);
     assert!((200..300).contains(&status), "{line}: {status} {response}");
     response
 }

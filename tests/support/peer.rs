@@ -93,7 +93,7 @@ impl Connection {
         let leader = response.brokers.iter().find(|broker| Some(broker.node_id) == leader);
         leader
             .map(|it| format!("{}:{}", it.host, it.port))
-            .ok_or_else(|| io::Error::other("it names no leader"))
+            .ok_or_else(|| io::Error::other("the metadata has no leader"))
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn create_topic(connection: &mut Connection, topic: &str, partitions:
 /// The address of a partition's leader, from the first of `brokers` that reports one.
 pub(crate) fn leader(brokers: &str, topic: &str, partition: i32) -> io::Result<String> {
     let named = |broker| Connection::open(broker).and_then(|mut it| it.leader(topic, partition)).ok();
-    brokers.split(',').find_map(named).ok_or_else(|| io::Error::other("no broker names a leader"))
+    brokers.split(',').find_map(named).ok_or_else(|| io::Error::other("no broker reports a leader"))
 }
 
 /// The current time as a record's timestamp.

@@ -20,10 +20,10 @@ pub(crate) fn version(client: &str) -> String {
     table[client].as_str().expect("a version").to_owned()
 }
 
-/// Fetched clients live here.
+/// The directory for downloaded clients.
 fn home() -> PathBuf {
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("clients");
-    std::fs::create_dir_all(&home).expect("the clients' folder");
+    std::fs::create_dir_all(&home).expect("the clients' directory");
     home
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn flights() -> PathBuf {
     })
 }
 
-/// The folder of Kafka's jars.
+/// The directory of Kafka's jars.
 pub(crate) fn kafka_jars() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
     fetched(&CELL, "Kafka's Java client and tools", || {
@@ -176,13 +176,13 @@ pub(crate) fn kafka() -> Kafka {
 /// next port.
 pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
     let jars = kafka_jars();
-    let data = tempfile::tempdir().expect("a folder for Kafka");
+    let data = tempfile::tempdir().expect("a directory for Kafka");
     let port = super::ports::reserve(2).start;
     let start = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers/kafka-start");
     let mut command = Command::new(start);
     command.args(["--port", &port.to_string(), "--data"]).arg(data.path());
     command.args(settings(port).iter().flat_map(|setting| ["--set", setting]));
-    command.env("PEERS_HOME", jars.ancestors().nth(2).expect("the clients' folder"));
+    command.env("PEERS_HOME", jars.ancestors().nth(2).expect("the clients' directory"));
     command.env("KAFKA_VERSION", version("kafka"));
     // Create the guard first, so that Kafka is stopped even if startup fails.
     let kafka = Kafka { bootstrap: format!("127.0.0.1:{port}"), data: Some(data) };
@@ -190,7 +190,7 @@ pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
     kafka
 }
 
-/// A folder with `node_modules/kafkajs`.
+/// A directory with `node_modules/kafkajs`.
 pub(crate) fn kafkajs() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
     node_with(&CELL, "kafkajs")

@@ -35,7 +35,7 @@ impl Wire {
 
     fn over(stream: TcpStream, client_id: &str) -> Self {
         stream.set_nodelay(true).expect("nodelay");
-        stream.set_read_timeout(Some(LIMIT)).expect("a read time-out");
+        stream.set_read_timeout(Some(LIMIT)).expect("a read timeout");
         Self { stream, correlation: 0, client_id: Str::from(client_id) }
     }
 
@@ -49,8 +49,8 @@ impl Wire {
 
     /// Reads the next response, to a request of type `R` with this correlation id.
     pub(crate) fn receive<R: Request>(&mut self, version: i16, correlation: i32) -> R::Response {
-        let frame = self.frame().expect("an answer, not a closed connection");
-        let (echoed, response) = decode_response::<R>(frame, version).expect("a well-formed answer");
+        let frame = self.frame().expect("a response, not a closed connection");
+        let (echoed, response) = decode_response::<R>(frame, version).expect("a well-formed response");
         assert_eq!(echoed, correlation, "correlation id");
         response
     }
@@ -65,14 +65,14 @@ impl Wire {
     pub(crate) fn try_call<R: Request>(&mut self, request: &R, version: i16) -> Option<R::Response> {
         self.correlation += 1;
         self.stream.write_all(&encode_request(request, version, self.correlation, &self.client_id)).ok()?;
-        Some(decode_response::<R>(self.frame()?, version).expect("a well-formed answer").1)
+        Some(decode_response::<R>(self.frame()?, version).expect("a well-formed response").1)
     }
 
     /// Whether a response or EOF can be read without blocking.
     pub(crate) fn is_readable(&self) -> bool {
-        self.stream.set_nonblocking(true).expect("not to wait");
+        self.stream.set_nonblocking(true).expect("non-blocking mode");
         let peeked = self.stream.peek(&mut [0]);
-        self.stream.set_nonblocking(false).expect("to wait again");
+        self.stream.set_nonblocking(false).expect("blocking mode");
         peeked.is_ok()
     }
 
@@ -102,7 +102,7 @@ impl Wire {
             Err(error) => {
                 let silent =
                     matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut);
-                assert!(!silent, "neither an answer nor a closed connection within {LIMIT:?}");
+                assert!(!silent, "neither a response nor a closed connection within {LIMIT:?}");
                 None
             }
         }
@@ -111,7 +111,7 @@ impl Wire {
     /// Asserts that the broker closes the connection without another response.
     pub(crate) fn assert_closed(&mut self) {
         if let Some(frame) = self.frame() {
-            panic!("an answer of {} bytes where the connection should be closed", frame.len());
+            panic!("a response of {} bytes where the connection should be closed", frame.len());
         }
     }
 

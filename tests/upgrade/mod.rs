@@ -69,8 +69,8 @@ fn digests(
         assert_eq!(data.log_start_offset, start, "{topic}-{partition}");
         let mut bytes = data.records.clone().unwrap_or_default();
         let before = next;
-        let told = data.aborted_transactions.iter().flatten();
-        let aborted: Vec<_> = told.map(|it| (it.producer_id.0, it.first_offset)).collect();
+        let reported = data.aborted_transactions.iter().flatten();
+        let aborted: Vec<_> = reported.map(|it| (it.producer_id.0, it.first_offset)).collect();
         // Avoid kafka-protocol's decoder, because it drops duplicate header keys.
         while let Some(batch) = RecordBatch::take_first(&mut bytes).expect("whole batches") {
             let header = batch.header();
@@ -163,8 +163,8 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
         let request = OffsetFetchRequest::default().with_group_id(GroupId(text(group))).with_topics(None);
         let begun = Instant::now();
         let response = loop {
-            let requested = FindCoordinatorRequest::default().with_key(text(group));
-            let coordinator = connection.call(&requested, 3).expect("an answer");
+            let lookup = FindCoordinatorRequest::default().with_key(text(group));
+            let coordinator = connection.call(&lookup, 3).expect("a response");
             if coordinator.error_code == 0 {
                 let address = format!("{}:{}", coordinator.host.as_str(), coordinator.port);
                 let mut connection = Connection::open(&address).expect("connecting");
@@ -199,18 +199,18 @@ fn resend(broker: &Broker, producer: &Value) {
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
     let batch: Bytes = (0..hex.len()).step_by(2).map(byte).collect::<Vec<u8>>().into();
     let topic = producer["topic"].as_str().expect("a topic");
-    let partition = i32::try_from(producer["partition"].as_i64().expect("a partition")).expect("a small one");
+    let partition = i32::try_from(producer["partition"].as_i64().expect("a partition")).expect("an i32");
     let mut connection = Connection::open(&broker.bootstrap).expect("connecting");
-    let response = peer::produce(&mut connection, topic, partition, batch).expect("an answer");
+    let response = peer::produce(&mut connection, topic, partition, batch).expect("a response");
     assert_eq!(response, (0, producer["offset"].as_i64().expect("an offset")));
 }
 
 /// Unpacks a fixture into a temporary directory. Also returns its expected contents.
 fn unpack(format: &str, name: &str) -> (tempfile::TempDir, Value) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/upgrade").join(format);
-    let expected = std::fs::read_to_string(folder.join(format!("{name}.json"))).expect("what is expected");
+    let expected = std::fs::read_to_string(folder.join(format!("{name}.json"))).expect("the expected data");
     let expected: Value = serde_json::from_str(&expected).expect("JSON");
-    let temporary = tempfile::tempdir().expect("a folder");
+    let temporary = tempfile::tempdir().expect("a directory");
     let archive = folder.join(format!("{name}.tar.gz"));
     let unpacked =
         Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(temporary.path()).status().expect("tar");
@@ -244,7 +244,7 @@ fn assert_opens_intact(format: &str, name: &str) {
 
 /// The fixture has a finalized feature level, which must be preserved.
 #[test]
-fn format_4_of_a_stopped_node_opens_whole() {
+fn format_4_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-4", "stopped");
     let (temporary, _) = unpack("format-4", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=wal.file.bytes=1048576"]);
@@ -252,7 +252,7 @@ fn format_4_of_a_stopped_node_opens_whole() {
     let request = ApiVersionsRequest::default()
         .with_client_software_name(text("test"))
         .with_client_software_version(text("1"));
-    let levels = connection.call(&request, 4).expect("an answer").finalized_features;
+    let levels = connection.call(&request, 4).expect("a response").finalized_features;
     assert_eq!((&*levels[0].name, levels[0].max_version_level), ("alluvium.version", 1));
 }
 
@@ -260,19 +260,19 @@ fn format_4_of_a_stopped_node_opens_whole() {
 ///
 /// Proves: T11.
 #[test]
-fn format_5_of_a_stopped_node_opens_whole() {
+fn format_5_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-5", "stopped");
 }
 
 /// The fixture has a compacted topic with a tombstone and a transaction.
 #[test]
-fn format_6_of_a_stopped_node_opens_whole() {
+fn format_6_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-6", "stopped");
 }
 
 /// The fixture has a user, two ACLs and a quota, plus deleted entries of each kind.
 #[test]
-fn format_7_of_a_stopped_node_opens_whole() {
+fn format_7_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-7", "stopped");
     let (temporary, _) = unpack("format-7", "stopped");
     let arguments =
@@ -305,22 +305,22 @@ fn format_7_of_a_stopped_node_opens_whole() {
 /// The fixture has a static KIP-848 member, and a queue with delayed, accepted, dead-lettered, released and new
 /// records.
 #[test]
-fn format_8_of_a_stopped_node_opens_whole() {
+fn format_8_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-8", "stopped");
     let (temporary, _) = unpack("format-8", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
-    let ask = |line| crate::support::http::ok(&broker.http, line, Value::Null);
-    let received = ask("POST /v1/queues/workers/receive?topic=jobs&limit=9&wait=20");
+    let query = |line| crate::support::http::ok(&broker.http, line, Value::Null);
+    let received = query("POST /v1/queues/workers/receive?topic=jobs&limit=9&wait=20");
     let each = |field| crate::support::http::each(&received["records"], field).to_string();
     assert_eq!([each("value"), each("delivery_count")], [r#"["release","new"]"#, "[2,1]"]);
-    assert_eq!(ask("POST /v1/queues/workers/redrive")["sent"], 1);
-    assert_eq!(ask("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
+    assert_eq!(query("POST /v1/queues/workers/redrive")["sent"], 1);
+    assert_eq!(query("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
 }
 
 /// The fixture has a queue over two partitions, with one dead letter, one record that was in flight, and two that are
 /// ready.
 #[test]
-fn format_10_of_a_stopped_node_opens_whole() {
+fn format_10_of_a_stopped_node_opens_intact() {
     use crate::support::http::{each, ok};
     assert_opens_intact("format-10", "stopped");
     let (temporary, _) = unpack("format-10", "stopped");
@@ -356,37 +356,37 @@ fn text(value: &str) -> StrBytes {
 /// The fixture has topic configs, all codecs, headers, null keys and values, a recreated topic, records deleted by
 /// retention, an idempotent producer and three groups.
 #[test]
-fn format_1_of_a_stopped_node_opens_whole() {
+fn format_1_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-1", "stopped");
 }
 
 /// The fixture is from a node that was killed under load, before its next checkpoint.
 #[test]
-fn format_1_of_a_killed_node_opens_whole() {
+fn format_1_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-1", "killed");
 }
 
 /// The fixture has added partitions, dynamic topic and broker configs, deleted records, and a group whose offsets for
 /// one topic were deleted.
 #[test]
-fn format_2_of_a_stopped_node_opens_whole() {
+fn format_2_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-2", "stopped");
 }
 
 /// Like the stopped format 2 fixture, but from a killed node.
 #[test]
-fn format_2_of_a_killed_node_opens_whole() {
+fn format_2_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-2", "killed");
 }
 
 #[test]
-fn format_3_of_a_cluster_opens_whole() {
+fn format_3_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-3");
 }
 
 /// The fixture has explicit assignments and has been through both `recover` and `cluster recover`.
 #[test]
-fn format_9_of_a_cluster_opens_whole() {
+fn format_9_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-9");
 }
 
@@ -400,7 +400,7 @@ fn assert_cluster_opens_intact(format: &str) {
         let waited = Command::new(env!("CARGO_BIN_EXE_alluvium"))
             .args(["cluster", "health", "--wait", "--brokers", &cluster.brokers()])
             .output()
-            .expect("the program");
+            .expect("the binary");
         assert!(waited.status.success(), "{waited:?}");
         compare(&cluster.bootstrap[0], &expected);
         (0..3).for_each(|at| cluster.end(at, StopMode::Killed));

@@ -32,15 +32,15 @@ impl Prober {
             }],
             ..DescribeConfigsRequest::default()
         };
-        let mut ask = || {
+        let mut query = || {
             let configs = self.wire.call(&request, 4).results.remove(0).configs;
             configs.into_iter().map(|config| (config.value, config.config_source)).collect::<Vec<_>>()
         };
-        let mut last = ask();
+        let mut last = query();
         let mut same = 0;
         while same < 5 {
             std::thread::sleep(std::time::Duration::from_millis(30));
-            let next = ask();
+            let next = query();
             same = if next == last { same + 1 } else { 0 };
             last = next;
         }

@@ -86,12 +86,12 @@ impl Prober {
             (step, producer)
         });
         self.steps_in_states(topic);
-        self.wrong_transactional_requests(topic);
+        self.invalid_transactional_requests(topic);
         self.transactional_offsets();
         self.committed_reads();
         self.listed_transactions(topic);
         for (step, mut producer) in slow {
-            eventually("a time-out", || {
+            eventually("a timeout", || {
                 &*producer.describe(&mut self.wire).transaction_state == "CompleteAbort"
             });
             let response = (self.step(&mut producer, step, topic), self.state(&producer));
@@ -206,7 +206,7 @@ impl Prober {
         }
     }
 
-    fn wrong_transactional_requests(&mut self, topic: Topic<'_>) {
+    fn invalid_transactional_requests(&mut self, topic: Topic<'_>) {
         let replaced = self.producer_after(&[Produce(12)], topic);
         Transactional::begin(&mut self.wire, &replaced.id);
         for step in STEPS.concat() {
@@ -410,8 +410,8 @@ impl Prober {
                 ..ListTransactionsRequest::default()
             };
             let response = self.wire.call(&request, 2);
-            let said = (response.error_code, response.transaction_states.len());
-            self.responses.note(format!("ListTransactions by {what}"), said);
+            let summary = (response.error_code, response.transaction_states.len());
+            self.responses.note(format!("ListTransactions by {what}"), summary);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Dead letters, delays and priorities.
+//! Extensions to share groups: dead-letter topics, delays and priorities.
 
 use std::{
     process::Command,
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{run, run_ok, start};
 use crate::support::{
     broker::{Broker, http_get, program},
-    http::{ask, each, ok},
+    http::{each, ok, send_json},
     toolchain::run_checked,
     wait::wait_for,
 };
@@ -57,9 +57,9 @@ fn dead_letters_are_stored_and_redriven() {
         "group config a errors.deadletterqueue.topic.name=dead share.delivery.count.limit=2 share.auto.offset.reset=earliest",
         "",
     );
-    let taken = ["--reject -n 1", "--release -n 1", "--release -n 1", "--ack -e"]
+    let consumed = ["--reject -n 1", "--release -n 1", "--release -n 1", "--ack -e"]
         .map(|how| run_ok(at, &format!("consume jobs --share-group a -f %v {how}"), ""));
-    assert_eq!(taken, ["rejected", "released", "released", "fine"]);
+    assert_eq!(consumed, ["rejected", "released", "released", "fine"]);
     let origin = "topic=jobs,partition=0,offset";
     assert_eq!(
         run_ok(at, "consume dead -n 2 -f %k:%v:%h{%k=%v,}\\n", "")
@@ -152,12 +152,12 @@ fn a_longer_delay_applies_immediately_and_deleted_records_are_counted() {
 }
 
 #[test]
-fn a_late_receipt_makes_no_queue() {
+fn a_late_receipt_creates_no_queue() {
     let broker = start(&[]);
     send(&broker, json!([{"value": "job"}]));
     let receipts = json!({"receipts": each(&receive(&broker, "a", 9), "receipt")});
     ok(&broker.http, "DELETE /v1/groups/a", Value::Null);
-    assert_eq!(ask(&broker.http, "POST /v1/queues/a/ack", receipts).0, 409);
+    assert_eq!(send_json(&broker.http, "POST /v1/queues/a/ack", receipts).0, 409);
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["job"]));
 }
 
@@ -216,7 +216,7 @@ fn settings_delay_and_headers_go_first() {
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["high"]));
     let receipts = json!({"receipts": each(&receive(&broker, "a", 9), "receipt")});
     let settled = ["renew", "release", "ack", "eat"]
-        .map(|verb| ask(&broker.http, &format!("POST /v1/queues/a/{verb}"), receipts.clone()).0);
+        .map(|verb| send_json(&broker.http, &format!("POST /v1/queues/a/{verb}"), receipts.clone()).0);
     assert_eq!(settled, [200, 200, 409, 400]);
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["low"]));
     assert_eq!(

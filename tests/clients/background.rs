@@ -29,7 +29,7 @@ impl BackgroundProgram {
     pub(crate) fn spawn(name: &'static str, mut command: Command) -> Self {
         let log = tempfile::tempfile().expect("a file for its log");
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.stderr(log.try_clone().expect("its log")).spawn().expect("the program");
+        let mut child = command.stderr(log.try_clone().expect("the log")).spawn().expect("the binary");
         let printed = BufReader::new(child.stdout.take().expect("its output"));
         Self { name, child, printed, log }
     }
@@ -39,7 +39,7 @@ impl BackgroundProgram {
         drop(self.child.stdin.take());
         let mut rest = String::new();
         self.printed.read_to_string(&mut rest).expect("text");
-        assert!(self.child.wait().expect("its end").success(), "{}: {rest}", self.name);
+        assert!(self.child.wait().expect("the exit status").success(), "{}: {rest}", self.name);
         let count = rest.trim().strip_prefix("ok ").and_then(|count| count.parse().ok());
         count.unwrap_or_else(|| panic!("{}: {rest}", self.name))
     }

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{
     Endpoints, PASSWORD, fails,
-    requests::{handshake, metadata, sasl_authenticate_with, sign_in},
+    requests::{authenticate, handshake, metadata, sasl_authenticate_with},
     run_ok, start,
     tls::certificates,
 };
@@ -29,7 +29,7 @@ fn is_served(wire: &mut Wire) -> bool {
 
 /// Checks which requests are accepted before, during and after authentication.
 pub(crate) fn check_order(endpoints: &Endpoints) {
-    let open = || Wire::open(&endpoints.guarded);
+    let open = || Wire::open(&endpoints.secured);
     let message = format!("\0u0\0{PASSWORD}");
     for version in 0..=2 {
         let mut wire = open();
@@ -57,7 +57,7 @@ pub(crate) fn check_order(endpoints: &Endpoints) {
     let mut bare = open();
     assert_eq!(handshake(&mut bare, "PLAIN", 0), 0);
     bare.raw_frame(message.as_bytes());
-    assert!(bare.frame().expect("an answer").is_empty() && is_served(&mut bare));
+    assert!(bare.frame().expect("a response").is_empty() && is_served(&mut bare));
 
     assert!(!is_served(&mut open()));
     let mut wire = open();
@@ -79,19 +79,19 @@ pub(crate) fn check_order(endpoints: &Endpoints) {
 #[test]
 fn nothing_is_served_before_authentication() {
     let (broker, endpoints) = start(&[]);
-    let mut silent = Wire::open(&endpoints.guarded);
+    let mut silent = Wire::open(&endpoints.secured);
     check_order(&endpoints);
     for api in APIS.iter().filter(|api| !["ApiVersions", "SaslHandshake"].contains(&api.name)) {
-        let mut wire = Wire::open(&endpoints.guarded);
+        let mut wire = Wire::open(&endpoints.secured);
         wire.raw_frame(&[&api.key.to_be_bytes()[..], &api.served_from.to_be_bytes(), &[0; 64]].concat());
         wire.assert_closed();
     }
     silent.assert_closed();
-    let mut large = Wire::open(&endpoints.guarded);
+    let mut large = Wire::open(&endpoints.secured);
     large.raw(&524_289_u32.to_be_bytes());
     large.assert_closed();
     let metrics = || crate::support::broker::http_get(&broker.admin, "/metrics");
-    eventually("the frame is refused for its length", || metrics().contains("{reason=\"frame_length\"} 1"));
+    eventually("the frame is rejected for its length", || metrics().contains("{reason=\"frame_length\"} 1"));
 }
 
 /// A wrong password and an unknown user get the same delayed response. A password change applies immediately but keeps
@@ -106,18 +106,18 @@ fn password_changes_and_user_deletion() {
     assert!(super::run(&endpoints.open, "user create ann --replace", "\u{feff}new\r\n").success);
     let [wrong, unknown] = ["ann", "nobody"].map(|user| {
         let begun = Instant::now();
-        let response = sign_in(&mut Wire::open(&endpoints.guarded), user, PASSWORD);
+        let response = authenticate(&mut Wire::open(&endpoints.secured), user, PASSWORD);
         assert!(begun.elapsed() >= Duration::from_millis(100));
         response
     });
     assert_eq!((wrong.error_code, wrong), (58, unknown));
     broker.wait_for_log("wrong password of 'ann'");
-    assert_eq!(sign_in(&mut Wire::open(&endpoints.guarded), "ann", "new").error_code, 0);
+    assert_eq!(authenticate(&mut Wire::open(&endpoints.secured), "ann", "new").error_code, 0);
     assert!(is_served(&mut ann));
     run_ok(&endpoints.open, "user delete ann --yes");
     run_ok(&endpoints.open, "user create ann");
-    assert!(!is_served(&mut ann), "this is another ann");
-    assert_eq!(sign_in(&mut Wire::open(&endpoints.guarded), "ann", "new").error_code, 58);
+    assert!(!is_served(&mut ann), "the recreated user is a different user");
+    assert_eq!(authenticate(&mut Wire::open(&endpoints.secured), "ann", "new").error_code, 58);
 }
 
 /// Proves: Q5.
@@ -129,9 +129,9 @@ fn a_session_is_renewed_or_ends() {
         ["u1"; 4].map(|user| endpoints.connect_as(user));
     thread::sleep(Duration::from_millis(4100));
     assert!(!is_served(&mut expired));
-    assert_eq!(sign_in(&mut renewed, "u1", PASSWORD).session_lifetime_ms, 4000);
+    assert_eq!(authenticate(&mut renewed, "u1", PASSWORD).session_lifetime_ms, 4000);
     assert!(is_served(&mut renewed));
-    assert_eq!(sign_in(&mut other_user, "u0", PASSWORD).error_code, 58);
+    assert_eq!(authenticate(&mut other_user, "u0", PASSWORD).error_code, 58);
     handshake(&mut other_mechanism, "SCRAM-SHA-256", 1);
     other_mechanism.assert_closed();
 }
@@ -143,7 +143,7 @@ fn a_session_ends_with_its_token() {
     let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
     let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url]);
     let token = issuer.token(&json!({"sub": "u0", "exp": crate::support::peer::now_ms() / 1000 + 2}));
-    let mut wire = Wire::open(&endpoints.guarded);
+    let mut wire = Wire::open(&endpoints.secured);
     handshake(&mut wire, "OAUTHBEARER", 1);
     let authenticated = sasl_authenticate_with(&mut wire, &format!("n,,\x01auth=Bearer {token}\x01\x01"), 2);
     assert!(
@@ -180,25 +180,25 @@ fn tokens_are_checked() {
         claims.as_object_mut().expect("claims").retain(|_, value| !value.is_null());
         format!("user list -X token={}", issuer.token(&claims))
     };
-    run_ok(&endpoints.guarded, &line(&first, "sub", json!("u0")));
-    fails(&endpoints.guarded, &line(&first, "sub", json!("u1")), 5, "CLUSTER_AUTHORIZATION_FAILED");
+    run_ok(&endpoints.secured, &line(&first, "sub", json!("u0")));
+    fails(&endpoints.secured, &line(&first, "sub", json!("u1")), 5, "CLUSTER_AUTHORIZATION_FAILED");
     let wrong =
         [("exp", json!(1000)), ("nbf", json!(1_u64 << 33)), ("aud", json!("other")), ("iss", json!("them"))];
     for (claim, value) in
         wrong.into_iter().chain(["exp", "aud", "iss", "sub"].map(|claim| (claim, json!(null))))
     {
-        fails(&endpoints.guarded, &line(&first, claim, value), 5, "cannot authenticate");
+        fails(&endpoints.secured, &line(&first, claim, value), 5, "cannot authenticate");
     }
-    fails(&endpoints.guarded, &line(&Issuer::new("first"), "sub", json!("u0")), 5, "cannot authenticate");
+    fails(&endpoints.secured, &line(&Issuer::new("first"), "sub", json!("u0")), 5, "cannot authenticate");
     // An unsigned token: {"alg":"none"}.{"sub":"u0"}.
     fails(
-        &endpoints.guarded,
+        &endpoints.secured,
         "user list -X token=eyJhbGciOiJub25lIn0.eyJzdWIiOiJ1MCJ9.",
         5,
         "cannot authenticate",
     );
     eventually("the new key is known", || {
-        super::run(&endpoints.guarded, &line(&second, "sub", json!("u0")), "").success
+        super::run(&endpoints.secured, &line(&second, "sub", json!("u0")), "").success
     });
     server.join().expect("the issuer");
     assert!(!broker.log().contains("eyJ"), "a token is in the log");
@@ -238,7 +238,7 @@ fn jwks_is_fetched_over_https() {
             ["--listen", "SASL_PLAINTEXT://127.0.0.1:0", "--set=sasl.enabled.mechanisms=OAUTHBEARER", &url];
         let broker =
             Broker::ephemeral_after_shell(&format!("export SSL_CERT_FILE={trusted}/ca.pem"), &arguments);
-        let (stream, _) = server.accept().expect("the broker asks");
+        let (stream, _) = server.accept().expect("the broker connects");
         drop(server);
         let connection = ServerConnection::new(Arc::clone(&tls)).expect("a connection");
         let sent = send_keys(StreamOwned::new(connection, stream), &issuer.keys());
