@@ -40,7 +40,7 @@ fn kafka_request(frame: &[u8]) {
 fn json_records(input: &[u8]) {
     let (mut text, mut reader) =
         (TextInput::new(String::new(), Box::new(Cursor::new(input.to_vec()))), JsonReader::default());
-    while reader.next(&mut text).map_or_else(|wrong| !wrong.last, |record| record.is_some()) {}
+    while reader.next(&mut text).map_or_else(|error| !error.last, |record| record.is_some()) {}
     has_text(input, "ü");
     if let (Ok(json), Ok(value)) =
         (serde_json::from_slice::<&RawValue>(input), serde_json::from_slice::<serde_json::Value>(input))

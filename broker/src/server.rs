@@ -3,7 +3,7 @@
 //! ```text
 //! thread "main"      runtime for client sockets, Raft tasks and request handlers
 //! thread "admin"     runtime for metrics, signals, clock correction and housekeeping
-//! thread "http"      runtime for the HTTP gateway, if enabled
+//! thread "http"      runtime for the HTTP API, if enabled
 //! thread "sign-in"   runtime for TLS and SASL handshakes, if a listener uses them
 //! other threads      the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
@@ -35,7 +35,7 @@ use alluvium_security::{log_limit::WarningLimiter, socket::listen, tls::Tls};
 use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
-        listener::Entrance,
+        listener::Authenticator,
     },
     broker::{Broker, Endpoint, node_options},
     clock::{CORRECTION_INTERVAL, Clock},
@@ -58,14 +58,14 @@ use tokio::{
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::guards::{Guards, warn_about_open_ports};
+use self::guards::{PortSecurity, warn_about_open_ports};
 pub(crate) use self::sockets::Sockets;
 use crate::ephemeral::Ephemeral;
 
 /// How long shutdown waits for connections to finish.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound on the configured retention check interval.
-const SHORTEST_CHECK: Duration = Duration::from_millis(50);
+const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 
@@ -227,7 +227,7 @@ async fn serve(
     config: Config,
     disk: Arc<dyn Disk>,
     given: Option<Arc<Sockets>>,
-    asked_to_stop: Arc<Stopping>,
+    stop_requested: Arc<Stopping>,
     admin_thread: &SideThread,
     auth_thread: Option<&SideThread>,
     ready: impl FnOnce(&Addresses),
@@ -236,11 +236,12 @@ async fn serve(
     let limits = Limits::raise();
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
-    let Guards { entrances, peers: sealing, admin: admin_tls } =
-        Guards::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
+    let PortSecurity { authenticators, peers: peer_encryption, admin: admin_tls } =
+        PortSecurity::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
     let sockets = bind_listeners(&config, given.as_deref())?;
     let cluster = config.peers.as_ref();
-    let cluster = cluster.map(|peers| bind_peers(&config, peers, given.as_deref(), sealing)).transpose()?;
+    let cluster =
+        cluster.map(|peers| bind_peers(&config, peers, given.as_deref(), peer_encryption)).transpose()?;
     let endpoints = endpoints(&config, &sockets)?;
     let admin = Admin::new(clock.clone());
     let admin_address = match &config.admin_listen {
@@ -253,14 +254,14 @@ async fn serve(
         )?),
         None => None,
     };
-    let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
+    let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
     // Drop the original sockets, or the ports would stay open during shutdown.
     drop(given);
     let options =
         node_options(&config, disk, &clock, &endpoints, admin.recovery_observer(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let gives_up = async {
-        asked_to_stop.wait().await;
+        stop_requested.wait().await;
         tokio::time::sleep(START_AFTER_STOP).await;
     };
     let started = tokio::select! {
@@ -303,10 +304,10 @@ async fn serve(
         accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
-    for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
+    for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
         let by_address = Arc::clone(&by_address);
-        accepting.push(tokio::spawn(accept(Arc::clone(&kafka), listener, index, entrance, by_address)));
+        accepting.push(tokio::spawn(accept(Arc::clone(&kafka), listener, index, authenticator, by_address)));
     }
     admin_thread.runtime.spawn(async move {
         loop {
@@ -335,13 +336,13 @@ async fn serve(
     );
     ready(&addresses);
 
-    let mut disowned = None;
+    let mut removal_reason = None;
     tokio::select! {
-        () = asked_to_stop.wait() => {}
+        () = stop_requested.wait() => {}
         reason = node.disowned() => {
             tracing::error!("stopping this node: {reason}");
             broker.stopping.set();
-            disowned = Some(reason);
+            removal_reason = Some(reason);
         }
         () = node.wait_until_decommissioned() => {
             match node.partition_count() {
@@ -365,7 +366,7 @@ async fn serve(
     http_thread.into_iter().for_each(SideThread::stop);
     node.shutdown().await;
     tracing::info!("stopped");
-    match disowned {
+    match removal_reason {
         Some(reason) => Err(reason.into()),
         None => Ok(()),
     }
@@ -384,7 +385,7 @@ async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     loop {
-        tokio::time::sleep(check_interval.max(SHORTEST_CHECK)).await;
+        tokio::time::sleep(check_interval.max(MIN_RETENTION_CHECK_INTERVAL)).await;
         node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
     }
 }
@@ -423,7 +424,7 @@ fn bind_peers(
     config: &Config,
     peers: &Peers,
     given: Option<&Sockets>,
-    sealing: Option<Arc<dyn PeerEncryption>>,
+    peer_encryption: Option<Arc<dyn PeerEncryption>>,
 ) -> anyhow::Result<ClusterOptions> {
     let what = || format!("could not listen for other nodes on {}", peers.listen);
     let listener = listen(given.map(|given| &given.peer), &peers.listen).with_context(what)?;
@@ -432,7 +433,7 @@ fn bind_peers(
         None => peers.advertise.clone(),
     };
     let topics_grow = config.default_replication_factor.is_none();
-    let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing);
+    let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, peer_encryption);
     Ok(options.require_all_seeds(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
 }
 
@@ -458,7 +459,7 @@ fn bind_listeners(
             let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
                 .with_context(what)?;
             socket.set_reuseaddr(true)?;
-            // Accepted connections inherit the size.
+            // Accepted connections inherit the send buffer size.
             if let Some(bytes) = config.socket_send_buffer_bytes {
                 socket.set_send_buffer_size(bytes)?;
             }
@@ -487,7 +488,7 @@ async fn accept(
     broker: Arc<KafkaBroker>,
     listener: TcpListener,
     index: usize,
-    entrance: Option<Arc<Entrance>>,
+    authenticator: Option<Arc<Authenticator>>,
     by_address: ByAddress,
 ) {
     let begun = broker.clock.instant();
@@ -496,26 +497,26 @@ async fn accept(
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                if let Some(more) = failures.pass(broker.clock.instant() - begun) {
+                if let Some(more) = failures.try_log(broker.clock.instant() - begun) {
                     tracing::warn!(%error, more, "could not accept a connection");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let Some((peer, place)) = admission.admit(peer) else { continue };
+        let Some((peer, slot)) = admission.admit(peer) else { continue };
         // Disable Nagle's algorithm, so that a small response does not wait for the previous one's TCP ACK.
         let _ = stream.set_nodelay(true);
-        let (broker, entrance) = (Arc::clone(&broker), entrance.clone());
+        let (broker, authenticator) = (Arc::clone(&broker), authenticator.clone());
         tokio::spawn(async move {
-            let _place = place;
-            connection::serve(broker, stream, peer, index, entrance).await;
+            let _slot = slot;
+            connection::serve(broker, stream, peer, index, authenticator).await;
         });
     }
 }
 
 async fn drain(broker: &Broker) {
-    let end = broker.clock.instant() + DRAIN;
+    let end = broker.clock.instant() + DRAIN_TIMEOUT;
     while broker.metrics.connections.get() > 0 && broker.clock.instant() < end {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -529,7 +530,7 @@ async fn watch_signals(stopping: &Stopping) {
         tracing::error!("could not watch for signals");
         return;
     };
-    // SIGHUP comes when the terminal or session ends. `nohup` starts us with the signal ignored, so that we outlive it.
+    // SIGHUP is sent when the terminal closes. Under `nohup` it is ignored at startup, and must stay ignored.
     let mut hangup = match sys::is_signal_ignored(SignalKind::hangup().as_raw_value()) {
         true => None,
         false => signal(SignalKind::hangup()).ok(),

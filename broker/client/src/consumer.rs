@@ -451,7 +451,7 @@ fn take(
             _ => failure,
         });
     }
-    let damaged = |reason: String| {
+    let corrupt = |reason: String| {
         Failure::local(
             Exit::Failed,
             "DAMAGED_RECORDS",
@@ -470,7 +470,7 @@ fn take(
         next_offset: position,
         offline: None,
     };
-    for (batch, is_visible) in records::batches(bytes, aborted).map_err(damaged)? {
+    for (batch, is_visible) in records::batches(bytes, aborted).map_err(corrupt)? {
         let Fetched { partition: place, records, count, next_offset, .. } = &mut fetched;
         if is_visible && options.decode {
             records::for_each(&batch, |record| {
@@ -479,7 +479,7 @@ fn take(
                     *count += 1;
                 }
             })
-            .map_err(damaged)?;
+            .map_err(corrupt)?;
         } else if is_visible && batch.next_offset() > *next_offset {
             *count += u64::try_from(batch.record_count()).unwrap_or(0);
         }

@@ -1,4 +1,4 @@
-//! CLI errors, for a whole command or a single item, and their exit statuses.
+//! Client and CLI errors, for a whole command or a single item, and their exit statuses.
 
 use std::fmt;
 

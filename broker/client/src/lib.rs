@@ -144,12 +144,12 @@ impl Client {
     /// Builds the error for an unreachable broker. If other brokers are reachable, the error points to the advertised
     /// address as the likely cause.
     fn unreachable(&self, address: &str, error: ConnectionError) -> Failure {
-        let others_response = lock(&self.connections)
+        let others_reachable = lock(&self.connections)
             .iter()
             .any(|(other, connection)| other != address && connection.is_open());
         match error {
             ConnectionError::Unreachable { reason, .. }
-                if others_response && !self.options.brokers.iter().any(|broker| broker == address) =>
+                if others_reachable && !self.options.brokers.iter().any(|broker| broker == address) =>
             {
                 Failure::local(
                     Exit::Unreachable,

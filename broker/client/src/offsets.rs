@@ -112,13 +112,13 @@ impl Client {
                 for partition in topic.partitions {
                     let key =
                         TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
-                    let reply = match partition.error_code {
+                    let result = match partition.error_code {
                         0 => Ok(partition.offset),
                         code => {
                             Err(kafka_failure(code, &key.to_string(), &format!("offsets of {key}"), None))
                         }
                     };
-                    responses.insert(key, reply);
+                    responses.insert(key, result);
                 }
             }
         }

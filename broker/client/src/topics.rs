@@ -212,14 +212,14 @@ impl Client {
                 for partition in topic.partitions {
                     let key =
                         TopicPartition { topic: (&*topic.name).into(), partition: partition.partition_index };
-                    let reply = match partition.error_code {
+                    let result = match partition.error_code {
                         0 => Ok(partition.low_watermark),
                         code => {
                             let what = format!("records of {key} were not deleted");
                             Err(kafka_failure(code, &key.to_string(), &what, None))
                         }
                     };
-                    responses.insert(key, reply);
+                    responses.insert(key, result);
                 }
             }
         }

@@ -86,7 +86,7 @@ impl OffsetSpec {
 }
 
 /// Suggests the `@TIME` form for an out-of-range offset that looks like an epoch timestamp.
-pub fn meant_as_time(offset: i64) -> Option<String> {
+pub fn timestamp_hint(offset: i64) -> Option<String> {
     from_epoch(offset).map(|ms| format!("@{offset}, which is the time {}", Rfc3339(ms)))
 }
 
@@ -171,12 +171,12 @@ impl SeekTarget {
     /// Parses `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to the committed offset.
     /// The returned flag is true if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
-        let place = match text.starts_with('@') {
+        let position = match text.starts_with('@') {
             true => None,
             false => parse_bound(text),
         };
-        if let Some(place) = place {
-            return Ok(match place {
+        if let Some(position) = position {
+            return Ok(match position {
                 Bound::AfterStart(count) => (Self::Shift(count), false),
                 Bound::BeforeEnd(count) => (Self::Shift(-count), false),
                 bound => (Self::Bound(bound), false),
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn rejects() {
-        for wrong in [
+        for invalid in [
             "",
             ":",
             "x",
@@ -290,7 +290,7 @@ mod tests {
             "9999999999999999999999",
             "@2026-02-14:2026-02-13",
         ] {
-            assert!(OffsetSpec::parse(wrong, NOW).is_err(), "{wrong}");
+            assert!(OffsetSpec::parse(invalid, NOW).is_err(), "{invalid}");
         }
     }
 

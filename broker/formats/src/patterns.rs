@@ -183,8 +183,8 @@ mod tests {
             let compiled = whole(pattern).unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
             assert!(compiled.is_match(matching) && !compiled.is_match(other), "{pattern}");
         }
-        for wrong in ["(", "a)|(b", "[a", r"(a)\1", "(?=a)", "\\", "(a{1000}){1000}"] {
-            assert!(whole(wrong).is_err_and(|reason| !reason.contains('\n')), "{wrong}");
+        for invalid in ["(", "a)|(b", "[a", r"(a)\1", "(?=a)", "\\", "(a{1000}){1000}"] {
+            assert!(whole(invalid).is_err_and(|reason| !reason.contains('\n')), "{invalid}");
         }
     }
 

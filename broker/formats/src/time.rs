@@ -222,8 +222,8 @@ mod tests {
         assert_eq!(parse_duration("1h30m"), Some(5_400_000));
         assert_eq!(parse_duration("250ms"), Some(250));
         assert_eq!(parse_duration("7d"), Some(7 * DAY));
-        for wrong in ["", "5", "h", "5x", "-5s", "99999999999999999999s", "1h 3m"] {
-            assert_eq!(parse_duration(wrong), None, "{wrong}");
+        for invalid in ["", "5", "h", "5x", "-5s", "99999999999999999999s", "1h 3m"] {
+            assert_eq!(parse_duration(invalid), None, "{invalid}");
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(parse_instant("2013-01-15T00:00Z"), Some(1_358_208_000_000));
         assert_eq!(parse_instant("2013-01-15T01:00:00.5+01:00"), Some(1_358_208_000_500));
         assert_eq!(parse_instant("2012-02-29"), Some(1_330_473_600_000));
-        for wrong in [
+        for invalid in [
             "2013-02-29",
             "2013-13-01",
             "2013-1-1",
@@ -288,7 +288,7 @@ mod tests {
             "yesterday",
             "2013-01-15T",
         ] {
-            assert_eq!(parse_instant(wrong), None, "{wrong}");
+            assert_eq!(parse_instant(invalid), None, "{invalid}");
         }
     }
 

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_secs(1);
 /// The runtime is considered stuck after this long without a tick. No handler blocks it this long, even on slow
 /// hardware.
-const STUCK: Duration = Duration::from_secs(30);
+const RUNTIME_STUCK: Duration = Duration::from_secs(30);
 
 /// `/livez` fails if the disk has completed no write for this long.
 const DISK_STUCK: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ impl Admin {
     /// Whether the runtime that runs `Admin::tick` has ticked recently. True before the first tick.
     fn is_responsive(&self) -> bool {
         let ticked = *self.ticked.lock().unwrap_or_else(PoisonError::into_inner);
-        ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < STUCK)
+        ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 
     /// Returns a callback that records recovery progress. The node owns the callback, so capturing the broker would
@@ -270,12 +270,12 @@ mod tests {
         let admin = Admin::new(Clock::starting_at(0));
         assert!(admin.is_responsive(), "it starts");
         let ticking = tokio::spawn(admin.clone().tick());
-        tokio::time::sleep(STUCK * 2).await;
+        tokio::time::sleep(RUNTIME_STUCK * 2).await;
         assert!(admin.is_responsive());
         ticking.abort();
-        tokio::time::advance(STUCK / 2).await;
+        tokio::time::advance(RUNTIME_STUCK / 2).await;
         assert!(admin.is_responsive());
-        tokio::time::advance(STUCK).await;
+        tokio::time::advance(RUNTIME_STUCK).await;
         assert!(!admin.is_responsive());
     }
 }

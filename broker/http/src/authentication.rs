@@ -8,7 +8,7 @@ use alluvium_security::{
     sasl::{Expected, Mechanism},
 };
 use alluvium_service::{
-    access::{audit, connections::UserConnectionSlot, listener, listener::Entrance},
+    access::{audit, connections::UserConnectionSlot, listener, listener::Authenticator},
     caller::Caller,
     error::ServiceError,
     lock,
@@ -22,11 +22,11 @@ impl User {
     /// Counts the connection against the user's connection limit. Returns true on the connection's first request, or if
     /// the user has changed since the previous one.
     fn acquire_user_slot(&self) -> Result<bool, ServiceError> {
-        let mut place = lock(&self.connection.of_user);
-        if place.as_ref().is_some_and(|it| it.user == self.context.principal.as_str()) {
+        let mut slot = lock(&self.connection.of_user);
+        if slot.as_ref().is_some_and(|it| it.user == self.context.principal.as_str()) {
             return Ok(false);
         }
-        *place = UserConnectionSlot::take(&self.broker, &self.context.principal)
+        *slot = UserConnectionSlot::take(&self.broker, &self.context.principal)
             .map_err(|limit| ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
         Ok(true)
     }
@@ -36,7 +36,7 @@ impl Guard {
     /// The values of `WWW-Authenticate`.
     pub(super) fn challenges(&self) -> impl Iterator<Item = &'static str> {
         let mechanisms =
-            || self.entrance.iter().flat_map(|it| &it.sasl).flat_map(|it| &it.settings.mechanisms);
+            || self.authenticator.iter().flat_map(|it| &it.sasl).flat_map(|it| &it.settings.mechanisms);
         let basic = mechanisms()
             .any(|it| *it != Mechanism::OauthBearer)
             .then_some(r#"Basic realm="Alluvium", charset="UTF-8""#);
@@ -51,11 +51,12 @@ impl Guard {
         user: &mut User,
         authorization: &str,
     ) -> Result<(), ServiceError> {
-        let Some(entrance @ Entrance { sasl: Some(sasl), .. }) = self.entrance.as_deref() else {
+        let Some(authenticator @ Authenticator { sasl: Some(sasl), .. }) = self.authenticator.as_deref()
+        else {
             return user.acquire_user_slot().map(drop);
         };
         let rejected = |reason| ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason);
-        let has = |is_meant: fn(&Mechanism) -> bool| sasl.settings.mechanisms.iter().any(is_meant);
+        let has = |predicate: fn(&Mechanism) -> bool| sasl.settings.mechanisms.iter().any(predicate);
         let (mechanism, message) = match authorization.split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
                 (Mechanism::OauthBearer, format!("n,,\x01auth=Bearer {token}\x01\x01"))
@@ -71,7 +72,7 @@ impl Guard {
         };
         let Caller { broker, context } = &mut user.caller;
         let (access, arrived) = (listener::credentials(broker), Instant::now());
-        let (own, users, address) = (self.entrance.clone(), Arc::clone(&access), context.peer.ip());
+        let (own, users, address) = (self.authenticator.clone(), Arc::clone(&access), context.peer.ip());
         let mut check = tokio::task::JoinSet::new();
         check.spawn_on(
             async move {
@@ -82,7 +83,7 @@ impl Guard {
                         .await,
                 )
             },
-            &entrance.runtime,
+            &authenticator.runtime,
         );
         match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.

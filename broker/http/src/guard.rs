@@ -8,8 +8,8 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::{
-        connections::{Place, UserConnectionSlot},
-        listener::Entrance,
+        connections::{ConnectionSlot, UserConnectionSlot},
+        listener::Authenticator,
     },
     budget::Budget,
     caller::Caller,
@@ -50,19 +50,19 @@ pub(super) struct User {
 /// Per-connection state. The connection counts against the connection limits until the last request or stream drops
 /// this.
 pub(super) struct Connection {
-    _place: Place,
+    _slot: ConnectionSlot,
     /// The slot in the per-user connection limit, held for the user of the most recent request.
     pub(super) of_user: Mutex<Option<UserConnectionSlot>>,
     pub(super) buffered: Arc<Buffered>,
 }
 
 impl User {
-    pub(super) fn new(caller: Caller, place: Place) -> Self {
+    pub(super) fn new(caller: Caller, slot: ConnectionSlot) -> Self {
         let buffered = Buffered::new(caller.budget().charge(0));
         Self {
             caller,
             expires_ms: None,
-            connection: Arc::new(Connection { _place: place, of_user: Mutex::default(), buffered }),
+            connection: Arc::new(Connection { _slot: slot, of_user: Mutex::default(), buffered }),
         }
     }
 
@@ -93,7 +93,7 @@ impl<S: Sync> FromRequestParts<S> for User {
 
 pub(super) struct Guard {
     pub(super) scheme: &'static str,
-    pub(super) entrance: Option<Arc<Entrance>>,
+    pub(super) authenticator: Option<Arc<Authenticator>>,
     pages: OriginPolicy,
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn admit(
         .filter(|_| guard.pages.allows(text(request.headers(), header::ORIGIN)))
         .cloned();
     let mut response =
-        failure::with_error_body(guard.pass(user, request, next).await.into_response(), &path).await;
+        failure::with_error_body(guard.handle(user, request, next).await.into_response(), &path).await;
     let status = response.status();
     broker.metrics.http_requests.with_label_values(&[status.as_str()]).inc();
     let mut headers = vec![
@@ -150,17 +150,21 @@ pub(super) async fn admit(
 
 impl Guard {
     pub(super) fn new(config: &Config, port: &Port) -> Self {
-        Self { scheme: port.scheme(), entrance: port.entrance.clone(), pages: OriginPolicy::new(config) }
+        Self {
+            scheme: port.scheme(),
+            authenticator: port.authenticator.clone(),
+            pages: OriginPolicy::new(config),
+        }
     }
 
     fn check_host_and_origin(&self, headers: &HeaderMap) -> Result<(), String> {
-        if self.entrance.is_none() && is_browser_request(headers) {
+        if self.authenticator.is_none() && is_browser_request(headers) {
             self.pages.check_host(headers)?;
         }
         self.pages.check_origin(headers)
     }
 
-    async fn pass(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
+    async fn handle(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
         let (mut head, body) = request.into_parts();
         let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));
         self.check_host_and_origin(&head.headers)
@@ -181,7 +185,7 @@ impl Guard {
         wait_for_quota().await;
         let max_bytes = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
         let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
-        if body.is_empty() && !budget.has_room() {
+        if body.is_empty() && !budget.has_capacity() {
             // Wait for free memory even without a request body, so that this user's unread responses cannot pile up.
             memory.push(budget.reserve(1).await?);
         }

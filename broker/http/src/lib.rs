@@ -1,7 +1,7 @@
 //! The HTTP API, for programs without a Kafka client, and the web console.
 //!
 //! ```text
-//! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> Caller -> Kafka API on any node
+//! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> service operation
 //! ```
 //! The HTTP server runs on its own thread, so that JSON processing does not delay Kafka clients. Any node serves
 //! requests for the whole cluster. `broker/HTTP.md` is the manual. `/v1/openapi.json` is generated from the doc
@@ -31,7 +31,7 @@ use alluvium_security::socket::Socket;
 use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
-        listener::Entrance,
+        listener::Authenticator,
         quotas,
     },
     broker::{Broker, Context},
@@ -67,7 +67,7 @@ pub struct Port {
     address: SocketAddr,
     /// Index of the Kafka listener whose TLS and SASL settings (`entrance`) also apply to HTTP.
     listener: usize,
-    entrance: Option<Arc<Entrance>>,
+    authenticator: Option<Arc<Authenticator>>,
 }
 
 impl Port {
@@ -76,7 +76,7 @@ impl Port {
     pub fn bind(
         config: &Config,
         given: Option<&std::net::TcpListener>,
-        entrances: &[Option<Arc<Entrance>>],
+        authenticators: &[Option<Arc<Authenticator>>],
     ) -> anyhow::Result<Option<Self>> {
         let (address, origin) = &config.values["http.listen"];
         let is_default = *origin == Origin::Default;
@@ -96,10 +96,10 @@ impl Port {
             (!it.name.eq_ignore_ascii_case(name), it.security.sasl.is_none(), it.security.tls.is_none())
         });
         let (address, listener) = (socket.local_addr()?, ranks.zip(0..).min().map_or(0, |(_, at)| at));
-        if entrances[listener].is_none() && !address.ip().is_loopback() {
+        if authenticators[listener].is_none() && !address.ip().is_loopback() {
             tracing::warn!("http.listen has no TLS and no authentication: keep it on a private network");
         }
-        Ok(Some(Self { socket, address, listener, entrance: entrances[listener].clone() }))
+        Ok(Some(Self { socket, address, listener, authenticator: authenticators[listener].clone() }))
     }
 
     pub fn url(&self) -> String {
@@ -107,7 +107,7 @@ impl Port {
     }
 
     fn scheme(&self) -> &'static str {
-        if self.entrance.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
+        if self.authenticator.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
     }
 
     pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
@@ -118,11 +118,11 @@ impl Port {
         let admission = Admission::new(&broker, by_address);
         loop {
             let (stream, peer) = Listener::accept(&mut socket).await;
-            let Some((peer, place)) = admission.admit(peer) else { continue };
+            let Some((peer, slot)) = admission.admit(peer) else { continue };
             let mut context = Context::new(peer, self.listener);
             (context.client_id, context.api) = ("http".into(), "HTTP");
-            let user = User::new(Caller { broker: Arc::clone(&broker), context }, place);
-            tokio::spawn(serve_connection(stream, user, self.entrance.clone(), router.clone()));
+            let user = User::new(Caller { broker: Arc::clone(&broker), context }, slot);
+            tokio::spawn(serve_connection(stream, user, self.authenticator.clone(), router.clone()));
         }
     }
 }
@@ -130,16 +130,16 @@ impl Port {
 async fn serve_connection(
     stream: TcpStream,
     mut user: User,
-    entrance: Option<Arc<Entrance>>,
+    authenticator: Option<Arc<Authenticator>>,
     router: Router,
 ) {
     let broker = Arc::clone(&user.broker);
     if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {
         return;
     }
-    let stream: Box<dyn Stream> = match entrance.as_deref() {
-        Some(entrance @ Entrance { tls: Some(tls), .. }) => {
-            match entrance.handshake(tls, &broker, stream, &mut user.caller.context).await {
+    let stream: Box<dyn Stream> = match authenticator.as_deref() {
+        Some(authenticator @ Authenticator { tls: Some(tls), .. }) => {
+            match authenticator.handshake(tls, &broker, stream, &mut user.caller.context).await {
                 Ok(Socket::Tls(stream)) => stream,
                 _ => return,
             }

@@ -17,9 +17,9 @@
 //! - no request starts before TLS and SASL complete, after the SASL session expires, or during throttling;
 //! - an error on one connection never affects another.
 
+mod authentication;
 mod close;
-mod entrance;
-mod sign_in;
+mod setup;
 
 use std::{
     collections::VecDeque,
@@ -34,7 +34,7 @@ use std::{
 
 use alluvium_security::{log_limit::LineLimit, sasl::Sasl, socket::Socket};
 use alluvium_service::{
-    access::{listener::Entrance, quotas},
+    access::{listener::Authenticator, quotas},
     broker::Context as RequestContext,
     budget::{Budget, Share},
     operations::{cluster::status, queues},
@@ -49,12 +49,12 @@ use tokio::{
 
 pub use self::close::Close;
 use self::{
-    entrance::Admitted,
-    sign_in::{Authentication, Session},
+    authentication::{Authentication, Session},
+    setup::Admitted,
 };
 use crate::{
     KafkaBroker, api,
-    api::{Handled, Started, produce::PendingProduce},
+    api::{HandlerResult, Started, produce::PendingProduce},
     output::Output,
 };
 
@@ -95,17 +95,17 @@ pub async fn serve(
     stream: TcpStream,
     peer: SocketAddr,
     listener: usize,
-    entrance: Option<Arc<Entrance>>,
+    authenticator: Option<Arc<Authenticator>>,
 ) {
     let context = RequestContext::new(peer, listener);
-    let admitted = match &entrance {
+    let admitted = match &authenticator {
         _ if !quotas::admit(&broker, peer.ip()).await => Err(Close::Rate),
-        Some(entrance) => entrance::admit(entrance, &broker, stream, context).await,
+        Some(authenticator) => setup::admit(authenticator, &broker, stream, context).await,
         None => Ok(Admitted::new(Socket::Plain(stream), context)),
     };
     let close = match admitted {
         Ok(admitted) => {
-            serve_requests(&broker, admitted, entrance.as_ref().and_then(|it| it.sasl.as_ref())).await
+            serve_requests(&broker, admitted, authenticator.as_ref().and_then(|it| it.sasl.as_ref())).await
         }
         Err(close) => close,
     };
@@ -120,7 +120,7 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
     let Admitted { mut socket, context, incoming, session } = admitted;
     let _place =
         match alluvium_service::access::connections::UserConnectionSlot::take(broker, &context.principal) {
-            Ok(place) => place,
+            Ok(index) => index,
             Err(limit) => return Close::Limit(limit),
         };
     let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
@@ -136,8 +136,8 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
         };
         let Connection { context, incoming, session, .. } = &mut connection;
         let sasl = sasl.expect("only a listener with SASL has sessions");
-        let sign_in = Authentication { broker, sasl, socket: &mut socket, context, incoming };
-        match Box::pin(sign_in.again(handshake, session.as_ref())).await {
+        let authentication = Authentication { broker, sasl, socket: &mut socket, context, incoming };
+        match Box::pin(authentication.reauthenticate(handshake, session.as_ref())).await {
             Ok(renewed) => *session = Some(renewed),
             Err(close) => break close,
         }
@@ -154,7 +154,7 @@ static LINES: LineLimit = LineLimit::new(5);
 
 /// An in-flight request other than Produce.
 struct Running {
-    future: Pin<Box<dyn Future<Output = Handled> + Send>>,
+    future: Pin<Box<dyn Future<Output = HandlerResult> + Send>>,
     api: usize,
     started: Instant,
     /// When the handler first returned `Pending`.
@@ -183,7 +183,7 @@ struct Connection {
     /// The partially received frame, once its length is known and its memory is reserved.
     frame: Option<PartialFrame>,
     waiting_for_budget: Option<Pin<Box<dyn Future<Output = Share> + Send>>>,
-    /// A frame that was read, but may not start yet.
+    /// A request frame that has been read but cannot be dispatched yet.
     held: Option<Frame>,
     /// Whether reading from the socket was enabled during the last poll.
     reading: bool,
@@ -271,11 +271,11 @@ impl Connection {
     /// closing.
     fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Result<Bytes, Close>> {
         let begun = self.context.worked.map(|_| Instant::now());
-        let turned = self.turn(stream, context);
+        let progress = self.turn(stream, context);
         if let (Some(worked), Some(begun)) = (&mut self.context.worked, begun) {
             *worked += begun.elapsed();
         }
-        match turned {
+        match progress {
             Ok(_)
                 if self.output.is_empty()
                     && let Some(handshake) = self.renewal.take() =>
@@ -324,7 +324,7 @@ impl Connection {
             // Produce requests have just timed out. Send their responses now instead of at the next wakeup.
             self.write(stream, context)?;
         }
-        if self.is_over() {
+        if self.is_finished() {
             let stopped = if self.stop_deadline.is_some() { Close::Stopping } else { Close::Client };
             return Err(self.closing.take().unwrap_or(stopped));
         }
@@ -333,8 +333,8 @@ impl Connection {
             self.incoming = BytesMut::new();
         }
         // Sending responses or starting the held frame may have unblocked more work.
-        let has_room_again = was_full && self.may_take_more();
-        Ok(more || (self.may_read() && !could_read) || has_room_again || self.may_start_held())
+        let has_capacity_again = was_full && self.may_take_more();
+        Ok(more || (self.may_read() && !could_read) || has_capacity_again || self.may_start_held())
     }
 
     /// Stops accepting requests. Requests that have already started still get their responses before the connection
@@ -345,8 +345,8 @@ impl Connection {
         self.frame = None;
         self.waiting_for_budget = None;
         self.incoming = BytesMut::new();
-        // `answer_produces` stops at a failed `acks=0` request, but later produce requests still need their responses.
-        while self.answer_produces().is_err() {}
+        // `respond_to_produces` stops at a failed `acks=0` request, but later produce requests still need their responses.
+        while self.respond_to_produces().is_err() {}
     }
 
     fn may_read(&self) -> bool {
@@ -388,8 +388,8 @@ impl Connection {
     /// Reads the available bytes. Returns true if they filled the buffer, so more may be waiting.
     fn read(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         loop {
-            self.make_room();
-            let room = self.incoming.capacity() - self.incoming.len();
+            self.reserve_frame_capacity();
+            let spare = self.incoming.capacity() - self.incoming.len();
             let read = match pin!(stream.read_buf(&mut self.incoming)).poll(context) {
                 Poll::Pending => return Ok(false),
                 Poll::Ready(read) => read?,
@@ -403,7 +403,7 @@ impl Connection {
             self.received += read as u64;
             self.last_active = Instant::now();
             self.broker.metrics.bytes_received.inc_by(read as u64);
-            if read == room {
+            if read == spare {
                 self.read_bytes = (self.read_bytes * 2).min(*READ_BYTES.end());
                 return Ok(true);
             }
@@ -415,11 +415,11 @@ impl Connection {
     }
 
     /// Reserves buffer capacity for the rest of the current frame. The pages are only touched as bytes arrive.
-    fn make_room(&mut self) {
-        let room = self.incoming.capacity() - self.incoming.len();
+    fn reserve_frame_capacity(&mut self) {
+        let spare = self.incoming.capacity() - self.incoming.len();
         let rest =
             self.frame.as_ref().map_or(4, |frame| 4 + frame.length).saturating_sub(self.incoming.len());
-        if room == 0 || room < rest {
+        if spare == 0 || spare < rest {
             self.incoming.reserve(rest.max(self.read_bytes));
         }
     }
@@ -484,7 +484,7 @@ impl Connection {
         self.take_budget(bytes, context)
     }
 
-    /// Starts the requests that may start, in order of arrival.
+    /// Dispatches buffered requests in arrival order, until one has to wait.
     fn start_requests(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         if self.closing.is_some() {
             return Ok(());
@@ -549,7 +549,7 @@ impl Connection {
                     context,
                 );
                 self.produces.push_back(produce);
-                self.answer_produces()
+                self.respond_to_produces()
             }
             Started::Task { api, future } => {
                 let started = Instant::now();
@@ -567,7 +567,7 @@ impl Connection {
         self.stale_lookups_since = status::has_stale_view(&self.broker)
             .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
         match self.stale_lookups_since {
-            Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::CutOff),
+            Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::Isolated),
             _ => Ok(()),
         }
     }
@@ -593,7 +593,7 @@ impl Connection {
                 return Ok(());
             }
             if api::releases_frame_early(running.api) {
-                running.share.give_back();
+                running.share.release();
             }
             return Ok(());
         };
@@ -619,23 +619,23 @@ impl Connection {
     fn finish_produces(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         let rejected = self.produces.back_mut().is_some_and(|produce| produce.poll_checks(context));
         if self.completions.poll_finished(context).is_pending() {
-            return if rejected { self.answer_produces() } else { Ok(()) };
+            return if rejected { self.respond_to_produces() } else { Ok(()) };
         }
         let mut finished = std::mem::take(&mut self.finished);
         self.completions.drain(&mut finished);
         for (token, result) in finished.drain(..) {
             let (number, slot) = PendingProduce::split(token);
             // A request that timed out is no longer queued: its sequence number is below `first_produce`.
-            let place = number.checked_sub(self.first_produce).and_then(|place| usize::try_from(place).ok());
-            if let Some(produce) = place.and_then(|place| self.produces.get_mut(place)) {
+            let index = number.checked_sub(self.first_produce).and_then(|index| usize::try_from(index).ok());
+            if let Some(produce) = index.and_then(|index| self.produces.get_mut(index)) {
                 produce.finish(slot, result);
             }
         }
         self.finished = finished;
-        self.answer_produces()
+        self.respond_to_produces()
     }
 
-    fn answer_produces(&mut self) -> Result<(), Close> {
+    fn respond_to_produces(&mut self) -> Result<(), Close> {
         let mut now = None;
         while self.produces.front().is_some_and(PendingProduce::is_finished) {
             let Some(mut produce) = self.produces.pop_front() else { break };
@@ -680,7 +680,7 @@ impl Connection {
     }
 
     /// Whether nothing is left to do on this connection.
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         // An `acks=0` client may disconnect while its last batches are throttled. They must still be processed.
         let has_left =
             self.ended && (self.delayed.is_none() || (self.incoming.is_empty() && self.held.is_none()));
@@ -758,7 +758,7 @@ impl Connection {
                 produce.fail_expired(now);
             }
         }
-        self.answer_produces()
+        self.respond_to_produces()
     }
 }
 

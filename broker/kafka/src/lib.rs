@@ -11,7 +11,7 @@ use std::{ops::Deref, sync::Arc};
 
 use alluvium_service::broker::Broker;
 
-use crate::api::{fetch::session::Sessions, metadata::ready::MetadataResponseCache};
+use crate::api::{fetch::session::Sessions, metadata::cache::MetadataResponseCache};
 
 /// The broker, with the caches that all its Kafka listeners share.
 pub struct KafkaBroker {

@@ -3,7 +3,7 @@
 //! The in-memory pieces of all ready responses are sent in one vectored write. File ranges are sent with `sendfile`
 //! from a blocking thread, using a duplicate of the socket's descriptor.
 
-mod sealed;
+mod tls;
 
 use std::{
     collections::VecDeque,
@@ -49,21 +49,21 @@ fn len(piece: &Piece) -> usize {
 
 /// An encoded response, ready to be written.
 #[derive(Debug, Default)]
-pub struct Answer {
+pub struct EncodedResponse {
     /// The response bytes, starting with the length prefix.
     pub pieces: Vec<Piece>,
     /// The throttle time: how long the connection accepts no requests after this response.
     pub delay: std::time::Duration,
 }
 
-impl Answer {
+impl EncodedResponse {
     /// The memory to charge for this response. With `from_files`, records are in the page cache and are not counted.
     pub(crate) fn memory(&self, from_files: bool) -> usize {
         self.pieces.iter().filter(|piece| !from_files || matches!(piece, Piece::Encoded(_))).map(len).sum()
     }
 }
 
-impl From<Vec<Piece>> for Answer {
+impl From<Vec<Piece>> for EncodedResponse {
     fn from(pieces: Vec<Piece>) -> Self {
         Self { pieces, delay: std::time::Duration::ZERO }
     }
@@ -120,7 +120,7 @@ impl Output {
 
     /// Queues a response. Once it is written, `share` is returned to the budget and `send` observes the time since
     /// `ready`.
-    pub fn push(&mut self, response: Answer, share: Share, ready: Instant, send: &Histogram) {
+    pub fn push(&mut self, response: EncodedResponse, share: Share, ready: Instant, send: &Histogram) {
         for piece in response.pieces {
             if len(&piece) > 0 {
                 self.bytes += len(&piece);
@@ -165,7 +165,7 @@ impl Output {
             *written += sent as u64;
             self.advance(sent);
         }
-        self.settle();
+        self.observe_send_times();
         Poll::Ready(Ok(()))
     }
 
@@ -235,7 +235,7 @@ impl Output {
         if self.rounds.replace(rounds).is_some_and(|before| before != rounds) {
             self.committed = Some(Instant::now());
         }
-        let is_committing = self.committed.is_some_and(|at| at.elapsed() < QUIET);
+        let is_committing = self.committed.is_some_and(|at| at.elapsed() < READ_AHEAD_COOLDOWN);
         let known =
             self.read_ahead.iter().position(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(file)));
         match (is_committing, known) {
@@ -273,10 +273,10 @@ impl Output {
             }
             sent = 0;
         }
-        self.settle();
+        self.observe_send_times();
     }
 
-    fn settle(&mut self) {
+    fn observe_send_times(&mut self) {
         while self.receipts.front().is_some_and(|receipt| receipt.until <= self.removed) {
             if let Some(receipt) = self.receipts.pop_front() {
                 receipt.send.observe(receipt.ready.elapsed().as_secs_f64());
@@ -288,7 +288,7 @@ impl Output {
 /// Clears Tokio's cached write readiness after another thread found the socket full. Does nothing if the socket is
 /// writable again, because that readiness event may already have fired and would not repeat.
 fn clear_write_readiness(stream: &TcpStream) {
-    let look = || {
+    let probe = || {
         let mut socket = [PollFd::new(stream, PollFlags::OUT)];
         match poll(&mut socket, Some(&Timespec::default()))? {
             0 => Err(io::ErrorKind::WouldBlock.into()),
@@ -296,8 +296,8 @@ fn clear_write_readiness(stream: &TcpStream) {
         }
     };
     // Ignore errors: the next write will hit and report the same one.
-    let looked: io::Result<()> = stream.try_io(Interest::WRITABLE, look);
-    drop(looked);
+    let probed: io::Result<()> = stream.try_io(Interest::WRITABLE, probe);
+    drop(probed);
 }
 
 /// The disk read size while WAL commits are in progress. Kernel readahead queues megabytes of reads ahead of the next
@@ -306,7 +306,7 @@ fn clear_write_readiness(stream: &TcpStream) {
 const PIECE_BYTES: u64 = 128 << 10;
 
 /// Readahead stays disabled for this long after the last observed WAL commit.
-const QUIET: Duration = Duration::from_secs(1);
+const READ_AHEAD_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// How long the sending thread waits for a full socket to become writable. An active client drains 100 KiB in a
 /// fraction of this time. Returning to the connection task each time would wake the request thread, which also serves
@@ -359,14 +359,14 @@ fn send_file(
     let end = position + len as u64;
     let whole = ahead == ReadAhead::System;
     prepare(file, position..end, ahead);
-    let mut requested = if whole { end } else { position };
+    let mut advised_end = if whole { end } else { position };
     while offset < end {
-        if offset == requested {
-            requested = end.min(offset + PIECE_BYTES);
-            // Without this advice the same bytes are read page by page.
-            _ = file.advise(offset..requested, Advice::WillNeed);
+        if offset == advised_end {
+            advised_end = end.min(offset + PIECE_BYTES);
+            // Without `WillNeed`, the kernel would read this range one page at a time.
+            _ = file.advise(offset..advised_end, Advice::WillNeed);
         }
-        let left = usize::try_from(requested - offset).unwrap_or(usize::MAX);
+        let left = usize::try_from(advised_end - offset).unwrap_or(usize::MAX);
         match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
             Ok(0) => break,
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -425,7 +425,7 @@ mod tests {
         assert_eq!(output.ahead(&one, 8), ReadAhead::Nothing, "it was a moment ago");
         assert_eq!(output.ahead(&other, 9), ReadAhead::Stopped, "each file once");
         assert_eq!(output.ahead(&other, 9), ReadAhead::Nothing);
-        output.committed = output.committed.and_then(|at| at.checked_sub(QUIET));
+        output.committed = output.committed.and_then(|at| at.checked_sub(READ_AHEAD_COOLDOWN));
         assert_eq!(output.ahead(&other, 9), ReadAhead::System, "it is quiet again");
         assert_eq!(output.ahead(&other, 10), ReadAhead::Stopped);
     }

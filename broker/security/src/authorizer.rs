@@ -26,7 +26,7 @@ pub struct Authorizer {
 
 /// The principal and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug)]
-pub struct Who<'a> {
+pub struct Requester<'a> {
     /// `User:NAME`.
     pub principal: &'a str,
     /// The client's address. If `None`, only ACLs with the wildcard host match.
@@ -81,47 +81,48 @@ impl Authorizer {
         }
     }
 
-    fn is_super_user(&self, who: Who<'_>) -> bool {
-        self.super_users.iter().any(|user| user == who.principal)
+    fn is_super_user(&self, requester: Requester<'_>) -> bool {
+        self.super_users.iter().any(|user| user == requester.principal)
     }
 
     /// Authorizes one operation on one resource.
     pub fn decide<'a>(
         &self,
         acls: &'a Acls,
-        who: Who<'_>,
+        requester: Requester<'_>,
         operation: Operation,
         (resource_type, name): (ResourceType, &str),
     ) -> Decision<'a> {
-        if self.is_super_user(who) {
+        if self.is_super_user(requester) {
             return Decision::SuperUser;
         }
         let mut covering = acls.covering(resource_type, name).peekable();
         if self.is_open_without_acls && covering.peek().is_none() {
             return Decision::Open;
         }
-        let applying = covering.flat_map(|acls| applying(acls, who, operation));
+        let applicable_acls = covering.flat_map(|acls| applicable_acls(acls, requester, operation));
         // `Deny` sorts before `Allow`.
-        applying.min_by_key(|acl| acl.permission).map_or(Decision::NotAllowed, Decision::By)
+        applicable_acls.min_by_key(|acl| acl.permission).map_or(Decision::NotAllowed, Decision::By)
     }
 
     /// Whether the ACLs allow the client to write to at least one topic name, existing or not (KIP-679).
-    pub fn may_write_somewhere(&self, acls: &Acls, who: Who<'_>) -> bool {
+    pub fn may_write_any_topic(&self, acls: &Acls, requester: Requester<'_>) -> bool {
         let write = Operation::Write;
         // Only wildcard ACLs match the empty name.
-        match self.decide(acls, who, write, (ResourceType::Topic, "")) {
+        match self.decide(acls, requester, write, (ResourceType::Topic, "")) {
             Decision::NotAllowed => {}
             decision => return decision.allows(),
         }
         let is_overridden = |allowed: &Acl| {
-            let mut others =
-                acls.covering(ResourceType::Topic, &allowed.name).flat_map(|acls| applying(acls, who, write));
+            let mut others = acls
+                .covering(ResourceType::Topic, &allowed.name)
+                .flat_map(|acls| applicable_acls(acls, requester, write));
             others.any(|acl| {
                 acl.permission == Permission::Deny
                     && (acl.pattern == Pattern::Prefixed || allowed.pattern == Pattern::Literal)
             })
         };
-        let mut own = acls.patterns().flat_map(|acls| applying(acls, who, write));
+        let mut own = acls.patterns().flat_map(|acls| applicable_acls(acls, requester, write));
         own.any(|acl| {
             (acl.resource_type, acl.permission) == (ResourceType::Topic, Permission::Allow)
                 && !is_overridden(acl)
@@ -130,16 +131,20 @@ impl Authorizer {
 }
 
 /// Filters one resource pattern's ACLs to those that match this client and operation.
-fn applying<'a>(acls: &'a ByPrincipal, who: Who<'_>, wanted: Operation) -> impl Iterator<Item = &'a Acl> {
+fn applicable_acls<'a>(
+    acls: &'a ByPrincipal,
+    requester: Requester<'_>,
+    wanted: Operation,
+) -> impl Iterator<Item = &'a Acl> {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-    [acls.get(who.principal), acls.get(WILDCARD_PRINCIPAL)].into_iter().flatten().flatten().filter(
+    [acls.get(requester.principal), acls.get(WILDCARD_PRINCIPAL)].into_iter().flatten().flatten().filter(
         move |acl| {
             let implies = matches!(
                 (acl.operation, wanted),
                 (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
             );
             ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
-                && (&*acl.host == EVERY || who.host.is_some_and(|host| acl.host.parse() == Ok(host)))
+                && (&*acl.host == EVERY || requester.host.is_some_and(|host| acl.host.parse() == Ok(host)))
         },
     )
 }
@@ -152,22 +157,22 @@ mod tests {
 
     const NAMES: [&str; 10] = ["*", "a", "aa", "ab", "aba", "abb", "b", "a\u{e9}", "a\u{e8}", "a\u{e9}b"];
 
-    /// Picks an element, consuming part of the random number `dice`.
-    fn pick<T: Copy>(dice: &mut u64, among: &[T]) -> T {
-        let at = *dice % among.len() as u64;
-        *dice /= among.len() as u64;
+    /// Picks an element, consuming part of the random number `rng`.
+    fn pick<T: Copy>(rng: &mut u64, among: &[T]) -> T {
+        let at = *rng % among.len() as u64;
+        *rng /= among.len() as u64;
         among[at as usize]
     }
 
-    fn acl(dice: &mut u64) -> Acl {
+    fn acl(rng: &mut u64) -> Acl {
         Acl {
-            resource_type: pick(dice, &ResourceType::VALUES[..2]),
-            pattern: pick(dice, Pattern::VALUES),
-            name: pick(dice, &NAMES).into(),
-            principal: pick(dice, &["User:ann", "User:bob", "User:*"]).into(),
-            host: pick(dice, &["*", "*", "127.0.0.1", "127.0.0.2"]).into(),
-            operation: pick(dice, &Operation::VALUES[..10]),
-            permission: pick(dice, &[Permission::Allow, Permission::Allow, Permission::Deny]),
+            resource_type: pick(rng, &ResourceType::VALUES[..2]),
+            pattern: pick(rng, Pattern::VALUES),
+            name: pick(rng, &NAMES).into(),
+            principal: pick(rng, &["User:ann", "User:bob", "User:*"]).into(),
+            host: pick(rng, &["*", "*", "127.0.0.1", "127.0.0.2"]).into(),
+            operation: pick(rng, &Operation::VALUES[..10]),
+            permission: pick(rng, &[Permission::Allow, Permission::Allow, Permission::Deny]),
         }
     }
 
@@ -199,10 +204,10 @@ mod tests {
         #[test]
         fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000), is_open: bool) {
             let authorizer = Authorizer::new("User:root", is_open).unwrap();
-            let ann = Who { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
+            let ann = Requester { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
             let (mut acls, mut all) = (Acls::default(), Vec::new());
-            for mut dice in steps {
-                let (new, at) = (acl(&mut dice), (dice >> 32) as usize % 40);
+            for mut rng in steps {
+                let (new, at) = (acl(&mut rng), (rng >> 32) as usize % 40);
                 if at < all.len() {
                     acls.remove(&all.swap_remove(at));
                 } else {
@@ -210,13 +215,13 @@ mod tests {
                     all.retain(|acl| *acl != new);
                     all.push(new);
                 }
-                let (operation, name) = (pick(&mut dice, &Operation::VALUES[1..10]), pick(&mut dice, &NAMES));
+                let (operation, name) = (pick(&mut rng, &Operation::VALUES[1..10]), pick(&mut rng, &NAMES));
                 let decision = authorizer.decide(&acls, ann, operation, (ResourceType::Topic, name));
                 prop_assert_eq!(decision.allows(), model(&all, is_open, operation, name), "{:?} {} {:?}", operation, name, all);
             }
             let mut names = NAMES.iter().chain(&[""]).flat_map(|name| [(*name).to_owned(), format!("{name}z")]);
-            let somewhere = names.any(|name| model(&all, is_open, Operation::Write, &name));
-            prop_assert_eq!(authorizer.may_write_somewhere(&acls, ann), somewhere, "{:?}", all);
+            let any_topic = names.any(|name| model(&all, is_open, Operation::Write, &name));
+            prop_assert_eq!(authorizer.may_write_any_topic(&acls, ann), any_topic, "{:?}", all);
             all.sort();
             prop_assert!(acls.iter().eq(&all));
         }

@@ -1,14 +1,10 @@
-//! Authentication, authorization and quotas.
+//! TLS, SASL and ACL evaluation. Quotas, the audit log and the permissions that each operation requires are in the
+//! `service` crate.
 //!
-//! ```text
-//! socket  --> TLS           a client certificate determines the principal
-//!         --> SASL          or a password or token does
-//! request --> quotas        compute the throttle time
-//!         --> permissions   the operation and resource that the request requires
-//!             Authorizer    evaluates the ACLs; decisions go to the audit log
-//! ```
-//! Users, ACLs and quotas are part of the cluster metadata, and each request is checked against the latest local
-//! image. Metadata changes are authorized twice: by the broker that receives the request, whose image may be
+//! A client's principal comes from its TLS certificate, or from a SASL password or token. Users and ACLs are part of
+//! the cluster metadata, and each request is checked against the latest local metadata image.
+//!
+//! Metadata changes are authorized twice: by the broker that receives the request, whose image may be
 //! stale, and by the controller. Requests that brokers send on their own behalf are trusted.
 
 pub mod authorizer;

@@ -17,7 +17,7 @@ impl WarningLimiter {
     const INTERVAL: Duration = Duration::from_secs(10);
 
     /// If a warning may be logged at `now`, returns how many were suppressed since the last one.
-    pub fn pass(&self, now: Duration) -> Option<u64> {
+    pub fn try_log(&self, now: Duration) -> Option<u64> {
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let next_ms = self.next_ms.load(Ordering::Relaxed);
         let after = now_ms.saturating_add(Self::INTERVAL.as_millis() as u64);
@@ -65,8 +65,8 @@ mod tests {
 
     #[test]
     fn warnings_are_rate_limited() {
-        let seldom = WarningLimiter::default();
-        let passes = |seconds| seldom.pass(Duration::from_secs(seconds));
+        let limiter = WarningLimiter::default();
+        let passes = |seconds| limiter.try_log(Duration::from_secs(seconds));
         assert_eq!(
             (passes(3), passes(4), passes(12), passes(13), passes(14)),
             (Some(0), None, None, Some(2), None)

@@ -57,7 +57,7 @@ impl AsyncRead for Socket {
     }
 }
 
-/// A duplicate of `given`, or else a new listener on `address`.
+/// Duplicates the pre-bound socket `given`, or binds `address` if there is none.
 pub fn listen(given: Option<&std::net::TcpListener>, address: &str) -> io::Result<std::net::TcpListener> {
     given.map_or_else(|| std::net::TcpListener::bind(address), std::net::TcpListener::try_clone)
 }

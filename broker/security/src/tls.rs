@@ -96,13 +96,13 @@ impl Tls {
         // Warm up the random number generator. Its first call takes over 100 ms, which would delay heartbeats if it
         // happened in a handshake.
         provider().secure_random.fill(&mut [0]).map_err(|_| "the system random number generator failed")?;
-        let mut seen = stamps(&settings);
+        let mut seen = file_stamps(&settings);
         let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(read(&settings, &expiry)?) });
         let watched = Arc::clone(&tls);
         runtime.spawn(async move {
             loop {
                 tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
-                let before = std::mem::replace(&mut seen, stamps(&settings));
+                let before = std::mem::replace(&mut seen, file_stamps(&settings));
                 if before == seen {
                     continue;
                 }
@@ -131,7 +131,7 @@ impl Tls {
 }
 
 /// File metadata used to detect changes to contents or permissions.
-fn stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
+fn file_stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
     let files = settings.keystore.iter().chain(&settings.truststore);
     files
         .map(|path| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec(), it.ino(), it.len())).ok())

@@ -14,7 +14,7 @@ use std::sync::{
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     authorizer,
-    authorizer::{Authorizer, Decision, Who},
+    authorizer::{Authorizer, Decision, Requester},
 };
 use replication::metadata::access::{
     Access,
@@ -63,34 +63,34 @@ impl<'a> AccessCheck<'a> {
     }
 
     /// Whether an ACL allows WRITE on at least one topic, which is enough for an idempotent producer.
-    pub(crate) fn may_write_somewhere(&self) -> bool {
-        self.rules
-            .as_ref()
-            .is_some_and(|(authorizer, access)| authorizer.may_write_somewhere(&access.acls, self.who()))
+    pub(crate) fn may_write_any_topic(&self) -> bool {
+        self.rules.as_ref().is_some_and(|(authorizer, access)| {
+            authorizer.may_write_any_topic(&access.acls, self.requester())
+        })
     }
 
-    fn who(&self) -> Who<'_> {
-        Who { principal: self.context.principal.as_str(), host: Some(self.context.peer.ip()) }
+    fn requester(&self) -> Requester<'_> {
+        Requester { principal: self.context.principal.as_str(), host: Some(self.context.peer.ip()) }
     }
 
     pub(crate) fn decide(&self, operation: Operation, resource: Resource<'_>) -> Option<Decision<'_>> {
         let (authorizer, access) = self.rules.as_ref()?;
-        Some(authorizer.decide(&access.acls, self.who(), operation, resource))
+        Some(authorizer.decide(&access.acls, self.requester(), operation, resource))
     }
 
     /// Checks an operation without writing to the audit log. Use it for resources that the client did not explicitly
     /// request, such as when filtering a listing.
-    pub(crate) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
+    pub(crate) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
         self.decide(operation, resource).is_none_or(Decision::allows)
     }
 
     /// Authorizes an operation that the client explicitly requested, and passes the decision to the audit log.
-    pub(crate) fn needs(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
+    pub(crate) fn require(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
         self.audit_and_enforce(operation, resource, self.decide(operation, resource))
     }
 
-    /// Like `needs`, but also succeeds if the client has the `on_cluster` permission on the cluster.
-    pub(crate) fn needs_or(
+    /// Like `require`, but also succeeds if the client has the `on_cluster` permission on the cluster.
+    pub(crate) fn require_or_cluster(
         &self,
         operation: Operation,
         resource: Resource<'_>,
@@ -122,7 +122,7 @@ impl<'a> AccessCheck<'a> {
     pub(crate) fn narrow(&self, bits: &mut i32, resource: Resource<'_>) {
         for operation in Operation::VALUES {
             let bit = 1 << *operation as u8;
-            if *bits & bit != 0 && !self.may(*operation, resource) {
+            if *bits & bit != 0 && !self.is_allowed(*operation, resource) {
                 *bits &= !bit;
             }
         }
@@ -130,7 +130,7 @@ impl<'a> AccessCheck<'a> {
 
     /// Like `narrow`, for the cluster resource. A client without DESCRIBE on the cluster gets an empty set.
     pub(crate) fn narrow_cluster(&self, bits: &mut i32) {
-        if *bits > 0 && !self.may(Operation::Describe, CLUSTER) {
+        if *bits > 0 && !self.is_allowed(Operation::Describe, CLUSTER) {
             *bits = 0;
         }
         self.narrow(bits, CLUSTER);

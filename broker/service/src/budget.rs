@@ -154,13 +154,13 @@ impl Budget {
     }
 
     /// Whether there is enough memory to start processing a request.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.left(7, 5) > 0
     }
 
     /// Whether there is memory for a decompressed record of this size. Small records are covered by the request's
     /// existing reservation.
-    pub fn has_room_for_record(&self, bytes: usize) -> bool {
+    pub fn has_capacity_for_record(&self, bytes: usize) -> bool {
         bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
     }
 
@@ -209,7 +209,7 @@ impl Share {
     }
 
     /// Releases the whole reservation now.
-    pub fn give_back(&mut self) {
+    pub fn release(&mut self) {
         *self = self.budget.charge(0);
     }
 
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_ends_when_enough_is_given_back() {
+    async fn waiting_ends_when_enough_is_released() {
         let budget = Budget::new(16 << 20);
         let held = budget.try_take(12 << 20).unwrap();
         let waiter = tokio::spawn({

@@ -54,7 +54,7 @@ impl RouteTarget<'_> {
                 broker.partitions.topic_by_id(topic.id).and_then(|now| broker.partitions.leader(&now, index))
             }
             Self::Coordinator(group) => {
-                Box::pin(crate::groups::make_topic(broker))
+                Box::pin(crate::groups::create_offsets_topic(broker))
                     .await
                     .map_err(|(error, reason)| ServiceError::new(error, reason))?;
                 let topic = broker.partitions.topic(CONSUMER_OFFSETS);

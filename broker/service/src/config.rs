@@ -150,7 +150,7 @@ pub struct Config {
 /// Which partitions get per-partition metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionLevel {
-    /// As many as `metrics.partition.series.max` allows.
+    /// As many partitions as `metrics.partition.series.max` allows.
     Auto,
     /// Every replica on this node.
     All,

@@ -113,7 +113,7 @@ pub(crate) trait StateMachine: Send + 'static {
     /// Handles a request. The response is tagged with `token` and may be returned in a later `Outcome`.
     fn handle(&mut self, request: Self::Request, token: Token, now_ms: i64) -> Outcome<Self::Response>;
 
-    /// When [`StateMachine::tick`] is due next; may change with every call of the other methods.
+    /// When [`StateMachine::tick`] is next due. Any other method call may change this.
     fn next_deadline(&self) -> Option<i64>;
 
     /// Does the work that is due at `now_ms`.
@@ -125,7 +125,7 @@ pub(crate) trait StateMachine: Send + 'static {
     /// The total size of the keys and values that `snapshot_records` would return.
     fn live_bytes(&self) -> usize;
 
-    /// The whole state as records.
+    /// A snapshot of the whole state, as records.
     fn snapshot_records(&self) -> Vec<Record>;
 }
 
@@ -492,36 +492,36 @@ impl<M: StateMachine> Host<M> {
     ///
     /// # Errors
     /// [`Rejection::Loading`] and [`Rejection::Unavailable`].
-    pub(crate) fn ask(&self, request: M::Request) -> Result<oneshot::Receiver<M::Response>, Rejection> {
-        self.ask_in_transaction(request, None)
+    pub(crate) fn submit(&self, request: M::Request) -> Result<oneshot::Receiver<M::Response>, Rejection> {
+        self.submit_in_transaction(request, None)
     }
 
-    /// Like `Host::ask`, for a request that writes transactional records. Get `verification` from `Host::start_verification` before
-    /// verifying the transaction with its coordinator.
+    /// Like `Host::submit`, for a request that writes transactional records. Get `verification` from
+    /// `Host::start_verification` before verifying the transaction with its coordinator.
     ///
     /// # Errors
-    /// As [`Host::ask`].
-    pub(crate) fn ask_in_transaction(
+    /// As [`Host::submit`].
+    pub(crate) fn submit_in_transaction(
         &self,
         request: M::Request,
         verification: Option<VerificationGuard>,
     ) -> Result<oneshot::Receiver<M::Response>, Rejection> {
-        self.submit(request, verification).map(|(receiver, _)| receiver)
+        self.submit_inner(request, verification).map(|(receiver, _)| receiver)
     }
 
-    /// Like `Host::ask`, but guarantees that the response does not come from a deposed coordinator. Committing records
+    /// Like `Host::submit`, but guarantees that the response does not come from a deposed coordinator. Committing records
     /// proves leadership. If the request appends none, leadership is confirmed with the other replicas, unless
     /// `is_retriable` is true for the response.
     ///
     /// # Errors
-    /// As [`Host::ask`]; [`Rejection::Remote`] if another coordinator may have taken over.
-    pub(crate) async fn ask_confirmed(
+    /// As [`Host::submit`]; [`Rejection::Remote`] if another coordinator may have taken over.
+    pub(crate) async fn submit_linearizable(
         &self,
         request: M::Request,
         is_retriable: fn(&M::Response) -> bool,
     ) -> Result<M::Response, Rejection> {
         let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
-        let (before, (receiver, has_appended)) = (epoch(), self.submit(request, None)?);
+        let (before, (receiver, has_appended)) = (epoch(), self.submit_inner(request, None)?);
         // The sender is dropped when the state is discarded.
         let response = receiver.await.map_err(|_| Rejection::Remote)?;
         if has_appended || is_retriable(&response) {
@@ -532,7 +532,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Submits a request. Returns the response channel, and whether the request appended any records.
-    fn submit(
+    fn submit_inner(
         &self,
         request: M::Request,
         verification: Option<VerificationGuard>,
@@ -556,8 +556,8 @@ impl<M: StateMachine> Host<M> {
     /// committed.
     ///
     /// # Errors
-    /// As [`Host::ask`]; [`Rejection::Remote`] if the records may be lost.
-    pub(crate) async fn act<T>(
+    /// As [`Host::submit`]; [`Rejection::Remote`] if the records may be lost.
+    pub(crate) async fn execute<T>(
         &self,
         act: impl FnOnce(&mut M, i64, &mut Outcome<M::Response>) -> T,
     ) -> Result<T, Rejection> {

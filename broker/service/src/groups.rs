@@ -102,7 +102,7 @@ impl Groups {
             // Confirm leadership first: a stale offset would make the consumer read records twice.
             host.confirm().await?;
         }
-        let response = host.ask(request)?;
+        let response = host.submit(request)?;
         // The sender is dropped when the state is discarded.
         response.await.map_err(|_| GroupError::NotCoordinator)
     }
@@ -141,7 +141,7 @@ impl Groups {
 
     /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
     /// committed.
-    pub(crate) async fn act<T>(
+    pub(crate) async fn execute<T>(
         &self,
         broker: &Broker,
         group_id: &str,
@@ -149,7 +149,7 @@ impl Groups {
     ) -> Result<T, GroupError> {
         let host = self.coordinators.of(broker, group_id)?;
         host.wait_until_loaded(self.load_timeout).await;
-        host.act(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
+        host.execute(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
     }
 
     /// Commits offsets as part of a producer's transaction. If needed, `join` is called with the `__consumer_offsets`
@@ -180,7 +180,8 @@ impl Groups {
         if verification.is_some() {
             join(host.index()).await?;
         }
-        let response = host.ask_in_transaction(request, verification).map_err(|error| code(error.into()))?;
+        let response =
+            host.submit_in_transaction(request, verification).map_err(|error| code(error.into()))?;
         match response.await.map_err(|_| ErrorCode::NotCoordinator)? {
             Response::OffsetCommit(results) => results.map_err(code),
             other => unreachable!("unexpected response to TransactionalCommit: {other:?}"),
@@ -216,7 +217,7 @@ impl Groups {
         let mut pending = Vec::new();
         for host in self.coordinators.all(broker) {
             host.wait_until_loaded(self.load_timeout).await;
-            let response = host.ask(request.clone());
+            let response = host.submit(request.clone());
             if !matches!(response, Err(Rejection::Unavailable)) {
                 pending.push(response);
             }
@@ -274,7 +275,7 @@ impl Groups {
         commits
     }
 
-    /// The groups that have queues.
+    /// The groups that have share-partition state.
     pub(crate) fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         for host in self.coordinators.all(broker) {
@@ -506,7 +507,7 @@ impl StateMachine for PartitionGroups {
     }
 }
 
-pub(crate) async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
+pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
     if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
         return Ok(());
     }

@@ -322,23 +322,23 @@ pub async fn render(broker: &Arc<Broker>) -> String {
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
     let mut families = Families::default();
     storage(broker, &mut families);
-    idleness(broker, &mut families);
+    idle_ratios(broker, &mut families);
     brokers(broker, &mut families);
     metadata(broker, &mut families);
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
-    let mut room = SeriesBudget::new(&broker.config);
+    let mut budget = SeriesBudget::new(&broker.config);
     // Groups use the series budget first, because consumer lag matters most to operators.
-    groups(broker, &lags, &mut families, &mut room);
+    groups(broker, &lags, &mut families, &mut budget);
     queues::add(broker, &mut families).await;
-    topics(broker, &mut families, &mut room);
+    topics(broker, &mut families, &mut budget);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(
             "alluvium_metrics_series_left_out",
             "gauge",
             "Per-partition series omitted because of metrics.partition.series.max",
             &[],
-            room.left_out,
+            budget.left_out,
         );
     }
     families.write(&mut out);
@@ -390,7 +390,7 @@ fn storage(broker: &Broker, families: &mut Families) {
 
 /// Reports the request thread's idle ratio since the last scrape. One thread does the work of Kafka's network and
 /// request handler pools, so both of Kafka's metrics get the same value.
-fn idleness(broker: &Broker, families: &mut Families) {
+fn idle_ratios(broker: &Broker, families: &mut Families) {
     let now = broker.clock.instant();
     let runtime = broker.runtime.metrics();
     let busy: Duration =
@@ -413,10 +413,10 @@ fn idleness(broker: &Broker, families: &mut Families) {
 /// Number of series for each offset that a group committed.
 const SERIES_PER_OFFSET: usize = 2;
 
-fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mut SeriesBudget) {
+fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, budget: &mut SeriesBudget) {
     for of_group in lags.chunk_by(|a, b| a.group == b.group) {
         let group = &*of_group[0].group;
-        if room.take(of_group.len() * SERIES_PER_OFFSET) {
+        if budget.take(of_group.len() * SERIES_PER_OFFSET) {
             for lag in of_group {
                 let number = lag.partition.to_string();
                 let labels = [("consumergroup", group), ("topic", &*lag.topic), ("partition", &*number)];
@@ -555,7 +555,7 @@ fn brokers(broker: &Broker, families: &mut Families) {
 /// Number of series for each partition.
 const SERIES_PER_PARTITION: usize = 8;
 
-fn topics(broker: &Broker, families: &mut Families, room: &mut SeriesBudget) {
+fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
     let (mut held, mut led, mut behind, mut too_few) = (0, 0, 0, 0);
     let own = broker.config.node_id;
     let image = broker.node.metadata();
@@ -567,7 +567,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut SeriesBudget) {
         let labels = [("topic", &*topic.info.name)];
         let count = topic.info.partitions.len();
         families.add("kafka_topic_partitions", "gauge", "Partitions of a topic", &labels, count);
-        let by_partition = room.take(count * SERIES_PER_PARTITION);
+        let by_partition = budget.take(count * SERIES_PER_PARTITION);
         let (mut under_min_isr, mut at_min_isr) = (0, 0);
         for (index, replicas) in (0..).zip(&topic.info.partitions) {
             let leader = broker.node.leader(&topic.info, index);
@@ -592,8 +592,8 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut SeriesBudget) {
             under_min_isr += i64::from(in_sync < min_isr);
             at_min_isr += i64::from(in_sync == min_isr);
             if by_partition {
-                let place = (&*topic.info.name, index);
-                partition_series(broker, families, place, (replicas, in_sync), &offsets, partition.size());
+                let key = (&*topic.info.name, index);
+                partition_series(broker, families, key, (replicas, in_sync), &offsets, partition.size());
             }
         }
         too_few += under_min_isr;

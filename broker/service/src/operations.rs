@@ -1,7 +1,7 @@
 //! What a front end can ask of the broker.
 //!
-//! Each operation takes the caller's identity, and authorizes and charges quotas itself. Its arguments and results
-//! belong to no wire format. There are two forms:
+//! Each operation takes the caller's identity, and authorizes and charges quotas itself. Its arguments and results are
+//! independent of any wire format. There are two forms:
 //!
 //! - One that takes a `Broker` and a `Context` runs on the handler runtime of this node. It fails with
 //!   NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR if another node is responsible, because Kafka clients do their own

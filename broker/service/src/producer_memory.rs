@@ -44,10 +44,10 @@ impl Pool {
         self.replicas.iter().map(|it| it.producer_count()).sum()
     }
 
-    fn shed_marker_only(&self) {
+    fn expire_marker_only(&self) {
         if self.entries() > self.limit / 2 {
             let replicas = self.replicas.iter().collect();
-            shed(
+            expire_idle(
                 replicas,
                 self.limit / 4,
                 |it| it.marker_only_producers(),
@@ -99,7 +99,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     // Until usage is next measured, conservatively assume that the entry is in the smallest pool.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || {
-        pools(broker).iter().for_each(Pool::shed_marker_only);
+        pools(broker).iter().for_each(Pool::expire_marker_only);
         (usage(broker) * limit as f64) as usize
     };
     if broker.producer_memory.try_add(&context.user_or_address(), weight, count) {
@@ -120,7 +120,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
 }
 
 /// Expires producers until at most `limit` are left, or none is idle. Returns how many expired.
-fn shed<P>(
+fn expire_idle<P>(
     mut partitions: Vec<P>,
     limit: usize,
     count: impl Fn(&P) -> usize,
@@ -154,8 +154,8 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let expired: usize = pools(&broker)
             .into_iter()
-            .inspect(Pool::shed_marker_only)
-            .map(|pool| shed(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
+            .inspect(Pool::expire_marker_only)
+            .map(|pool| expire_idle(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
             .sum();
         if expired > 0 {
             tracing::warn!(
@@ -184,7 +184,7 @@ mod tests {
     fn the_fullest_partition_loses_its_idlest_producers_first() {
         for (limit, left) in [(7, 6), (6, 5), (5, 4), (2, 3)] {
             let partitions = [RefCell::new(vec![900]), RefCell::new(vec![0, 1, 9, 30, 100, 900])];
-            let expired = shed(
+            let expired = expire_idle(
                 partitions.iter().collect(),
                 limit,
                 |it| it.borrow().len(),

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
-    hosted::{HostedQueue, Supply},
+    hosted::{Availability, HostedQueue},
     memory::Memory,
     sessions::Sessions,
 };
@@ -66,14 +66,14 @@ pub type AckRanges = Vec<(RangeInclusive<i64>, AckType)>;
 
 /// A member of a share group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Reader {
+pub struct ShareConsumer {
     pub group: String,
     pub member: String,
 }
 
 /// Records acquired by a consumer.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Taken {
+pub struct AcquiredBatches {
     /// The records in offset order, each with its delivery count.
     pub records: Vec<(RecordMeta, i16)>,
     /// The encoded batches that contain the records.
@@ -88,7 +88,7 @@ pub(crate) struct Consumer<'a> {
     pub unset: Reset,
 }
 
-/// What to do about a queue that is not loaded.
+/// Whether to load a queue that is not in memory.
 #[derive(Clone, Copy)]
 enum Absent<'a> {
     Leave,
@@ -136,9 +136,9 @@ impl Queues {
             let changed = select_all(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
             let (mut bytes, mut wait) = (0, wait);
             for queue in &queues {
-                match queue.supply(broker, min_bytes) {
-                    Ok(Supply::Bytes(ready)) => bytes += ready,
-                    Ok(Supply::Unknown) => wait = wait.max(CATCH_UP_TIMEOUT),
+                match queue.availability(broker, min_bytes) {
+                    Ok(Availability::Bytes(ready)) => bytes += ready,
+                    Ok(Availability::Unknown) => wait = wait.max(CATCH_UP_TIMEOUT),
                     Err(_) => return,
                 }
             }
@@ -158,11 +158,11 @@ impl Queues {
         broker: &Arc<Broker>,
         budget: &Budget,
         user: &Principal,
-        reader: &Reader,
+        consumer: &ShareConsumer,
         mut partitions: Vec<PartitionId>,
-        mut room: FetchLimit,
-    ) -> Vec<(PartitionId, Result<Taken, ServiceError>)> {
-        room.bytes = room.bytes.min(MAX_RESPONSE_BYTES);
+        mut limit: FetchLimit,
+    ) -> Vec<(PartitionId, Result<AcquiredBatches, ServiceError>)> {
+        limit.bytes = limit.bytes.min(MAX_RESPONSE_BYTES);
         // This reservation only covers the read. The caller charges the batches again as part of its response.
         let mut memory = budget.charge(0);
         // Start at a random partition, so that none is starved.
@@ -170,8 +170,10 @@ impl Queues {
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
-            let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
-                Ok(Some(queue)) => queue.take(broker, budget, &reader.member, &mut room, &mut memory).await,
+            let taken = match self.open(broker, &consumer.group, id, Absent::Leave) {
+                Ok(Some(queue)) => {
+                    queue.take(broker, budget, &consumer.member, &mut limit, &mut memory).await
+                }
                 // `wait` could not load the queue. Report the memory limit if that was the cause.
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
                 Err(error) => Err(error),
@@ -188,19 +190,19 @@ impl Queues {
     pub(crate) fn acknowledge(
         &self,
         broker: &Arc<Broker>,
-        reader: &Reader,
+        consumer: &ShareConsumer,
         id: PartitionId,
-        verdicts: &AckRanges,
+        acks: &AckRanges,
     ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
-        let queue = self.open(broker, &reader.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
-        let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == AckType::Renew).count();
+        let queue = self.open(broker, &consumer.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
+        let renewals = acks.iter().filter(|(_, verdict)| *verdict == AckType::Renew).count();
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
                 true => Err(no_renewals()),
-                false => Ok(queue.acknowledge(&reader.member, verdicts, now_ms)?),
+                false => Ok(queue.acknowledge(&consumer.member, acks, now_ms)?),
             });
         applied?.ok_or(GroupError::NotLocked)??;
-        let stores = renewals < verdicts.len();
+        let stores = renewals < acks.len();
         Ok(async move { if stores { queue.stored().await } else { Ok(()) } })
     }
 
@@ -209,16 +211,16 @@ impl Queues {
     async fn settle(
         &self,
         broker: &Arc<Broker>,
-        reader: &Reader,
+        consumer: &ShareConsumer,
         id: PartitionId,
         offsets: Vec<i64>,
         settlement: &Settlement,
     ) -> Result<Vec<i64>, ServiceError> {
-        let Some(queue) = self.open(broker, &reader.group, id, Absent::Leave)? else { return Ok(offsets) };
+        let Some(queue) = self.open(broker, &consumer.group, id, Absent::Leave)? else { return Ok(offsets) };
         let renews = settlement.verdict == Some(AckType::Renew);
         let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
             true => Err(no_renewals()),
-            false => Ok(queue.settle(&reader.member, &offsets, settlement, now_ms)),
+            false => Ok(queue.settle(&consumer.member, &offsets, settlement, now_ms)),
         });
         let Some(ended) = settled?.transpose()? else { return Ok(offsets) };
         if ended.len() < offsets.len() && !renews && settlement.verdict.is_some() {
@@ -228,16 +230,16 @@ impl Queues {
     }
 
     /// Releases all records that a consumer has acquired.
-    pub(crate) fn abandon(&self, broker: &Broker, reader: &Reader) {
-        for queue in self.of_group(&reader.group) {
+    pub(crate) fn abandon(&self, broker: &Broker, consumer: &ShareConsumer) {
+        for queue in self.of_group(&consumer.group) {
             // Ignore errors: a queue that has stopped holds no locks.
-            let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&reader.member, now_ms));
+            let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&consumer.member, now_ms));
         }
     }
 
     /// Closes a connection's share sessions and releases their records.
     pub(crate) fn disconnected(&self, broker: &Broker, connection: &Context) {
-        self.sessions.end_of(connection).iter().for_each(|reader| self.abandon(broker, reader));
+        self.sessions.end_of(connection).iter().for_each(|consumer| self.abandon(broker, consumer));
     }
 
     fn of_group(&self, group: &str) -> Vec<Arc<HostedQueue>> {

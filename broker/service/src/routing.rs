@@ -14,12 +14,12 @@ use crate::broker::{Broker, Context};
 const BROKER: &str = "broker";
 /// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`. Older versions treat
 /// this as an ordinary client ID.
-const FOR: &str = "for ";
+const FORWARDED_PREFIX: &str = "for ";
 
 /// Rebuilds a forwarded request's context from its client ID. Returns `None` if the ID is malformed.
 pub(crate) fn context_of(client_id: &str) -> Option<Context> {
     let context = Context { is_forwarded: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
-    let Some(client) = client_id.strip_prefix(FOR) else {
+    let Some(client) = client_id.strip_prefix(FORWARDED_PREFIX) else {
         return Some(Context { is_broker_request: true, ..context });
     };
     let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
@@ -44,7 +44,8 @@ pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> 
         return Ok(Str::from_static(BROKER));
     }
     let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
-    let client_id = Str::from(format!("{FOR}{} {id} {}", context.peer, context.principal.name()));
+    let client_id =
+        Str::from(format!("{FORWARDED_PREFIX}{} {id} {}", context.peer, context.principal.name()));
     // The request header stores the client ID's length as an i16.
     i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
     Ok(client_id)

@@ -85,7 +85,7 @@ pub(crate) type Candidate = (i32, Option<String>);
 ///
 /// # Errors
 /// [`MetadataError::ReplicationFactor`].
-pub(crate) fn place(
+pub(crate) fn place_replicas(
     brokers: &[Candidate],
     first: usize,
     partitions: i32,
@@ -195,7 +195,7 @@ pub(crate) async fn create_with_defaults(
     if !broker.node.handles_metadata_changes() {
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
-    let placed = place(&candidates(broker, factor), image.topics.len(), partitions, factor)?;
+    let placed = place_replicas(&candidates(broker, factor), image.topics.len(), partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };
@@ -265,12 +265,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_are_spread_over_the_brokers_there_are() {
+    fn replicas_are_spread_over_available_brokers() {
         let two = [(4, None), (7, None)];
-        assert_eq!(place(&two, 0, 3, 1).unwrap(), [[4], [7], [4]]);
-        assert_eq!(place(&two, 1, 2, 2).unwrap(), [[7, 4], [4, 7]]);
+        assert_eq!(place_replicas(&two, 0, 3, 1).unwrap(), [[4], [7], [4]]);
+        assert_eq!(place_replicas(&two, 1, 2, 2).unwrap(), [[7, 4], [4, 7]]);
         assert!(matches!(
-            place(&two[..1], 0, 1, 2),
+            place_replicas(&two[..1], 0, 1, 2),
             Err(MetadataError::ReplicationFactor { factor: 2, brokers: 1 })
         ));
     }
@@ -280,7 +280,7 @@ mod tests {
         let placed = |racks: &str| {
             let brokers: Vec<Candidate> =
                 (1..).zip(racks.chars().map(|rack| Some(rack.to_string()))).collect();
-            place(&by_racks(brokers.iter()).cloned().collect::<Vec<_>>(), 0, 4, 3).unwrap()
+            place_replicas(&by_racks(brokers.iter()).cloned().collect::<Vec<_>>(), 0, 4, 3).unwrap()
         };
         assert_eq!(placed("aabbcc"), [[1, 3, 5], [3, 5, 2], [5, 2, 4], [2, 4, 6]]);
         assert_eq!(placed("aaab"), [[1, 4, 2], [4, 2, 3], [2, 4, 3], [3, 4, 1]]);

@@ -9,8 +9,8 @@
 //! coordinator retries until every partition has its marker.
 
 mod fence;
-mod joining;
 pub(crate) mod markers;
+mod verification;
 
 use std::{
     collections::HashMap,
@@ -26,9 +26,9 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
-pub use joining::Joins;
-pub(crate) use joining::{add, join, join_here};
 use tokio::task::JoinHandle;
+pub use verification::VerificationMode;
+pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
 use crate::{
     broker::{Broker, Context},
@@ -103,7 +103,7 @@ impl Transactions {
                     | Response::Decided(_)
             )
         };
-        Ok(host.ask_confirmed(request, is_retriable).await?)
+        Ok(host.submit_linearizable(request, is_retriable).await?)
     }
 
     /// Checks the coordinator memory limit before initializing a producer with this transactional ID.
@@ -125,7 +125,7 @@ impl Transactions {
         let mut responses = Vec::new();
         for host in self.coordinators.all(broker) {
             host.wait_until_loaded(LOAD_TIMEOUT).await;
-            responses.push(match host.ask(request.clone()) {
+            responses.push(match host.submit(request.clone()) {
                 Ok(response) => response.await.map_err(|_| TransactionError::NotCoordinator),
                 Err(error) => Err(error.into()),
             });
@@ -240,7 +240,7 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     {
         return;
     }
-    if let Ok(completed) = host.ask(Request::Complete(decision)) {
+    if let Ok(completed) = host.submit(Request::Complete(decision)) {
         // If the completion record is lost, the next coordinator writes the markers again.
         let _ = completed.await;
     }
@@ -262,7 +262,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             }
             // The response arrives only once the decisions are committed, so await it in a task to avoid delaying the
             // other coordinators.
-            let Ok(response) = host.ask(Request::Decided) else { continue };
+            let Ok(response) = host.submit(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
             let task = tokio::spawn(async move {
                 if let Ok(Response::Decided(decided)) = response.await {

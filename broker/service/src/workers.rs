@@ -1,4 +1,4 @@
-//! Runs CPU-heavy work of clients off the handler runtime.
+//! Runs CPU-heavy parts of client requests outside the request handlers' runtime.
 
 use tokio::sync::Semaphore;
 

@@ -13,7 +13,7 @@ use alluvium_protocol::messages::{
     delete_acls::DeleteAclsRequest,
     describe_acls::DescribeAclsRequest,
 };
-use alluvium_security::authorizer::{Authorizer, CLUSTER, Who};
+use alluvium_security::authorizer::{Authorizer, CLUSTER, Requester};
 use alluvium_service::operations::security::{AclBinding, AclFilter};
 use clap::{Args, Subcommand};
 use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
@@ -173,7 +173,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new(command.name(), &COLUMNS);
     let (acls, errors, result): (_, Vec<_>, _) = match &command {
-        AclCommand::Check(question) => return check(context, &client, question).await,
+        AclCommand::Check(arguments) => return check(context, &client, arguments).await,
         AclCommand::List { user } => {
             let mut report = Report::new(command.name(), &COLUMNS[..7]);
             let is_wanted = |acl: &&Acl| user.as_ref().is_none_or(|user| acl.principal == *user);
@@ -261,8 +261,8 @@ async fn all(client: &Client) -> Result<Acls, Failure> {
     Ok(acls)
 }
 
-async fn check(context: &Context, client: &Client, question: &CheckArgs) -> Result<Exit, CommandError> {
-    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = question;
+async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Result<Exit, CommandError> {
+    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = arguments;
     let acls = all(client).await?;
     let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
     let settings = client.settings_of_broker(node).await?;
@@ -273,7 +273,7 @@ async fn check(context: &Context, client: &Client, question: &CheckArgs) -> Resu
             .map_err(|reason| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", reason))?;
     let decision = authorizer.decide(
         &acls,
-        Who { principal: user, host: *from_host },
+        Requester { principal: user, host: *from_host },
         *operation,
         (*resource_type, name),
     );

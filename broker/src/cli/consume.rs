@@ -17,7 +17,7 @@ use alluvium_client::{
     group_member::GroupMember,
 };
 use alluvium_formats::{
-    offset_spec::{Bound, OffsetSpec, meant_as_time},
+    offset_spec::{Bound, OffsetSpec, timestamp_hint},
     records::json::{ConsumedRecord, to_json},
     time::{Rfc3339, UTC_ASSUMED},
 };
@@ -244,7 +244,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     {
         let name = names.join(", ");
         let message = format!("no partition of {name} has reached offset {offset} yet");
-        let hint = match meant_as_time(offset) {
+        let hint = match timestamp_hint(offset) {
             Some(time) => format!("-o {time}"),
             None => "alluvium topic offsets TOPIC".to_owned(),
         };

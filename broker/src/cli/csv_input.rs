@@ -157,13 +157,13 @@ impl CsvReader {
         arguments: &CsvArgs,
         null: Option<String>,
     ) -> Result<Self, InputError> {
-        let wrong = |reason: String| InputError { number: 1, reason, hint: None, last: true };
-        let mut header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
+        let invalid = |reason: String| InputError { number: 1, reason, hint: None, last: true };
+        let mut header = first_row(&mut text).map_err(|error| invalid(error.to_string()))?;
         if [&b"{\""[..], b"[{", b"[\n", b"{\n"]
             .iter()
             .any(|start| header.trim_ascii_start().starts_with(start))
         {
-            return Err(wrong("the input looks like JSON; use --jsonl".to_owned()));
+            return Err(invalid("the input looks like JSON; use --jsonl".to_owned()));
         }
         // Excel declares the separator in a leading `sep=;` line.
         let named = header
@@ -173,7 +173,7 @@ impl CsvReader {
             .map(|rest| rest[0]);
         if named.is_some() {
             let ends_with_return = header.ends_with(b"\r");
-            header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
+            header = first_row(&mut text).map_err(|error| invalid(error.to_string()))?;
             header.drain(..usize::from(ends_with_return && header.starts_with(b"\n")));
         }
         let separator = arguments.separator.or(named).unwrap_or_else(|| separator_of(&header));
@@ -190,7 +190,7 @@ impl CsvReader {
         let mut rows = csv::ReaderBuilder::new().delimiter(separator).flexible(true).from_reader(lines);
         let names: Vec<String> = rows
             .byte_headers()
-            .map_err(|error| wrong(error.to_string()))?
+            .map_err(|error| invalid(error.to_string()))?
             .iter()
             .map(|it| decode(it).0.trim().to_owned())
             .collect();
@@ -207,7 +207,7 @@ impl CsvReader {
         }
         let mut seen = HashSet::new();
         if let Some(twice) = names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "two columns are named '{twice:.100}'; the first line must be a header with unique names"
             )));
         }
@@ -216,7 +216,7 @@ impl CsvReader {
                 names.iter().position(|name| name == wanted).ok_or_else(|| {
                     let near = closest(wanted, names.iter().map(String::as_str))
                         .map(|near| format!("; did you mean '{near}'?"));
-                    wrong(format!(
+                    invalid(format!(
                         "no column is named '{wanted}'{}",
                         near.unwrap_or_else(|| format!("; the header has {:.300}", names.join(", ")))
                     ))
@@ -377,8 +377,8 @@ mod tests {
             ("id,at\n1,\n\"2,\n3,\n", 3, "never closed"),
             ("id,at\n1,\n\"open,\n2,\n\"y\",\n", 3, "a quote is missing"),
         ] {
-            let wrong = read(table.as_bytes(), &arguments).unwrap_err();
-            assert!(wrong.number == line && wrong.reason.contains(words), "{table}: {wrong:?}");
+            let invalid = read(table.as_bytes(), &arguments).unwrap_err();
+            assert!(invalid.number == line && invalid.reason.contains(words), "{table}: {invalid:?}");
         }
     }
 

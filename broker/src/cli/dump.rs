@@ -171,7 +171,7 @@ fn unreadable(file: &Path, error: &std::io::Error) -> Failure {
     Failure::local(exit, "UNREADABLE", file.display().to_string(), format!("{}: {error}", file.display()))
 }
 
-fn damaged(file: &Path, message: impl Into<String>) -> Failure {
+fn corrupt(file: &Path, message: impl Into<String>) -> Failure {
     let name = file.display().to_string();
     let message = format!("{name}: {}", message.into());
     Failure::local(Exit::Failed, "DAMAGED", name, message)
@@ -189,7 +189,7 @@ fn read(file: &Path, rows: &mut RowStream<'_>) -> Option<Vec<u8>> {
 
 fn report_trailing_bytes(file: &Path, rest: usize, rows: &mut RowStream<'_>) {
     if rest > 0 {
-        rows.fail(damaged(file, format!("{rest} bytes after the last complete entry")));
+        rows.fail(corrupt(file, format!("{rest} bytes after the last complete entry")));
     }
 }
 
@@ -211,7 +211,7 @@ fn segment(
         let stored = match stored {
             Ok(stored) => stored,
             Err(fault) => {
-                rows.fail(damaged(file, fault.to_string()));
+                rows.fail(corrupt(file, fault.to_string()));
                 break;
             }
         };
@@ -221,7 +221,7 @@ fn segment(
             rows.row(&batch_row(file, &stored))?;
         }
         for fault in &stored.faults {
-            rows.fail(damaged(file, format!("batch at byte {}: {fault}", stored.position)));
+            rows.fail(corrupt(file, format!("batch at byte {}: {fault}", stored.position)));
         }
     }
     Ok(())
@@ -252,7 +252,7 @@ fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Re
     let mut records = match stored.batch.stream() {
         Ok(records) => records,
         Err(error) => {
-            rows.fail(damaged(file, format!("batch at byte {}: {error}", stored.position)));
+            rows.fail(corrupt(file, format!("batch at byte {}: {error}", stored.position)));
             return Ok(());
         }
     };
@@ -267,7 +267,7 @@ fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Re
                 "headers": headers_to_json(record.headers),
             }))?,
             Err(error) => {
-                rows.fail(damaged(file, format!("batch at byte {}: {error}", stored.position)));
+                rows.fail(corrupt(file, format!("batch at byte {}: {error}", stored.position)));
                 break;
             }
         }
@@ -280,7 +280,7 @@ fn producers(file: &Path, rows: &mut RowStream<'_>) -> Result<(), CommandError> 
     let snapshot = match SnapshotRow::read_all(&bytes) {
         Ok(snapshot) => snapshot,
         Err(error) => {
-            rows.fail(damaged(file, error.to_string()));
+            rows.fail(corrupt(file, error.to_string()));
             return Ok(());
         }
     };

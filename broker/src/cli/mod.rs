@@ -7,7 +7,7 @@
 //! printed and never changes the exit code; a failed item is a row of `errors` and makes the exit code non-zero;
 //! nothing is changed before the whole command line has been checked.
 //!
-//! Reading order: [`failure`], [`output`], [`settings`], [`client`], then any command.
+//! Reading order: `error`, `output`, `settings`, the `alluvium_client` crate, then any command.
 
 mod acl;
 mod api;

@@ -301,13 +301,14 @@ impl Input {
     }
 
     /// Formats an input position for messages, e.g. `data.csv, line 7`.
-    fn place(&self, number: u64) -> String {
+    fn position(&self, number: u64) -> String {
         format!("{}, {} {number}", self.name, self.unit)
     }
 
     /// Adds to `failure` the input position where sending stopped, and a hint on how to resume.
     fn stopped_at(&self, number: u64, last: bool, failure: Failure) -> Failure {
-        let message = format!("{}: {}; nothing from there on was sent", self.place(number), failure.message);
+        let message =
+            format!("{}: {}; nothing from there on was sent", self.position(number), failure.message);
         let failure = failure.with_message(message);
         match (number, last) {
             // A fatal error on the first line means the input has the wrong format, so a resume hint would not help.
@@ -386,9 +387,9 @@ struct Lines {
 
 impl Lines {
     /// Marks a record as completed and returns its input line number.
-    fn settle(&mut self, token: u64) -> u64 {
-        let place = token.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
-        let line = place.and_then(|place| self.lines.get_mut(place)).and_then(Option::take);
+    fn complete(&mut self, token: u64) -> u64 {
+        let position = token.checked_sub(self.first).and_then(|position| usize::try_from(position).ok());
+        let line = position.and_then(|position| self.lines.get_mut(position)).and_then(Option::take);
         while self.lines.front().is_some_and(Option::is_none) {
             self.lines.pop_front();
             self.first += 1;
@@ -397,7 +398,7 @@ impl Lines {
     }
 
     /// The input line of the oldest record still in flight.
-    fn unsettled(&self) -> Option<u64> {
+    fn oldest_pending(&self) -> Option<u64> {
         self.lines.front().copied().flatten()
     }
 }
@@ -431,8 +432,8 @@ const MAX_REPORTED_LINES: usize = 10;
 
 impl DeliveryStats {
     /// Counts a delivery; `false` if the remaining records would fail in the same way.
-    fn settle(&mut self, delivery: Delivery, input: &Input) -> bool {
-        let line = self.in_flight.settle(delivery.token);
+    fn complete(&mut self, delivery: Delivery, input: &Input) -> bool {
+        let line = self.in_flight.complete(delivery.token);
         let failure = match delivery.result {
             Ok(_) => {
                 self.written += 1;
@@ -441,7 +442,7 @@ impl DeliveryStats {
             }
             Err(failure) => failure,
         };
-        let message = format!("{}: {}", input.place(line), failure.message);
+        let message = format!("{}: {}", input.position(line), failure.message);
         let can_continue = failure.exit() == Exit::Failed;
         let failure = failure.with_message(message);
         if self.rejected.records + self.in_doubt.records == 0 {
@@ -460,13 +461,13 @@ impl DeliveryStats {
     }
 
     /// The number of records whose outcome is known.
-    fn settled(&self) -> u64 {
+    fn completed(&self) -> u64 {
         self.written + self.rejected.records + self.in_doubt.records
     }
 
     /// A hint on how to resume, if sending stopped early.
     fn resume(&self) -> Option<String> {
-        let line = self.ended_at.into_iter().chain(self.in_flight.unsettled()).min()?;
+        let line = self.ended_at.into_iter().chain(self.in_flight.oldest_pending()).min()?;
         Some(format!(
             "resume with --from-line {line}: all earlier lines are done, later ones may be written twice"
         ))
@@ -491,7 +492,7 @@ impl DeliveryStats {
             Some(hint) => failure.hint(hint),
             None => failure,
         };
-        let unknown = self.in_doubt.records + sent - self.settled();
+        let unknown = self.in_doubt.records + sent - self.completed();
         if unknown > 0 {
             let cause = self.in_doubt.first.map(|first| format!("; the first: {}", first.message));
             let message =
@@ -546,16 +547,16 @@ async fn produce_stream(
     let (mut remarks, mut last_sent) = (Vec::new(), 0);
     // Start of the current period without acknowledgements; `None` once the stall warning has been printed.
     let mut silent_since = Some(began);
-    while producer.is_some() || stats.settled() < stats.sent {
+    while producer.is_some() || stats.completed() < stats.sent {
         if let Some(progress) = &progress {
-            progress.at(stats.settled());
+            progress.at(stats.completed());
         }
         tokio::select! {
             Some(delivery) = deliveries.recv() => {
                 if delivery.result.is_ok() {
                     silent_since = Some(Instant::now());
                 }
-                if !stats.settle(delivery, &input) {
+                if !stats.complete(delivery, &input) {
                     // Stop sending, so that the user can resume from the failed line.
                     producer = None;
                 }
@@ -571,7 +572,7 @@ async fn produce_stream(
                 Some(Ok((number, record))) => {
                     if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
                         let notify = if remark == NO_VALUE { warn } else { note };
-                        notify(format!("{}: {remark}", input.place(number)));
+                        notify(format!("{}: {remark}", input.position(number)));
                         remarks.push(remark);
                     }
                     let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.csv;
@@ -581,7 +582,7 @@ async fn produce_stream(
                     let record = complete(record);
                     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Bytes::len));
                     let Some(sending) = &mut producer else { continue };
-                    if stats.settled() == stats.sent {
+                    if stats.completed() == stats.sent {
                         silent_since = Some(Instant::now());
                     }
                     let sent = async {
@@ -617,7 +618,7 @@ async fn produce_stream(
                 interrupted_at = Some(Instant::now());
                 producer = None;
             }
-            () = due(silent_since, STALL_WARNING_DELAY), if stats.settled() < stats.sent => {
+            () = due(silent_since, STALL_WARNING_DELAY), if stats.completed() < stats.sent => {
                 silent_since = None;
                 warn(format!("no record has been acknowledged for {} s, retrying", STALL_WARNING_DELAY.as_secs()));
             }
@@ -625,8 +626,12 @@ async fn produce_stream(
         }
     }
     drop(progress);
-    if exit == Exit::Interrupted && arguments.file.is_some() && stats.settled() == stats.sent {
-        note(format!("stopped after {}; resume with --from-line {}", input.place(last_sent), last_sent + 1));
+    if exit == Exit::Interrupted && arguments.file.is_some() && stats.completed() == stats.sent {
+        note(format!(
+            "stopped after {}; resume with --from-line {}",
+            input.position(last_sent),
+            last_sent + 1
+        ));
     }
     stats.report(&arguments.topic, input.unit, began.elapsed(), &mut report);
     let printed = report.print(&context.terminal)?;
@@ -662,7 +667,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// For any completion order, each token maps to its input line, and `unsettled` returns the oldest line still
+        /// For any completion order, each token maps to its input line, and `oldest_pending` returns the oldest line still
         /// in flight.
         #[test]
         fn deliveries_map_to_their_input_lines(steps in vec((1..4_u64, any::<prop::sample::Index>()), 1..40)) {
@@ -676,10 +681,10 @@ mod tests {
                 // Complete a random record in two of every three steps.
                 if token % 3 > 0 {
                     let (token, line) = in_flight.swap_remove(arrived.index(in_flight.len()));
-                    prop_assert_eq!(lines.settle(token), line);
+                    prop_assert_eq!(lines.complete(token), line);
                 }
                 let first = in_flight.iter().map(|(_, line)| *line).min();
-                prop_assert_eq!(lines.unsettled(), first);
+                prop_assert_eq!(lines.oldest_pending(), first);
             }
         }
     }

@@ -41,7 +41,7 @@ enum Field {
     HeaderCount,
 }
 
-/// How a field is written.
+/// A field's encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
     /// Raw text, or a decimal number.
@@ -751,10 +751,10 @@ mod tests {
 
     #[test]
     fn rejects() {
-        for wrong in
+        for invalid in
             ["%", "%z", "%v{big8}", "%o{base64}", "%v{hex", "\\", "\\q", "\\x4", "%p{big7}", "%o{rfc3339}"]
         {
-            assert!(RecordFormat::parse(wrong).is_err(), "{wrong}");
+            assert!(RecordFormat::parse(invalid).is_err(), "{invalid}");
         }
         for unreadable in ["%k%v", "%o %v", "%h %v", "%v{hex}", "%p", "hello", "%V%v"] {
             assert!(RecordFormat::parse(unreadable).unwrap().reader().is_err(), "{unreadable}");
@@ -812,9 +812,9 @@ mod tests {
             (r"<%k=%v>\n", "<a=b>\na=b>\n", 2, "begin with '<'"),
             (r"<%k=%v>\n", "<a=b>\n<a=b\n<c=d>\n", 2, "end in '>'"),
         ] {
-            let wrong = read(format, None, input.as_bytes()).expect_err(input);
-            assert_eq!((wrong.number, wrong.last), (line, false), "{input}: {wrong:?}");
-            assert!(wrong.reason.contains(reason), "{wrong:?}");
+            let invalid = read(format, None, input.as_bytes()).expect_err(input);
+            assert_eq!((invalid.number, invalid.last), (line, false), "{input}: {invalid:?}");
+            assert!(invalid.reason.contains(reason), "{invalid:?}");
         }
     }
 

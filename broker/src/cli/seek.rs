@@ -18,7 +18,7 @@ use alluvium_client::{
     group_member::commit_topics,
 };
 use alluvium_formats::{
-    offset_spec::{Bound, SeekTarget, meant_as_time},
+    offset_spec::{Bound, SeekTarget, timestamp_hint},
     text_input::TextInput,
     time::UTC_ASSUMED,
 };
@@ -180,7 +180,7 @@ async fn offsets_at(
     let watermarks = client.watermarks(&partitions).await?;
     if let SeekTarget::Bound(Bound::Offset(offset)) = target
         && watermarks.values().all(|(_, end)| offset > *end)
-        && let Some(time) = meant_as_time(offset)
+        && let Some(time) = timestamp_hint(offset)
     {
         let message = format!("--to {offset} is an offset, and no partition has reached it");
         return Err(Failure::usage("--to", message).hint(format!("--to {time}")));
@@ -364,9 +364,9 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
                 continue;
             }
         }
-        let wrong = || format!("'{}' is not TOPIC PARTITION OFFSET", line.trim());
-        let columns = headers.or_else(|| Columns::of_fields(&fields)).ok_or_else(wrong)?;
-        let field = |at: usize| fields.get(at).copied().filter(|field| !field.is_empty()).ok_or_else(wrong);
+        let invalid = || format!("'{}' is not TOPIC PARTITION OFFSET", line.trim());
+        let columns = headers.or_else(|| Columns::of_fields(&fields)).ok_or_else(invalid)?;
+        let field = |at: usize| fields.get(at).copied().filter(|field| !field.is_empty()).ok_or_else(invalid);
         // Spreadsheets may export integers as `42.0`.
         let number = |at: usize| field(at).map(|field| field.strip_suffix(".0").unwrap_or(field));
         // Skip partitions with no committed offset, which tables show as empty or `-`.
@@ -375,12 +375,12 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
         }
         let partition = TopicPartition {
             topic: field(columns.topic)?.into(),
-            partition: number(columns.partition)?.parse().map_err(|_| wrong())?,
+            partition: number(columns.partition)?.parse().map_err(|_| invalid())?,
         };
         let offset = number(columns.offset)?.parse().ok().filter(|offset: &i64| *offset >= 0);
         let group = columns.group.map(field).transpose()?.map(str::to_owned);
         let offsets = groups.entry(group).or_default();
-        if offsets.insert(partition.clone(), offset.ok_or_else(wrong)?).is_some() {
+        if offsets.insert(partition.clone(), offset.ok_or_else(invalid)?).is_some() {
             return Err(format!("{partition} is listed twice"));
         }
     }

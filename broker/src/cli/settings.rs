@@ -165,7 +165,7 @@ fn security(
     find: impl Fn(&ClientSetting) -> Option<(String, String)>,
 ) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
     let value = |key| find(key).map(|(_, value)| value);
-    let wrong = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
+    let invalid = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
     let [trusted, own] = [&CA, &CERTIFICATE].map(|key| paths(&value(key).unwrap_or_default()));
     let tls = ClientTls { trusted, own };
     let (has_tls, has_sasl) = match find(&SECURITY) {
@@ -174,17 +174,17 @@ fn security(
             known @ ("PLAINTEXT" | "SSL" | "SASL_PLAINTEXT" | "SASL_SSL") => {
                 (known.ends_with("SSL"), known.starts_with("SASL"))
             }
-            _ => return Err(wrong(&origin, "expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
+            _ => return Err(invalid(&origin, "expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
         },
     };
     let mechanism = match find(&MECHANISM) {
-        Some((origin, name)) => Mechanism::parse(&name).map_err(|reason| wrong(&origin, &reason))?,
+        Some((origin, name)) => Mechanism::parse(&name).map_err(|reason| invalid(&origin, &reason))?,
         None if value(&TOKEN).is_some() => Mechanism::OauthBearer,
         None => Mechanism::Scram(Scram::Sha256),
     };
     let needed = |key: &'static ClientSetting| {
         value(key)
-            .ok_or_else(|| wrong(mechanism.name(), &format!("needs {} or -X {}", key.variable, key.name)))
+            .ok_or_else(|| invalid(mechanism.name(), &format!("needs {} or -X {}", key.variable, key.name)))
     };
     let (user, secret) = match mechanism {
         _ if !has_sasl => return Ok((has_tls.then_some(tls), None)),

@@ -15,7 +15,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_formats::{
-    offset_spec::{Bound, OffsetSpec, meant_as_time},
+    offset_spec::{Bound, OffsetSpec, timestamp_hint},
     time::UTC_ASSUMED,
 };
 use alluvium_protocol::{
@@ -347,7 +347,7 @@ fn check_reached(
     match log_position {
         Bound::Offset(offset) if !limits.is_empty() && limits.values().all(|(_, end)| offset > *end) => {
             let message = format!("{option} {offset} is an offset, and no partition has reached it");
-            let meant = meant_as_time(offset).unwrap_or_else(|| "end".to_owned());
+            let meant = timestamp_hint(offset).unwrap_or_else(|| "end".to_owned());
             Err(Failure::usage(option, message).hint(format!("{option} {meant}")))
         }
         _ => Ok(()),

@@ -1,4 +1,5 @@
-//! For fault tests: while the file of `--simulate-power-cuts switch=FILE` says `panic TOPIC`, that topic's Raft tasks panic.
+//! Fault injection: while the file given to `--simulate-power-cuts switch=FILE` says `panic TOPIC`, that topic's Raft
+//! tasks panic.
 
 use std::{
     path::PathBuf,

@@ -7,7 +7,7 @@ use alluvium_security::{
     tls::{Tls, TlsSettings, nodes::NodeTls},
 };
 use alluvium_service::{
-    access::listener::Entrance,
+    access::listener::Authenticator,
     config::{Config, Listener, Security},
     metrics::Metrics,
 };
@@ -17,14 +17,14 @@ use tokio::net::TcpSocket;
 use super::SideThread;
 
 /// The TLS and SASL state of each port; `None` for an unsecured port.
-pub(super) struct Guards {
+pub(super) struct PortSecurity {
     /// One for each listener.
-    pub(super) entrances: Vec<Option<Arc<Entrance>>>,
+    pub(super) authenticators: Vec<Option<Arc<Authenticator>>>,
     pub(super) peers: Option<Arc<dyn PeerEncryption>>,
     pub(super) admin: Option<Arc<Tls>>,
 }
 
-impl Guards {
+impl PortSecurity {
     /// Loads certificates and keys. The admin thread reloads them when they change.
     pub(super) fn start(
         config: &Config,
@@ -38,7 +38,7 @@ impl Guards {
             };
             settings.clone().map(start).transpose()
         };
-        let entrances = config.listeners.iter().map(|Listener { name, security, .. }| {
+        let authenticators = config.listeners.iter().map(|Listener { name, security, .. }| {
             if security.is_open() {
                 return Ok(None);
             }
@@ -47,11 +47,11 @@ impl Guards {
                 .expect("the authentication thread runs if any listener is secured")
                 .runtime
                 .clone();
-            Ok(Some(Arc::new(Entrance { tls: tls(name, &security.tls)?, sasl, runtime })))
+            Ok(Some(Arc::new(Authenticator { tls: tls(name, &security.tls)?, sasl, runtime })))
         });
         let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
         Ok(Self {
-            entrances: entrances.collect::<Result<_, String>>()?,
+            authenticators: authenticators.collect::<Result<_, String>>()?,
             peers: tls("peers", peer_tls)?.map(|tls| Arc::new(NodeTls::new(tls, *is_peer_tls_required)) as _),
             admin: tls("admin", admin_tls)?,
         })

@@ -72,7 +72,7 @@ pub fn for_each(
 
 /// The result of `pick`.
 #[derive(Default)]
-pub struct Picked {
+pub struct DecodedRecords {
     pub records: Vec<ConsumedRecord>,
     /// The estimated memory used by `records`.
     pub memory: usize,
@@ -87,19 +87,20 @@ pub struct Picked {
 pub fn pick(
     bytes: Bytes,
     (topic, partition): (&Arc<str>, i32),
-    room: &mut usize,
+    memory_left: &mut usize,
     is_wanted: impl Fn(i64) -> bool,
-) -> Result<Picked, String> {
-    let mut picked = Picked::default();
+) -> Result<DecodedRecords, String> {
+    let mut picked = DecodedRecords::default();
     for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_visible)| *is_visible) {
         for_each(&batch, |record| {
-            let offset = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
+            let offset = record.as_ref().map_or_else(|position| position.offset, |it| it.offset);
             match record {
                 _ if !is_wanted(offset) => {}
-                _ if *room == 0 => picked.rest = Some(offset),
+                _ if *memory_left == 0 => picked.rest = Some(offset),
                 Ok(record) => {
                     let memory = memory_as_json(&record);
-                    (*room, picked.memory) = (room.saturating_sub(memory), picked.memory + memory);
+                    (*memory_left, picked.memory) =
+                        (memory_left.saturating_sub(memory), picked.memory + memory);
                     picked.records.push(ConsumedRecord::new(topic, partition, record));
                 }
                 Err(_) => picked.too_large.push(offset),

@@ -6,10 +6,10 @@
 //! Bytes are written as a string if they are valid UTF-8, and otherwise as `{"base64":".."}`. A null key, value
 //! or header value is `null`. On input, a key or value of any other JSON type is produced as its JSON text.
 //!
-//! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic, the
-//! broker gives the offset. Besides one object a line, an array of them is read, and objects over several lines. What
-//! `kcat -J` and `rpk` print is understood, and times as [`crate::time`] has them. Anything else is an error that names the
-//! line and what to write instead.
+//! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic,
+//! and the broker assigns the offset. Input may be JSON Lines, an array of objects, or multi-line objects. The output
+//! of `kcat -J` and `rpk` is accepted, as are the timestamp formats of [`crate::time`]. Anything else is an error that
+//! names the line and what to write instead.
 
 use std::io::BufRead;
 
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_record_is_found_in_any_layout() {
+    fn an_invalid_record_is_found_in_any_layout() {
         for (text, line, last) in [
             ("{\"value\":\"1\"}\n\n{\"valu\":\"2\"}\n{\"value\":\"3\"}", 3, false),
             ("[\n{\"value\":\"1\"},\n{\"valu\":\"2\"}]", 3, false),
@@ -676,18 +676,18 @@ mod tests {
             ("{\n\"value\":\"1\"", 1, true),
             ("[1]", 1, true),
         ] {
-            let wrong = read(text).expect_err(text);
-            assert_eq!((wrong.number, wrong.last), (line, last), "{text}: {wrong:?}");
+            let invalid = read(text).expect_err(text);
+            assert_eq!((invalid.number, invalid.last), (line, last), "{text}: {invalid:?}");
         }
     }
 
     #[test]
-    fn a_wrong_record_can_be_left_out() {
+    fn an_invalid_record_can_be_skipped() {
         let text = "[{\"value\":\"1\"},{\"valu\":\"{[\"},{\"value\":\"3\"}]";
         let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(text.as_bytes())));
         let mut reader = JsonReader::default();
         assert!(reader.next(&mut text).is_ok_and(|record| record.is_some()));
-        assert!(reader.next(&mut text).is_err_and(|wrong| !wrong.last));
+        assert!(reader.next(&mut text).is_err_and(|invalid| !invalid.last));
         let third = reader.next(&mut text).unwrap().unwrap();
         assert_eq!(third.1.value.as_deref(), Some(&b"3"[..]));
         assert_eq!(reader.next(&mut text), Ok(None));
@@ -744,7 +744,7 @@ mod tests {
                 ("pretty array", format!("{blank}{:#}", Value::from(values.clone())), 4),
                 ("pretty objects", blank.clone() + &pretty.join("\n"), 4),
             ] {
-                let read = read(&text).unwrap_or_else(|wrong| panic!("{layout}: {wrong:?}: {text}"));
+                let read = read(&text).unwrap_or_else(|invalid| panic!("{layout}: {invalid:?}: {text}"));
                 let numbers: Vec<u64> = read.iter().map(|(number, _)| *number).collect();
                 let records: Vec<ProducedRecord> = read.into_iter().map(|(_, record)| record).collect();
                 prop_assert_eq!(&records, &expected, "{}", layout);

@@ -6,14 +6,14 @@ use serde_json::error::Category;
 const QUOTED: usize = 300;
 
 pub fn explain(error: &serde_json::Error) -> String {
-    let place = format!("line {}, column {}", error.line(), error.column());
+    let position = format!("line {}, column {}", error.line(), error.column());
     match error.classify() {
-        Category::Eof => format!("the JSON ends early, at {place}"),
-        Category::Syntax | Category::Io => format!("it is not valid JSON at {place}"),
+        Category::Eof => format!("the JSON ends early, at {position}"),
+        Category::Syntax | Category::Io => format!("it is not valid JSON at {position}"),
         Category::Data => {
             let whole = error.to_string();
             format!(
-                "{} ({place})",
+                "{} ({position})",
                 reword_error(whole.rsplit_once(" at line ").map_or(&whole, |(what, _)| what))
             )
         }

@@ -21,7 +21,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::transactions::{self, Joins, LeaderCheck, TopicResults},
+    operations::transactions::{self, LeaderCheck, TopicResults, VerificationMode},
 };
 
 use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
@@ -62,7 +62,7 @@ async fn from_leader(
         transactional_id: &it.transactional_id,
         producer: (it.producer_id, it.producer_epoch),
         topics: decode(&it.topics),
-        joins: if it.verify_only { Joins::Added } else { Joins::Now },
+        mode: if it.verify_only { VerificationMode::VerifyOnly } else { VerificationMode::Add },
     });
     let results = transactions::add_or_verify_partitions(broker, context, checks.collect()).await?;
     let results = request.transactions.iter().zip(results).map(|(it, results)| AddPartitionsToTxnResult {

@@ -12,7 +12,7 @@
 //!   time.
 //! - With ACLs, the cache is not used.
 
-pub(crate) mod ready;
+pub(crate) mod cache;
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use alluvium_service::{
     operations::topics::{self, Metadata, MetadataQuery, MetadataVersion, TopicMetadata, TopicRef},
 };
 use bytes::Bytes;
-use ready::CachedResponse;
+use cache::CachedResponse;
 
 use super::Reply;
 use crate::KafkaBroker;
@@ -42,7 +42,11 @@ pub(crate) async fn handle(
     let requested = request.topics.filter(|topics| context.version > 0 || !topics.is_empty());
     let plain =
         !request.include_cluster_authorized_operations && !request.include_topic_authorized_operations;
-    if requested.is_none() && plain && topics::sees_all_topics(broker, context) && context.delay.is_zero() {
+    if requested.is_none()
+        && plain
+        && topics::may_describe_all_topics(broker, context)
+        && context.delay.is_zero()
+    {
         return Reply::Encoded(all_topics(broker, context).await);
     }
     let names_topics = requested.as_ref().is_some_and(|topics| !topics.is_empty());
@@ -55,7 +59,7 @@ pub(crate) async fn handle(
         include_cluster_operations: request.include_cluster_authorized_operations,
         include_recently_stopped: names_topics && needs_stopped_brokers(context),
     };
-    Reply::Typed(response(topics::metadata(broker, context, &query).await))
+    Reply::Typed(to_response(topics::metadata(broker, context, &query).await))
 }
 
 /// Works around a librdkafka bug: its TxnOffsetCommit looks for a new group coordinator only after a failed connection,
@@ -78,7 +82,7 @@ async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
         let (broker, context) = (Arc::clone(broker), context.clone());
         move || {
             let (metadata, built_from) = topics::all_metadata(&broker, &context);
-            (encode_response_once::<MetadataRequest>(&response(metadata), version), built_from)
+            (encode_response_once::<MetadataRequest>(&to_response(metadata), version), built_from)
         }
     });
     let Ok((frame, built_from)) = build.await else {
@@ -91,7 +95,7 @@ async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
     frame
 }
 
-fn response(metadata: Metadata) -> MetadataResponse {
+fn to_response(metadata: Metadata) -> MetadataResponse {
     let brokers = metadata.brokers.into_iter().map(|it| MetadataBroker {
         node_id: it.node_id,
         host: it.host,

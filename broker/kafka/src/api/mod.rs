@@ -5,7 +5,7 @@
 //! through `PendingProduce`, to avoid a task per batch.
 //!
 //! ```text
-//! frame -> key, version -> [`APIS`] -> header -> body -> handler -> service -> response -> pieces
+//! frame -> key, version -> [`APIS`] -> header -> body -> handler -> service -> response -> encoded frame
 //! ```
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
@@ -64,7 +64,7 @@ use bytes::Bytes;
 use log_store::LogSlice;
 use replication::CompletionQueue;
 
-use crate::{KafkaBroker, connection::Close, output::Answer};
+use crate::{KafkaBroker, connection::Close, output::EncodedResponse};
 
 mod acls;
 mod add_offsets_to_txn;
@@ -132,7 +132,7 @@ macro_rules! apis {
             context: &Context,
             header: RequestHeader,
             body: alluvium_protocol::Reader,
-        ) -> Result<Pin<Box<dyn Future<Output = Handled> + Send>>, DecodeError> {
+        ) -> Result<Pin<Box<dyn Future<Output = HandlerResult> + Send>>, DecodeError> {
             match header.api_key {
                 $(<$request as Request>::KEY => {
                     let request: $request = decode_request(body)?;
@@ -242,14 +242,14 @@ impl<T> From<T> for Reply<T> {
     }
 }
 
-fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> Answer {
+fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> EncodedResponse {
     let mut delay_ms = throttle_time_ms(context.delay);
     if let Some(field) = response.throttle_time_ms() {
         delay_ms = delay_ms.max(*field);
         *field = delay_ms;
     }
     let pieces = encode_response::<R>(&response, context.version, correlation_id);
-    Answer { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
+    EncodedResponse { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
 }
 
 fn encode_error<R: ErrorResponse>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
@@ -274,7 +274,7 @@ pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
 }
 
 /// The result of a request: a response, or the reason to close the connection.
-pub type Handled = Result<Answer, Close>;
+pub type HandlerResult = Result<EncodedResponse, Close>;
 
 /// An in-flight request.
 #[expect(
@@ -288,7 +288,7 @@ pub enum Started {
     Task {
         /// Index into `APIS`.
         api: usize,
-        future: Pin<Box<dyn Future<Output = Handled> + Send>>,
+        future: Pin<Box<dyn Future<Output = HandlerResult> + Send>>,
     },
 }
 
@@ -347,7 +347,7 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
     if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
         return joined(pieces);
     }
-    let response = Answer::from(pieces);
+    let response = EncodedResponse::from(pieces);
     let Ok(memory) = broker.budget.reserve(response.memory(false)).await else { return Bytes::new() };
     let pieces = response.pieces;
     let slice = |piece| match piece {

@@ -38,7 +38,7 @@ use alluvium_service::{
 use replication::{Acks, CompletionQueue};
 use uuid::Uuid;
 
-use crate::{connection::Close, output::Answer};
+use crate::{connection::Close, output::EncodedResponse};
 
 /// Validates and submits every batch of a request.
 ///
@@ -129,7 +129,7 @@ impl PendingProduce {
     ///
     /// # Errors
     /// A batch failed with acks=0, so the connection must be closed.
-    pub fn into_response(mut self, broker: &Broker) -> Result<Option<Answer>, Close> {
+    pub fn into_response(mut self, broker: &Broker) -> Result<Option<EncodedResponse>, Close> {
         let mut leaders = BTreeSet::new();
         let partitions = self.response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
         for (partition, result) in
@@ -150,9 +150,9 @@ impl PendingProduce {
         if !self.expects_response {
             let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partitions);
             return match partitions.find(|partition| partition.error_code != 0) {
-                Some(partition) => {
-                    Err(Close::Unanswered(partition.error_message.as_deref().unwrap_or("error").to_owned()))
-                }
+                Some(partition) => Err(Close::AcksZeroFailed(
+                    partition.error_message.as_deref().unwrap_or("error").to_owned(),
+                )),
                 None => Ok(None),
             };
         }

@@ -22,7 +22,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     error::ServiceError,
     operations::queues::{
-        self, AckRanges, FetchLimits, LeaderEndpoint, Reader, SessionRequest, SessionResponse,
+        self, AckRanges, FetchLimits, LeaderEndpoint, SessionRequest, SessionResponse, ShareConsumer,
     },
 };
 use consumer_groups::share::queue::{AckType, RecordMeta};
@@ -99,7 +99,7 @@ async fn serve(
     });
     let [group, member] = [request.group_id, request.member_id].map(|id| id.unwrap_or_default().to_string());
     let session = SessionRequest {
-        member: Reader { group, member },
+        member: ShareConsumer { group, member },
         epoch: request.share_session_epoch,
         partitions: partitions.collect(),
         forgotten: request.forgotten_topics_data.into_iter().map(|it| (it.topic_id, it.partitions)).collect(),

@@ -18,7 +18,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::transactions::{self, Joins, PartitionOffset, TopicResults, TransactionalCommit},
+    operations::transactions::{self, PartitionOffset, TopicResults, TransactionalCommit, VerificationMode},
 };
 
 use super::error_response::ErrorResponse;
@@ -51,7 +51,7 @@ fn decode(request: &TxnOffsetCommitRequest, version: i16) -> TransactionalCommit
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_deref(),
         generation: request.generation_id,
-        joins: if version >= 5 { Joins::Now } else { Joins::Added },
+        mode: if version >= 5 { VerificationMode::Add } else { VerificationMode::VerifyOnly },
         topics: topics.collect(),
     }
 }

@@ -51,7 +51,7 @@ pub enum Close {
     /// An `acks=0` produce request failed. It has no response, so closing the connection is the only way to report the
     /// error.
     #[error("produce with acks=0 failed: {0}")]
-    Unanswered(String),
+    AcksZeroFailed(String),
     /// The connection was idle for `connections.max.idle.ms`.
     #[error("idle")]
     Idle,
@@ -78,7 +78,7 @@ pub enum Close {
     /// This broker is isolated from its cluster, so the client should send its leader and coordinator lookups to
     /// another broker.
     #[error("this broker is cut off from its cluster: the client should ask another one")]
-    CutOff,
+    Isolated,
     #[error("the server is shutting down")]
     Stopping,
 }
@@ -94,7 +94,7 @@ impl Close {
             Self::OtherProtocol(_) => ("other_protocol", true),
             Self::Unsupported { .. } => ("unsupported", true),
             Self::Malformed { .. } => ("malformed", true),
-            Self::Unanswered(_) => ("unanswered", true),
+            Self::AcksZeroFailed(_) => ("unanswered", true),
             Self::Idle => ("idle", false),
             Self::Slow | Self::Unread => ("slow", true),
             Self::Limit(_) => ("limit", true),
@@ -102,7 +102,7 @@ impl Close {
             Self::Authentication(_) => ("sign_in", true),
             Self::Credentials => ("credentials", false),
             Self::Rate => ("rate", true),
-            Self::CutOff => ("cut_off", true),
+            Self::Isolated => ("cut_off", true),
             Self::Stopping => ("stopping", false),
         }
     }

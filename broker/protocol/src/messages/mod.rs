@@ -230,13 +230,13 @@ macro_rules! message {
 
         #[cfg(test)]
         impl super::tests::Sample for $name {
-            fn sample(dice: &mut super::tests::Dice) -> Self {
+            fn sample(rng: &mut super::tests::Rng) -> Self {
                 let mut message = Self::default();
                 $(
-                    if carries(&($range), dice.version) {
-                        message.$field = super::tests::Sample::sample(dice);
-                        if message.$field.is_null() && !nullable_in!(dice.version $(, $null)?) {
-                            message.$field = super::tests::Sample::sample_some(dice);
+                    if carries(&($range), rng.version) {
+                        message.$field = super::tests::Sample::sample(rng);
+                        if message.$field.is_null() && !nullable_in!(rng.version $(, $null)?) {
+                            message.$field = super::tests::Sample::sample_some(rng);
                         }
                     }
                 )*

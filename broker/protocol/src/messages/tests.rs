@@ -27,12 +27,12 @@ use super::{
 use crate::primitive::{Field, Reader, Records, Str, Writer};
 
 /// Random number generator for building a sample message of a given version.
-pub(super) struct Dice {
+pub(super) struct Rng {
     pub version: i16,
     state: u64,
 }
 
-impl Dice {
+impl Rng {
     fn roll(&mut self, below: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -44,23 +44,23 @@ impl Dice {
 
 /// Generates random values of a field type.
 pub(super) trait Sample: Sized {
-    fn sample(dice: &mut Dice) -> Self;
+    fn sample(rng: &mut Rng) -> Self;
 
     /// Generates a non-null value.
-    fn sample_some(dice: &mut Dice) -> Self {
-        Self::sample(dice)
+    fn sample_some(rng: &mut Rng) -> Self {
+        Self::sample(rng)
     }
 }
 
 macro_rules! sample_numbers {
     ($($number:ty)*) => {$(
         impl Sample for $number {
-            fn sample(dice: &mut Dice) -> Self {
-                match dice.roll(4) {
+            fn sample(rng: &mut Rng) -> Self {
+                match rng.roll(4) {
                     0 => <$number>::MAX,
                     1 => <$number>::MIN,
                     2 => 0 as $number,
-                    _ => dice.roll(100) as $number,
+                    _ => rng.roll(100) as $number,
                 }
             }
         }
@@ -69,50 +69,50 @@ macro_rules! sample_numbers {
 sample_numbers!(i8 i16 u16 i32 i64 f64);
 
 impl Sample for bool {
-    fn sample(dice: &mut Dice) -> Self {
-        dice.roll(2) == 1
+    fn sample(rng: &mut Rng) -> Self {
+        rng.roll(2) == 1
     }
 }
 
 impl Sample for Uuid {
-    fn sample(dice: &mut Dice) -> Self {
-        Self::from_u64_pair(dice.roll(u64::MAX), dice.roll(3))
+    fn sample(rng: &mut Rng) -> Self {
+        Self::from_u64_pair(rng.roll(u64::MAX), rng.roll(3))
     }
 }
 
 impl Sample for Str {
-    fn sample(dice: &mut Dice) -> Self {
-        let length = dice.roll(4) as usize * dice.roll(60) as usize;
+    fn sample(rng: &mut Rng) -> Self {
+        let length = rng.roll(4) as usize * rng.roll(60) as usize;
         Self::from("abc\u{e9}\u{4e16}".chars().cycle().take(length).collect::<String>())
     }
 }
 
 impl Sample for Bytes {
-    fn sample(dice: &mut Dice) -> Self {
-        (0..dice.roll(200)).map(|byte| byte as u8).collect()
+    fn sample(rng: &mut Rng) -> Self {
+        (0..rng.roll(200)).map(|byte| byte as u8).collect()
     }
 }
 
 impl Sample for Records {
-    fn sample(dice: &mut Dice) -> Self {
-        let bytes = Bytes::sample(dice);
+    fn sample(rng: &mut Rng) -> Self {
+        let bytes = Bytes::sample(rng);
         Self(if bytes.is_empty() { Vec::new() } else { vec![LogSlice::Bytes(bytes)] })
     }
 }
 
 impl<T: Sample> Sample for Vec<T> {
-    fn sample(dice: &mut Dice) -> Self {
-        (0..dice.roll(4)).map(|_| T::sample(dice)).collect()
+    fn sample(rng: &mut Rng) -> Self {
+        (0..rng.roll(4)).map(|_| T::sample(rng)).collect()
     }
 }
 
 impl<T: Sample> Sample for Option<T> {
-    fn sample(dice: &mut Dice) -> Self {
-        (dice.roll(3) > 0).then(|| T::sample(dice))
+    fn sample(rng: &mut Rng) -> Self {
+        (rng.roll(3) > 0).then(|| T::sample(rng))
     }
 
-    fn sample_some(dice: &mut Dice) -> Self {
-        Some(T::sample(dice))
+    fn sample_some(rng: &mut Rng) -> Self {
+        Some(T::sample(rng))
     }
 }
 
@@ -130,7 +130,7 @@ fn agrees<Ours: Field + Sample + PartialEq + std::fmt::Debug, Theirs: Decodable 
     for version in versions {
         let flexible = version >= flexible_from;
         for seed in 0..200 {
-            let message = Ours::sample(&mut Dice { version, state: seed });
+            let message = Ours::sample(&mut Rng { version, state: seed });
             let bytes = write(&message, version, flexible);
             let mut reader = Reader::new(bytes.clone(), version, flexible);
             let read = Ours::read(&mut reader)
@@ -162,8 +162,8 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
     for version in versions {
         let flexible = version >= flexible_from;
         for seed in 0..40 {
-            let mut dice = Dice { version, state: seed };
-            let bytes = write(&Ours::sample(&mut dice), version, flexible);
+            let mut rng = Rng { version, state: seed };
+            let bytes = write(&Ours::sample(&mut rng), version, flexible);
             for length in 0..bytes.len() {
                 drop(Ours::read(&mut Reader::new(bytes.slice(..length), version, flexible)));
             }
@@ -172,10 +172,10 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
                 if garbled.is_empty() {
                     break;
                 }
-                let at = dice.roll(garbled.len() as u64) as usize;
+                let at = rng.roll(garbled.len() as u64) as usize;
                 let end = (at + 4).min(garbled.len());
                 let forged =
-                    [[0xff; 4], [0x7f, 0xff, 0xff, 0xff], [0x80; 4], [0, 0, 0xff, 0]][dice.roll(4) as usize];
+                    [[0xff; 4], [0x7f, 0xff, 0xff, 0xff], [0x80; 4], [0, 0, 0xff, 0]][rng.roll(4) as usize];
                 garbled[at..end].copy_from_slice(&forged[..end - at]);
                 drop(Ours::read(&mut Reader::new(garbled.into(), version, flexible)));
             }

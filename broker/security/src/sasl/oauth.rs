@@ -130,7 +130,7 @@ impl Issuer {
                 || claims[claim].as_array().is_some_and(|all| all.iter().any(|it| *it == **wanted))
         };
         let skew = *skew_seconds as f64;
-        let wrong = match claims["exp"].as_f64().ok_or_else(|| missing("exp"))? {
+        let problem = match claims["exp"].as_f64().ok_or_else(|| missing("exp"))? {
             end if end < now_seconds - skew => "the token has expired",
             _ if !claims["nbf"].is_null()
                 && claims["nbf"].as_f64().is_none_or(|it| it > now_seconds + skew) =>
@@ -147,7 +147,7 @@ impl Issuer {
             }
             _ => return Ok(()),
         };
-        Err(wrong.to_owned())
+        Err(problem.to_owned())
     }
 }
 

@@ -42,7 +42,7 @@ impl PeerEncryption for NodeTls {
         async move {
             let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
             let encrypted = call(config, stream, address).await.inspect_err(|reason| {
-                if let Some(more) = self.warnings.pass(self.begun.elapsed()) {
+                if let Some(more) = self.warnings.try_log(self.begun.elapsed()) {
                     tracing::warn!(more, "the node at {address}: {reason}");
                 }
             });

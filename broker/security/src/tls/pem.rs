@@ -135,7 +135,7 @@ fn contents(path: &Path) -> Result<Vec<u8>, String> {
     let kind = match bytes.as_slice() {
         [0xfe, 0xed, 0xfe, 0xed, ..] => "a Java KeyStore",
         [0x30, 0x80..=0x84, ..] => "a PKCS #12 store or DER",
-        // Text around the blocks may be in any encoding.
+        // Text outside the PEM blocks may be in any encoding.
         _ => return Ok(decode_text(&bytes).map_or(bytes, String::into_bytes)),
     };
     Err(format!(

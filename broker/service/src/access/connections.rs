@@ -15,7 +15,7 @@ use crate::{broker::Broker, lock};
 pub type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
 /// A guard that counts one open connection toward the per-IP and broker-wide limits until dropped.
-pub struct Place {
+pub struct ConnectionSlot {
     broker: Arc<Broker>,
     by_address: ByAddress,
     address: IpAddr,
@@ -37,22 +37,22 @@ impl Admission {
 
     /// Counts an accepted connection and returns the client's canonical address. Returns `None` if a limit is reached;
     /// the caller must then close the connection.
-    pub fn admit(&self, peer: SocketAddr) -> Option<(SocketAddr, Place)> {
+    pub fn admit(&self, peer: SocketAddr) -> Option<(SocketAddr, ConnectionSlot)> {
         let broker = &self.broker;
         // A socket bound to `::` reports IPv4 clients as mapped addresses, such as ::ffff:127.0.0.1.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         broker.metrics.connections_accepted.inc();
-        let place = Place::take(broker, &self.by_address, peer.ip()).inspect_err(|limit| {
+        let slot = ConnectionSlot::take(broker, &self.by_address, peer.ip()).inspect_err(|limit| {
             broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
-            if let Some(more) = self.rejections.pass(broker.clock.instant() - self.begun) {
+            if let Some(more) = self.rejections.try_log(broker.clock.instant() - self.begun) {
                 tracing::warn!(%peer, more, "connection rejected: {limit}");
             }
         });
-        Some((peer, place.ok()?))
+        Some((peer, slot.ok()?))
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Acquires a connection slot. The error names the limit that was reached and the setting to change.
     fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
         let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
@@ -80,7 +80,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         // This also runs if the connection's task panics, so the slot is always released.
         if std::thread::panicking() {

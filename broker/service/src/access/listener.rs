@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
-pub struct Entrance {
+pub struct Authenticator {
     pub tls: Option<Arc<Tls>>,
     pub sasl: Option<Sasl>,
     /// The runtime of the authentication thread (named "sign-in").
@@ -29,7 +29,7 @@ pub enum HandshakeError {
     Rejected(String),
 }
 
-impl Entrance {
+impl Authenticator {
     /// Performs the TLS handshake. On a listener without SASL, the client certificate determines the principal.
     pub async fn handshake(
         &self,

@@ -19,22 +19,22 @@ use crate::{
 impl AccessCheck<'_> {
     /// Requires WRITE on the topic.
     pub(crate) fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
-        self.needs(Write, (Topic, topic))
+        self.require(Write, (Topic, topic))
     }
 
     /// Requires DESCRIBE on a topic that the client explicitly requested.
     pub(crate) fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
-        self.needs(Describe, (Topic, topic))
+        self.require(Describe, (Topic, topic))
     }
 
     /// Whether the client may see this topic in listings. The check is not audited.
-    pub(crate) fn sees(&self, topic: &str) -> bool {
-        self.may(Describe, (Topic, topic))
+    pub(crate) fn may_describe_topic(&self, topic: &str) -> bool {
+        self.is_allowed(Describe, (Topic, topic))
     }
 
     /// Requires CREATE on the topic or the cluster, for CreateTopics and auto-creation.
     pub(crate) fn creates(&self, topic: &str) -> Result<(), ErrorCode> {
-        self.needs_or(Create, (Topic, topic), Create)
+        self.require_or_cluster(Create, (Topic, topic), Create)
     }
 
     pub(crate) fn partitions_of(&self, topic: &str) -> Option<i64> {
@@ -48,14 +48,14 @@ impl AccessCheck<'_> {
     }
 
     /// Requires READ on the group.
-    pub(crate) fn joins(&self, group: &str) -> Result<(), ErrorCode> {
-        self.needs(Read, (Group, group))
+    pub(crate) fn require_group_read(&self, group: &str) -> Result<(), ErrorCode> {
+        self.require(Read, (Group, group))
     }
 
     /// Requires READ on the topic, for ShareFetch and ShareAcknowledge.
     pub(crate) fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
         let topic = self.broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
-        self.needs(Read, (Topic, &topic.info.name))
+        self.require(Read, (Topic, &topic.info.name))
     }
 
     /// Authorizes a config change. The broker writes dead-letter records itself, so a client that sets a group's
@@ -66,17 +66,17 @@ impl AccessCheck<'_> {
         resource: Resource<'_>,
         changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Result<(), ErrorCode> {
-        self.needs(AlterConfigs, resource)?;
+        self.require(AlterConfigs, resource)?;
         let image = self.broker.node.metadata();
         let now = GroupSettings::of(&self.broker.config, &image, resource.1);
         for (name, value) in changes.filter(|_| resource.0 == Group) {
             let value = value.unwrap_or_default().trim();
             if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
-                self.needs(Operation::Read, resource)?;
-                self.needs(Operation::Write, (Topic, value))?;
+                self.require(Operation::Read, resource)?;
+                self.require(Operation::Write, (Topic, value))?;
             }
             if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
-                self.needs(Operation::Read, resource)?;
+                self.require(Operation::Read, resource)?;
             }
         }
         Ok(())
@@ -86,7 +86,7 @@ impl AccessCheck<'_> {
     /// that ACLs are enforced.
     pub(crate) fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
         match self.is_checked() || self.context.is_forwarded {
-            true => self.needs(operation, CLUSTER),
+            true => self.require(operation, CLUSTER),
             false => Err(ErrorCode::SecurityDisabled),
         }
     }

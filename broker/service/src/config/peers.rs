@@ -39,8 +39,8 @@ pub(super) fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Pe
     }
     let advertise = if text("peer.advertise").is_empty() { listen.clone() } else { text("peer.advertise") };
     let addresses = [("peer.listen", &listen), ("peer.advertise", &advertise)];
-    let seeds_too = seeds.iter().map(|seed| ("peer.seeds", seed));
-    for (name, address) in addresses.into_iter().chain(seeds_too) {
+    let seed_addresses = seeds.iter().map(|seed| ("peer.seeds", seed));
+    for (name, address) in addresses.into_iter().chain(seed_addresses) {
         let reason = match address.rsplit_once(':') {
             Some((_, port)) if port.parse::<u16>().is_err() => "expected HOST:PORT",
             Some((host, _)) if name != "peer.listen" && ["", "0.0.0.0", "[::]", "::"].contains(&host) => {

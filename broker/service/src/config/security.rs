@@ -81,7 +81,7 @@ impl<'a> Checked<'a> {
         self.text(name).eq_ignore_ascii_case("true")
     }
 
-    fn wrong(self, name: &'static str, reason: impl Into<String>) -> ConfigError {
+    fn invalid(self, name: &'static str, reason: impl Into<String>) -> ConfigError {
         invalid(self.0, name, self.text(name), reason.into())
     }
 
@@ -90,7 +90,7 @@ impl<'a> Checked<'a> {
         name: &'static str,
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<T, ConfigError> {
-        parse(self.text(name)).map_err(|reason| self.wrong(name, reason))
+        parse(self.text(name)).map_err(|reason| self.invalid(name, reason))
     }
 
     /// Reads the TLS settings that start with `prefix`. `port` names the port in error messages.
@@ -111,7 +111,7 @@ impl<'a> Checked<'a> {
             .filter(|(name, _)| self.list("ssl.enabled.protocols").any(|it| it == *name));
         let versions: Vec<_> = enabled.map(|(_, version)| version).collect();
         if versions.is_empty() {
-            return Err(self.wrong("ssl.enabled.protocols", "expected TLSv1.2, TLSv1.3 or both"));
+            return Err(self.invalid("ssl.enabled.protocols", "expected TLSv1.2, TLSv1.3 or both"));
         }
         Ok(TlsSettings { keystore, truststore, clients, versions })
     }
@@ -133,7 +133,7 @@ impl<'a> Checked<'a> {
     fn oauth(self) -> Result<OauthSettings, ConfigError> {
         const URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
         if !["file:", "https://", "http://"].iter().any(|scheme| self.text(URL).starts_with(scheme)) {
-            return Err(self.wrong(URL, "OAUTHBEARER needs the issuer's keys: file:PATH or https://.."));
+            return Err(self.invalid(URL, "OAUTHBEARER needs the issuer's keys: file:PATH or https://.."));
         }
         Ok(OauthSettings {
             url: self.text(URL).to_owned(),
@@ -159,14 +159,14 @@ impl Security {
                 let is_open = checked.flag("allow.everyone.if.no.acl.found");
                 Some(checked.parse("super.users", |users| Authorizer::new(users, is_open))?)
             }
-            _ => return Err(checked.wrong("authorizer.class.name", "only StandardAuthorizer is supported")),
+            _ => return Err(checked.invalid("authorizer.class.name", "only StandardAuthorizer is supported")),
         };
         let tls = |port, prefix, clients| {
             let is_wanted = ["keystore", "truststore"]
                 .iter()
                 .any(|store| is_set(&format!("{prefix}ssl.{store}.location")));
-            let is_demanded = prefix == "peer." && checked.flag("peer.ssl.required");
-            (is_wanted || is_demanded).then(|| checked.tls(port, prefix, clients)).transpose()
+            let is_tls_required = prefix == "peer." && checked.flag("peer.ssl.required");
+            (is_wanted || is_tls_required).then(|| checked.tls(port, prefix, clients)).transpose()
         };
         let scrapers = if is_set("admin.ssl.truststore.location") {
             ClientCertificates::Required
@@ -202,15 +202,15 @@ impl ListenerSecurity {
         let has_sasl = protocol.starts_with("SASL");
         // As in Kafka (KIP-684), a SASL listener requests client certificates only if `ssl.client.auth` is set with its
         // listener prefix.
-        let may_ask = !has_sasl || own.contains_key("ssl.client.auth");
+        let may_request_certificate = !has_sasl || own.contains_key("ssl.client.auth");
         let mut values = values.clone();
         values.extend(own);
         let checked = Checked(&values);
         let mut security = Self { sasl: has_sasl.then(|| checked.sasl()).transpose()?, ..Self::default() };
         if protocol.ends_with("SSL") {
             let clients = match checked.text("ssl.client.auth") {
-                "required" if may_ask => ClientCertificates::Required,
-                "requested" if may_ask => ClientCertificates::Requested,
+                "required" if may_request_certificate => ClientCertificates::Required,
+                "requested" if may_request_certificate => ClientCertificates::Requested,
                 _ => ClientCertificates::None,
             };
             security.tls = Some(checked.tls(name, "", clients)?);

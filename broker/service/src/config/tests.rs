@@ -226,7 +226,7 @@ fn blanks_around_a_value_change_nothing() {
 }
 
 #[test]
-fn topics_get_the_defaults_that_are_written_here() {
+fn topic_defaults_match_the_settings_table() {
     assert_eq!(Config::with(&[]).unwrap().log_defaults, LogConfig::default());
     let known = |name: &str| find(name).is_some();
     for topic in TOPIC_SETTINGS.iter().filter(|topic| topic.has_effect) {

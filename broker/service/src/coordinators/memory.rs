@@ -17,7 +17,7 @@ use crate::{
 
 /// How often the state size is measured. In between, the estimates of admitted requests are added to the last
 /// measurement.
-const RECOUNT: Duration = Duration::from_secs(1);
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateMemory {
     limit: usize,
@@ -57,7 +57,7 @@ impl StateMemory {
     /// Admits `bytes` of new state if the limits allow. `count` measures the current total.
     pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
-        if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT) {
+        if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT_INTERVAL) {
             usage.recount(count());
         }
         if usage.bytes + bytes <= self.limit / 4 * 3 {
@@ -102,7 +102,7 @@ mod tests {
         let memory = StateMemory::new(320);
         let fill = |user: usize| (0..).take_while(|_| memory.try_add(&user.to_string(), 1, || 0)).count();
         assert_eq!(Vec::from_iter((0..9).map(fill)), [250, 10, 10, 10, 10, 10, 10, 10, 0]);
-        tokio::time::advance(RECOUNT).await;
+        tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(fill(0), 250);
     }
 
@@ -111,7 +111,7 @@ mod tests {
         let memory = StateMemory::new(320);
         for (state, is_admitted) in [(250, true), (250, true), (250, true), (258, false)] {
             assert_eq!(memory.try_add("ann", 8, || state), is_admitted);
-            tokio::time::advance(RECOUNT).await;
+            tokio::time::advance(RECOUNT_INTERVAL).await;
         }
     }
 }

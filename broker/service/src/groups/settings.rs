@@ -151,14 +151,14 @@ pub(crate) fn checked(
                 .map(|bound| GroupSettings { config, own: None }.number(&name.replacen('.', bound, 1)));
             setting.kind = SettingKind::Int { min, max };
         }
-        let wrong =
+        let invalid_value =
             |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': expected {expected}"));
-        let normal = setting.normalize(value).map_err(|_| wrong(&setting.expected()))?;
+        let normal = setting.normalize(value).map_err(|_| invalid_value(&setting.expected()))?;
         if name == RESET && Reset::parse(&normal).is_none() {
-            return Err(wrong("latest, earliest, or a duration such as by_duration:P1DT12H"));
+            return Err(invalid_value("latest, earliest, or a duration such as by_duration:P1DT12H"));
         }
         if name == DEAD_LETTERS && !normal.is_empty() && !takes_dead_letters(image, &normal) {
-            return Err(wrong(
+            return Err(invalid_value(
                 "a topic that exists, is not compacted and has errors.deadletterqueue.group.enable=true",
             ));
         }

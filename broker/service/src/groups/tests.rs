@@ -177,7 +177,7 @@ async fn codes(broker: &Arc<Broker>) -> Vec<(&'static str, i16)> {
 }
 
 /// The error codes for requests that are invalid regardless of the group's state.
-async fn codes_of_wrong_requests(broker: &Arc<Broker>) -> [i16; 5] {
+async fn codes_of_invalid_requests(broker: &Arc<Broker>) -> [i16; 5] {
     let [sync, heartbeat, leave] = member_codes(broker, "").await;
     [join(broker, "", 30_000).await, join(broker, "g", 1).await, sync, heartbeat, leave]
 }
@@ -194,8 +194,8 @@ const SERVED: [i16; 10] = [79, 25, 25, 0, 0, 0, 0, 0, 0, 0];
 fn a_loading_coordinator_reports_load_in_progress() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
-        const WRONG: [i16; 5] = [24, 26, 24, 24, 24];
-        assert_eq!(codes_of_wrong_requests(broker).await, WRONG);
+        const EXPECTED: [i16; 5] = [24, 26, 24, 24, 24];
+        assert_eq!(codes_of_invalid_requests(broker).await, EXPECTED);
         for (api, code) in codes(broker).await {
             let expected = match api {
                 // Without the offsets topic, no group exists.
@@ -213,11 +213,11 @@ fn a_loading_coordinator_reports_load_in_progress() {
         for (api, code) in codes(broker).await {
             assert_eq!(code, if api == "heartbeat" { 0 } else { 14 }, "{api}, while it loads");
         }
-        assert_eq!(codes_of_wrong_requests(broker).await, WRONG);
+        assert_eq!(codes_of_invalid_requests(broker).await, EXPECTED);
         until("coordinators", async || codes(broker).await.iter().all(|(_, code)| *code != 14)).await;
         let served = codes(broker).await;
         assert_eq!(served.iter().map(|(_, code)| *code).collect::<Vec<_>>(), SERVED, "{served:?}");
-        assert_eq!(codes_of_wrong_requests(broker).await, WRONG);
+        assert_eq!(codes_of_invalid_requests(broker).await, EXPECTED);
     });
 }
 
@@ -288,7 +288,7 @@ fn a_coordinator_that_panics_is_loaded_again() {
 /// When an append fails, all waiting requests fail with NOT_COORDINATOR, including those of earlier appends. Only the
 /// state in the log survives.
 #[test]
-fn a_failed_append_throws_the_state_away() {
+fn a_failed_append_discards_the_state() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");

@@ -1,6 +1,6 @@
 //! Administration of brokers, replicas, leaders and feature levels.
 //!
-//! An outer `ErrorCode` rejects the whole request; a `ServiceError` is the result of an authorized one.
+//! An outer `ErrorCode` rejects the whole request; a `ServiceError` reports a failure after authorization.
 
 mod elections;
 mod features;

@@ -62,7 +62,7 @@ pub fn list_resources(
     context: &Context,
     kinds: &[ResourceKind],
 ) -> Result<Vec<ConfigResource>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(DescribeConfigs, CLUSTER)?;
+    AccessCheck::new(broker, context).require(DescribeConfigs, CLUSTER)?;
     if kinds.iter().any(|kind| ![TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(kind)) {
         return Err(ErrorCode::UnsupportedVersion);
     }

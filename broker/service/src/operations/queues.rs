@@ -17,5 +17,5 @@ pub use session::{
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},
-    queues::{AckRanges, CATCH_UP_TIMEOUT, Reader, Taken},
+    queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
 };

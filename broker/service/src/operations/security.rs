@@ -1,6 +1,6 @@
 //! Administration of ACLs, SCRAM credentials and client quotas.
 //!
-//! An outer `ErrorCode` rejects the whole request; a `ServiceError` is the result of an authorized one. Arguments hold
+//! An outer `ErrorCode` rejects the whole request; a `ServiceError` reports a failure after authorization. Arguments hold
 //! unvalidated names and numeric codes, because authorization errors take precedence over validation errors.
 
 mod acls;

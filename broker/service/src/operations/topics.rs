@@ -27,7 +27,7 @@ pub use delete::{delete, delete_topics};
 pub use delete_records::{LogStartOffsets, delete_records};
 pub use metadata::{
     Metadata, MetadataQuery, MetadataVersion, PartitionMetadata, TopicMetadata, all_metadata, describe, list,
-    metadata, sees_all_topics,
+    may_describe_all_topics, metadata,
 };
 pub use mutation::{MutationOptions, Mutations};
 pub use pagination::{PageCursor, TopicPage, describe_topic_partitions};

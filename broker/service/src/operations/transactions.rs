@@ -14,7 +14,7 @@ pub use partitions::{LeaderCheck, add_or_verify_partitions, add_partitions};
 pub use crate::{
     topics::TRANSACTION_STATE,
     transactions::{
-        Joins,
+        VerificationMode,
         markers::{End, Targets},
     },
 };

@@ -27,7 +27,7 @@ use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{AckRanges, Consumer, Reader, counts};
+use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
     broker::Broker,
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_handler_runtime},
@@ -50,16 +50,17 @@ pub(crate) enum Call {
     Confirm { group: String },
     /// Long-polls the partitions' leader until one of them has records available.
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
-    /// Acquires records from the partitions' leader. Returns (partition, `Taken`) for each partition that had records.
-    Take { reader: Reader, partitions: Vec<PartitionId>, room: FetchLimit },
+    /// Acquires records from the partitions' leader. Returns (partition, `AcquiredBatches`) for each partition that had
+    /// records.
+    Take { consumer: ShareConsumer, partitions: Vec<PartitionId>, limit: FetchLimit },
     /// Fallback for an older partition leader that does not support `Call::Settle`.
-    Acknowledge { reader: Reader, partition: PartitionId, verdicts: AckRanges },
+    Acknowledge { consumer: ShareConsumer, partition: PartitionId, acks: AckRanges },
     /// Loads a queue's `Progress` from the group coordinator. Returns `None` if the queue is not initialized.
     Open { group: String, partition: PartitionId, lease: Lease, log_start: i64 },
     /// Asks the group coordinator to initialize a new queue with these start offsets.
     Begin { group: String, topic: Uuid, starts: BTreeMap<i32, i64> },
     /// Acknowledges records at the partition leader. Returns the offsets whose locks were no longer held.
-    Settle { reader: Reader, partition: PartitionId, offsets: Vec<i64>, settlement: Settlement },
+    Settle { consumer: ShareConsumer, partition: PartitionId, offsets: Vec<i64>, settlement: Settlement },
     /// Asks the partitions' leader for record counts. Returns (partition, `Counted`) pairs.
     Count { group: String, partitions: Vec<PartitionId> },
     /// Notifies the group coordinator that the group has an HTTP consumer.
@@ -148,7 +149,7 @@ impl Call {
         let consumer = Consumer { user, unset: HTTP_DEFAULT_RESET };
         match self {
             Self::Load { group, partition, lease, start } => {
-                let loaded = groups.act(broker, &group, |groups, now_ms, outcome| {
+                let loaded = groups.execute(broker, &group, |groups, now_ms, outcome| {
                     groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
                     groups.ledger_for(&group, false)?.load(
                         &group,
@@ -161,7 +162,7 @@ impl Call {
                 return Ok(done(loaded.await?));
             }
             Self::Store { group, partition, lease, change } => {
-                let stored = groups.act(broker, &group, |groups, _, outcome| {
+                let stored = groups.execute(broker, &group, |groups, _, outcome| {
                     groups.ledger_for(&group, false)?.store(
                         &group,
                         partition,
@@ -178,9 +179,9 @@ impl Call {
             Self::Wait { group, partitions, wait } => {
                 queues.wait(broker, &group, &partitions, consumer, 1, wait.min(REQUEST_TIMEOUT / 2)).await
             }
-            Self::Take { reader, partitions, room } => {
-                queues.wait(broker, &reader.group, &partitions, consumer, 1, Duration::ZERO).await;
-                let mut all = queues.take(broker, &broker.budget, user, &reader, partitions, room).await;
+            Self::Take { consumer: member, partitions, limit } => {
+                queues.wait(broker, &member.group, &partitions, consumer, 1, Duration::ZERO).await;
+                let mut all = queues.take(broker, &broker.budget, user, &member, partitions, limit).await;
                 if all.iter().any(|(_, taken)| taken.is_ok()) {
                     all.retain(|(_, taken)| taken.is_ok());
                 }
@@ -190,11 +191,11 @@ impl Call {
                     .collect::<Result<Vec<_>, _>>()
                     .map(done);
             }
-            Self::Acknowledge { reader, partition, verdicts } => {
-                queues.acknowledge(broker, &reader, partition, &verdicts)?.await?
+            Self::Acknowledge { consumer: member, partition, acks } => {
+                queues.acknowledge(broker, &member, partition, &acks)?.await?
             }
             Self::Open { group, partition, lease, log_start } => {
-                let opened = groups.act(broker, &group, |groups, _, outcome| {
+                let opened = groups.execute(broker, &group, |groups, _, outcome| {
                     if !groups.ledger().has_begun(&group, partition.0) {
                         return Ok(None);
                     }
@@ -207,32 +208,33 @@ impl Call {
             }
             Self::Begin { group, topic, starts } => {
                 groups.admit_queue(broker, &Caller::of(broker).context, &group, starts.len())?;
-                let begun = groups.act(broker, &group, |groups, now_ms, outcome| {
+                let begun = groups.execute(broker, &group, |groups, now_ms, outcome| {
                     groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
                     groups.ledger_for(&group, false)?.begin(&group, topic, &starts, &mut outcome.records);
                     Ok(())
                 });
                 begun.await?;
             }
-            Self::Settle { reader, partition, offsets, settlement } => {
-                return queues.settle(broker, &reader, partition, offsets, &settlement).await.map(done);
+            Self::Settle { consumer: member, partition, offsets, settlement } => {
+                return queues.settle(broker, &member, partition, offsets, &settlement).await.map(done);
             }
             Self::Count { group, partitions } => {
-                return Ok(done(counts::here(broker, &group, partitions).await));
+                return Ok(done(counts::local(broker, &group, partitions).await));
             }
             Self::Consumes { group } => {
-                let noted = groups.act(broker, &group, |groups, now_ms, _| {
+                let noted = groups.execute(broker, &group, |groups, now_ms, _| {
                     groups.ledger_for(&group, false).map(|ledger| ledger.note_consumer(&group, now_ms))
                 });
                 noted.await?;
             }
             Self::LeaderEpoch { group, partition } => {
-                let epoch = groups
-                    .act(broker, &group, |groups, _, _| Ok(groups.ledger().leader_epoch(&group, partition)));
+                let epoch = groups.execute(broker, &group, |groups, _, _| {
+                    Ok(groups.ledger().leader_epoch(&group, partition))
+                });
                 return Ok(done(epoch.await?));
             }
             Self::Truncate { group, partition, epoch, end } => {
-                let truncated = groups.act(broker, &group, |groups, _, outcome| {
+                let truncated = groups.execute(broker, &group, |groups, _, outcome| {
                     let ledger = groups.ledger_for(&group, false);
                     Ok(ledger
                         .is_ok_and(|it| it.truncate(&group, partition, epoch, end, &mut outcome.records)))

@@ -40,7 +40,7 @@ pub(crate) async fn of(
 }
 
 /// Counts the records of initialized queues in the partitions that this node leads.
-pub(super) async fn here(
+pub(super) async fn local(
     broker: &Arc<Broker>,
     group: &str,
     partitions: Vec<PartitionId>,
@@ -71,7 +71,7 @@ pub(super) async fn here(
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
         let offsets =
-            hosted.partition.offsets().ok().filter(|_| broker.queues.memory.is_plentiful(broker))?;
+            hosted.partition.offsets().ok().filter(|_| broker.queues.memory.is_usage_low(broker))?;
         let scan = hosted.change(broker, |queue, settings, now_ms| {
             let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
             Some(reading::Scan {

@@ -17,7 +17,7 @@ use replication::Isolation;
 
 use super::{
     hosted::{HostedQueue, Settings},
-    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, damaged},
+    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, corrupt},
 };
 use crate::{broker::Broker, caller::Caller, error::ServiceError, groups::settings::takes_dead_letters};
 
@@ -65,23 +65,23 @@ pub(super) async fn write(
     let (found, next) = reading::run_blocking(&queue.partition, move |partition| {
         let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
-        let (place, mut room) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
-        let picked = bounded::pick(bytes, place, &mut room, |it| offsets.binary_search(&it).is_ok())
-            .map_err(damaged)?;
+        let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
+        let picked = bounded::pick(bytes, position, &mut limit, |it| offsets.binary_search(&it).is_ok())
+            .map_err(corrupt)?;
         Ok((picked.records, picked.rest.unwrap_or(next)))
     })
     .await?;
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
-    let letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
+    let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
         let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
-        Some(letter(queue, dead, record))
-            .filter(|letter| letter.batch_bytes() <= max_bytes)
-            .unwrap_or_else(|| letter(queue, dead, None))
+        Some(dead_letter(queue, dead, record))
+            .filter(|dead_letter| dead_letter.batch_bytes() <= max_bytes)
+            .unwrap_or_else(|| dead_letter(queue, dead, None))
     });
-    let letters: Vec<_> = letters.collect();
+    let dead_letters: Vec<_> = dead_letters.collect();
     let index = queue.id().1 % topic.info.partitions.len() as i32;
     let mut written = 0;
-    for batch in records::pack(letters.iter(), max_bytes, None, broker.clock.now_ms()) {
+    for batch in records::pack(dead_letters.iter(), max_bytes, None, broker.clock.now_ms()) {
         match Caller::of(broker).produce(&topic.info, index, &batch).await {
             Ok(_) => written += batch.record_count() as usize,
             Err(error) if written == 0 => return Err(error),
@@ -92,7 +92,7 @@ pub(super) async fn write(
     Ok(Some(written))
 }
 
-fn letter(
+fn dead_letter(
     queue: &HostedQueue,
     Dead { offset, count, cause, reason }: &Dead,
     record: Option<ConsumedRecord>,
@@ -112,9 +112,11 @@ fn letter(
         ("message", reason.as_ref().map_or(message.to_owned(), |reason| format!("{message}: {reason}"))),
     ];
     let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
-    let mut letter = record.map(copy).unwrap_or_default();
-    letter.headers.extend(facts.map(|(name, value)| (format!("{PREFIX}{name}").into(), Some(value.into()))));
-    letter
+    let mut dead_letter = record.map(copy).unwrap_or_default();
+    dead_letter
+        .headers
+        .extend(facts.map(|(name, value)| (format!("{PREFIX}{name}").into(), Some(value.into()))));
+    dead_letter
 }
 
 /// Copies a record, without its dead-letter, delay and target group headers or any malformed queue headers.
@@ -133,7 +135,7 @@ pub fn redrive_group(group: &str) -> String {
 }
 
 /// What a redrive does with one dead-letter record.
-pub(crate) enum Return {
+pub(crate) enum RedriveAction {
     /// Produce the record to this topic, marked so that other share groups skip it.
     To(String, ProducedRecord),
     /// Skip it: the original record's contents were not stored.
@@ -147,28 +149,32 @@ pub(crate) enum Return {
 /// Decides how to redrive a dead-letter record. `takes` must accept only non-compacted topics that the group consumes.
 /// Otherwise a user could write to other topics by forging dead-letter records, or an old record could replace newer
 /// values for its key.
-pub(crate) fn redrive_action(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
+pub(crate) fn redrive_action(
+    group: &str,
+    dead_letter: ConsumedRecord,
+    takes: impl Fn(&str) -> bool,
+) -> RedriveAction {
     let fact = |fact: &str| {
-        let (_, value) = letter
+        let (_, value) = dead_letter
             .headers
             .iter()
             .rfind(|(name, _)| name.strip_prefix(PREFIX.as_bytes()) == Some(fact.as_bytes()))?;
         str::from_utf8(value.as_deref()?).ok()
     };
     let Some(topic) = fact("topic").filter(|_| fact("group") == Some(group)).map(str::to_owned) else {
-        return Return::Foreign;
+        return RedriveAction::Foreign;
     };
     if fact(OMITTED).is_some() {
-        return Return::Omitted;
+        return RedriveAction::Omitted;
     }
     if !takes(&topic) {
-        return Return::Rejected;
+        return RedriveAction::Rejected;
     }
     let partition = fact("partition").and_then(|index| index.parse().ok());
-    let mut record = ProducedRecord { partition, ..copy(letter) };
+    let mut record = ProducedRecord { partition, ..copy(dead_letter) };
     record.headers.extend(
         [(ONLY_GROUP, group), (DELAY, "0")]
             .map(|(name, value)| (Bytes::from_static(name), Some(value.to_owned().into()))),
     );
-    Return::To(topic, record)
+    RedriveAction::To(topic, record)
 }

@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    CATCH_UP_TIMEOUT, Consumer, Taken,
+    AcquiredBatches, CATCH_UP_TIMEOUT, Consumer,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
@@ -50,7 +50,7 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A queue is unloaded after this long without a consumer request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to postpone a range of records that could not be re-read. Other records are delivered in the meantime.
-const READ_AGAIN_MS: i64 = 10_000;
+const READ_RETRY_MS: i64 = 10_000;
 /// Maximum number of dead-letter records per write.
 const MAX_DEAD_LETTERS: usize = 1000;
 
@@ -94,7 +94,7 @@ impl Settings {
 }
 
 /// How much data a queue has available for consumers.
-pub(super) enum Supply {
+pub(super) enum Availability {
     Bytes(usize),
     /// Nothing is available yet, but the queue is still loading or has records to scan.
     Unknown,
@@ -191,20 +191,20 @@ impl HostedQueue {
     }
 
     /// Counts the bytes available for delivery, up to `enough`.
-    pub(super) fn supply(&self, broker: &Broker, enough: usize) -> Result<Supply, ServiceError> {
+    pub(super) fn availability(&self, broker: &Broker, enough: usize) -> Result<Availability, ServiceError> {
         let offsets = self.offsets()?;
-        let supply = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
+        let availability = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
             0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
-            bytes => Some(Supply::Bytes(bytes)),
+            bytes => Some(Availability::Bytes(bytes)),
         })?;
         let mut state = lock(&self.state);
         state.used = Instant::now();
-        match (supply.flatten(), &state.unreadable) {
-            (Some(supply), _) => Ok(supply),
+        match (availability.flatten(), &state.unreadable) {
+            (Some(availability), _) => Ok(availability),
             (None, Some(error)) => Err(error.clone()),
             (None, None) => {
                 self.feeding.wake.notify_one();
-                Ok(Supply::Unknown)
+                Ok(Availability::Unknown)
             }
         }
     }
@@ -255,15 +255,15 @@ impl HostedQueue {
         broker: &Broker,
         budget: &Budget,
         member: &str,
-        room: &mut FetchLimit,
+        limit: &mut FetchLimit,
         memory: &mut Share,
-    ) -> Result<Option<Taken>, ServiceError> {
+    ) -> Result<Option<AcquiredBatches>, ServiceError> {
         // Return an error if loading is slow, so that the queue does not appear empty.
         if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP_TIMEOUT)
         {
             return Err(stopped_error());
         }
-        if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
+        if limit.records == 0 || !matches!(self.availability(broker, 1)?, Availability::Bytes(1..)) {
             return Ok(None);
         }
         match budget.for_records() {
@@ -272,9 +272,9 @@ impl HostedQueue {
                 sleep(STORE_DELAY / 100).await;
                 return Ok(None);
             }
-            bytes => room.bytes = room.bytes.min(bytes),
+            bytes => limit.bytes = limit.bytes.min(bytes),
         }
-        let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), room, now_ms))?;
+        let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), limit, now_ms))?;
         let Some(mut records) = records.filter(|records| !records.is_empty()) else { return Ok(None) };
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
         memory.charge(
@@ -292,13 +292,12 @@ impl HostedQueue {
             }
         };
         if !missing.is_empty() {
-            let verdicts: Vec<_> =
-                missing.iter().map(|offset| (*offset..=*offset, AckType::Accept)).collect();
-            self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &verdicts, now_ms))?;
+            let acks: Vec<_> = missing.iter().map(|offset| (*offset..=*offset, AckType::Accept)).collect();
+            self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &acks, now_ms))?;
             records.retain(|(record, _)| missing.binary_search(&record.offset).is_err());
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
-        Ok(Some(Taken { records, batches }))
+        Ok(Some(AcquiredBatches { records, batches }))
     }
 
     /// Confirms leadership with a quorum. A deposed leader could otherwise deliver records that were already
@@ -483,7 +482,7 @@ impl HostedQueue {
                     offset,
                     "failed to read queue records: {reason}"
                 );
-                self.with(broker, |queue, _, now_ms| queue.postpone(offset, now_ms + READ_AGAIN_MS))?;
+                self.with(broker, |queue, _, now_ms| queue.postpone(offset, now_ms + READ_RETRY_MS))?;
             }
             (Err(_), None) => sleep(STORE_DELAY).await,
         }

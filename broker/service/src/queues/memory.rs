@@ -44,7 +44,7 @@ impl Memory {
 
     /// Whether there is enough memory to scan backlogs for counts. The threshold is low, to leave memory for delivery
     /// lookahead.
-    pub(super) fn is_plentiful(&self, broker: &Broker) -> bool {
+    pub(super) fn is_usage_low(&self, broker: &Broker) -> bool {
         self.is_below(broker, 1)
     }
 
@@ -100,8 +100,8 @@ impl Memory {
         let allowed = wanted.filter(|_| !is_short || !queue.has_ready()).map(|Range { start, end }| {
             start..if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end }
         });
-        let coming = allowed.as_ref().map_or(0, |it| (it.end - it.start).clamp(0, SCAN_OFFSETS) as usize);
-        self.set(held, QUEUE_BYTES + queue.memory() + coming * RECORD_BYTES);
+        let expected = allowed.as_ref().map_or(0, |it| (it.end - it.start).clamp(0, SCAN_OFFSETS) as usize);
+        self.set(held, QUEUE_BYTES + queue.memory() + expected * RECORD_BYTES);
         allowed
     }
 }

@@ -49,7 +49,7 @@ pub(crate) async fn describe(
     requested: Option<Vec<(Str, Vec<i32>)>>,
     with_counts: bool,
 ) -> Result<Vec<ShareTopic>, ServiceError> {
-    let stored = broker.groups.act(broker, group, |groups, _, _| {
+    let stored = broker.groups.execute(broker, group, |groups, _, _| {
         let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
         let topics = BTreeSet::from_iter(states.keys().map(|(topic, _)| *topic));
         Ok((states, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))

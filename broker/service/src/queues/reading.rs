@@ -39,7 +39,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 }
 
 /// The error for records that cannot be decoded.
-pub(crate) fn damaged(reason: impl ToString) -> ServiceError {
+pub(crate) fn corrupt(reason: impl ToString) -> ServiceError {
     ServiceError::new(ErrorCode::KafkaStorageError, reason.to_string())
 }
 
@@ -59,7 +59,7 @@ pub(super) fn read(
     };
     let corrupt = |reason: String| {
         partition.check_read(offset, read.bytes);
-        damaged(reason)
+        self::corrupt(reason)
     };
     let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
     let batches = records::batches(joined, read.aborted.unwrap_or_default()).map_err(corrupt)?;
@@ -105,7 +105,7 @@ impl Scan {
                     }
                     if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
-                .map_err(damaged)?;
+                .map_err(corrupt)?;
             }
             offset = needed_from(next);
         }

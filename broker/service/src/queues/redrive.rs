@@ -10,7 +10,7 @@ use std::{
 
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 
-use super::dead_letters::{Return, redrive_action};
+use super::dead_letters::{RedriveAction, redrive_action};
 
 /// The default of `offset.metadata.max.bytes`.
 const METADATA_BYTES: usize = 4096;
@@ -76,10 +76,10 @@ pub async fn run<T: Transport>(
             let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for record in records {
                 match redrive_action(group, record, |topic| transport.accepts(topic)) {
-                    Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
-                    Return::Omitted => totals.omitted += 1,
-                    Return::Rejected => totals.rejected += 1,
-                    Return::Foreign => {}
+                    RedriveAction::To(topic, record) => by_topic.entry(topic).or_default().push(record),
+                    RedriveAction::Omitted => totals.omitted += 1,
+                    RedriveAction::Rejected => totals.rejected += 1,
+                    RedriveAction::Foreign => {}
                 }
             }
             for (topic, records) in by_topic {
@@ -97,35 +97,36 @@ pub async fn run<T: Transport>(
 #[derive(Debug, Default)]
 pub struct Selection {
     /// Partitions and offsets in the dead-letter topic.
-    letters: BTreeSet<(i32, i64)>,
+    dead_letters: BTreeSet<(i32, i64)>,
     /// A substring that must occur in the key, the value or a header value.
     filter: Option<String>,
 }
 
 impl Selection {
     /// Parses a selection. Each listed record has the form `PARTITION:OFFSET`.
-    pub fn parse(letters: &[String], filter: Option<String>) -> Result<Self, String> {
-        let place = |text: &String| {
-            let place = text
+    pub fn parse(dead_letters: &[String], filter: Option<String>) -> Result<Self, String> {
+        let position = |text: &String| {
+            let position = text
                 .split_once(':')
                 .and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
-            place.filter(|(index, offset)| *index >= 0 && (0..i64::MAX).contains(offset)).ok_or_else(|| {
+            position.filter(|(index, offset)| *index >= 0 && (0..i64::MAX).contains(offset)).ok_or_else(|| {
                 format!("'{text:.100}' is not a valid position: expected PARTITION:OFFSET in the dead-letter topic, such as 0:12")
             })
         };
         if filter.as_deref() == Some("") {
             return Err("the filter is empty: omit it to redrive all dead-letter records".to_owned());
         }
-        Ok(Self { letters: letters.iter().map(place).collect::<Result<_, _>>()?, filter })
+        Ok(Self { dead_letters: dead_letters.iter().map(position).collect::<Result<_, _>>()?, filter })
     }
 
     fn is_all(&self) -> bool {
-        self.letters.is_empty() && self.filter.is_none()
+        self.dead_letters.is_empty() && self.filter.is_none()
     }
 
     /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
     fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
-        match self.letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end)) {
+        match self.dead_letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end))
+        {
             Some((index, offset)) => Err(format!("there is no dead-letter record at {index}:{offset}")),
             None => Ok(()),
         }
@@ -133,19 +134,20 @@ impl Selection {
 
     /// Narrows `unsent` to the offset range that must be read for this selection.
     fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
-        if self.letters.is_empty() {
+        if self.dead_letters.is_empty() {
             return unsent;
         }
         let named =
-            self.letters.iter().filter(|(index, offset)| *index == partition && unsent.contains(offset));
+            self.dead_letters.iter().filter(|(index, offset)| *index == partition && unsent.contains(offset));
         let named: Vec<i64> = named.map(|(_, offset)| *offset).collect();
         named.first().zip(named.last()).map_or(0..0, |(first, last)| *first..last + 1)
     }
 
-    fn has(&self, letter: &ConsumedRecord) -> bool {
-        let headers = letter.headers.iter().map(|(_, value)| value);
-        let mut parts = headers.chain([&letter.key, &letter.value]).flatten();
-        (self.letters.is_empty() || self.letters.contains(&(letter.partition, letter.offset)))
+    fn has(&self, dead_letter: &ConsumedRecord) -> bool {
+        let headers = dead_letter.headers.iter().map(|(_, value)| value);
+        let mut parts = headers.chain([&dead_letter.key, &dead_letter.value]).flatten();
+        (self.dead_letters.is_empty()
+            || self.dead_letters.contains(&(dead_letter.partition, dead_letter.offset)))
             && self
                 .filter
                 .as_ref()
@@ -183,10 +185,10 @@ impl Sent {
     fn choose(
         &mut self,
         selection: &Selection,
-        letters: &mut Vec<ConsumedRecord>,
+        dead_letters: &mut Vec<ConsumedRecord>,
         next: i64,
     ) -> Result<(), String> {
-        letters.retain(|it| {
+        dead_letters.retain(|it| {
             it.offset < next && selection.has(it) && !self.runs.iter().any(|run| run.contains(&it.offset))
         });
         if selection.is_all() {
@@ -194,7 +196,7 @@ impl Sent {
             self.runs.retain(|run| run.end > next);
             return Ok(());
         }
-        self.runs.extend(letters.iter().map(|it| it.offset..it.offset + 1));
+        self.runs.extend(dead_letters.iter().map(|it| it.offset..it.offset + 1));
         self.runs.sort_by_key(|run| run.start);
         self.runs.dedup_by(|later, run| {
             later.start <= run.end && {
@@ -230,14 +232,14 @@ mod tests {
         #[test]
         fn each_record_is_redriven_once(selections in vec(vec(0..20_i64, 1..8), 0..5), noise in "[0-9,-]{0,12}") {
             Sent::of(0, &noise).metadata();
-            let letter = |offset| ConsumedRecord { topic: "dead".into(), partition: 0, offset, timestamp: 0, key: None, value: None, headers: Vec::new() };
+            let dead_letter = |offset| ConsumedRecord { topic: "dead".into(), partition: 0, offset, timestamp: 0, key: None, value: None, headers: Vec::new() };
             let (mut sent, mut all) = (Sent::default(), Vec::new());
             for offsets in selections.into_iter().chain([Vec::new()]) {
                 let selection = Selection::parse(&Vec::from_iter(offsets.iter().map(|it| format!("0:{it}"))), None).unwrap();
-                let mut letters = selection.within(0, sent.below..20).map(letter).collect();
-                sent.choose(&selection, &mut letters, 20).unwrap();
-                prop_assert!(offsets.is_empty() || letters.iter().all(|it| offsets.contains(&it.offset)));
-                all.extend(letters.iter().map(|it| it.offset));
+                let mut dead_letters = selection.within(0, sent.below..20).map(dead_letter).collect();
+                sent.choose(&selection, &mut dead_letters, 20).unwrap();
+                prop_assert!(offsets.is_empty() || dead_letters.iter().all(|it| offsets.contains(&it.offset)));
+                all.extend(dead_letters.iter().map(|it| it.offset));
                 sent = Sent::of(sent.below, &sent.metadata());
             }
             all.sort_unstable();

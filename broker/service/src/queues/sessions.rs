@@ -10,7 +10,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 
-use super::{Reader, lock};
+use super::{ShareConsumer, lock};
 use crate::{
     access::connections::per_user_limit,
     broker::{Broker, Context},
@@ -35,7 +35,7 @@ struct Session {
 }
 
 #[derive(Default)]
-pub(crate) struct Sessions(Mutex<HashMap<Reader, Session>>);
+pub(crate) struct Sessions(Mutex<HashMap<ShareConsumer, Session>>);
 
 impl Sessions {
     /// Validates and advances the session epoch, applies `change` to the session's partitions, and returns them.
@@ -43,13 +43,13 @@ impl Sessions {
         &self,
         broker: &Broker,
         context: &Context,
-        reader: &Reader,
+        consumer: &ShareConsumer,
         epoch: i32,
         change: impl FnOnce(&mut BTreeSet<PartitionId>),
     ) -> Result<Vec<PartitionId>, ErrorCode> {
         let (mut sessions, connection) = (lock(&self.0), (context.peer, context.listener));
         if epoch == FINAL_EPOCH {
-            return sessions.remove(reader).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
+            return sessions.remove(consumer).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
         }
         if epoch == INITIAL_EPOCH {
             let limit = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
@@ -57,19 +57,19 @@ impl Sessions {
             let user = context.principal.clone();
             let is_at_user_limit =
                 || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(limit);
-            if !sessions.contains_key(reader)
+            if !sessions.contains_key(consumer)
                 && (sessions.len() >= limit || !user.is_anonymous() && is_at_user_limit())
             {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
             let before = sessions
-                .insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
+                .insert(consumer.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
             // The client has reconnected, so release the records that were acquired over its old connection.
             if before.is_some_and(|it| it.connection != connection) {
-                broker.queues.abandon(broker, reader);
+                broker.queues.abandon(broker, consumer);
             }
         }
-        let session = sessions.get_mut(reader).ok_or(ErrorCode::ShareSessionNotFound)?;
+        let session = sessions.get_mut(consumer).ok_or(ErrorCode::ShareSessionNotFound)?;
         if session.epoch != epoch {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
@@ -85,22 +85,22 @@ impl Sessions {
             }
             _ => return Ok(partitions),
         };
-        sessions.remove(reader);
-        broker.queues.abandon(broker, reader);
+        sessions.remove(consumer);
+        broker.queues.abandon(broker, consumer);
         Err(error)
     }
 
     /// Whether the consumer's session has moved to another connection.
-    pub(crate) fn has_moved(&self, context: &Context, reader: &Reader) -> bool {
-        lock(&self.0).get(reader).is_some_and(|it| it.connection != (context.peer, context.listener))
+    pub(crate) fn has_moved(&self, context: &Context, consumer: &ShareConsumer) -> bool {
+        lock(&self.0).get(consumer).is_some_and(|it| it.connection != (context.peer, context.listener))
     }
 
     /// Closes a connection's sessions and returns their members.
-    pub(super) fn end_of(&self, context: &Context) -> Vec<Reader> {
+    pub(super) fn end_of(&self, context: &Context) -> Vec<ShareConsumer> {
         let mut sessions = lock(&self.0);
         sessions
             .extract_if(|_, it| it.connection == (context.peer, context.listener))
-            .map(|(reader, _)| reader)
+            .map(|(consumer, _)| consumer)
             .collect()
     }
 }

@@ -140,7 +140,7 @@ async fn write_at(
     partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
     if node == broker.config.node_id {
-        return write_here(broker, end, partitions).await;
+        return write_locally(broker, end, partitions).await;
     }
     let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
         name: Str::from(&**name),
@@ -171,7 +171,7 @@ async fn write_at(
 }
 
 /// Writes markers into partitions that this node leads.
-pub(crate) async fn write_here(
+pub(crate) async fn write_locally(
     broker: &Arc<Broker>,
     end: End,
     partitions: Targets,

@@ -146,8 +146,8 @@ mod tests {
         ] {
             let partition =
                 MetadataPartition { leader_id, replica_nodes: vec![1, 2, 3], ..Default::default() };
-            let said = reason(&partition, adding, &live_brokers.collect(), settings);
-            assert!(said.contains(words), "{said}");
+            let stall_reason = reason(&partition, adding, &live_brokers.collect(), settings);
+            assert!(stall_reason.contains(words), "{stall_reason}");
         }
     }
 }

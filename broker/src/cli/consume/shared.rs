@@ -309,7 +309,7 @@ impl Member<'_> {
         let name = self.names.get(&topic).cloned().unwrap_or_default();
         let is_acquired =
             |offset| ranges.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset));
-        let damaged = |reason| {
+        let corrupt = |reason| {
             Failure::local(
                 Exit::Failed,
                 "DAMAGED_RECORDS",
@@ -317,7 +317,7 @@ impl Member<'_> {
                 format!("records of {name}-{partition_index}: {reason}"),
             )
         };
-        let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(damaged)?;
+        let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(corrupt)?;
         for record in &records {
             reading
                 .sink

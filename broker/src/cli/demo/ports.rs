@@ -30,7 +30,7 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
-    // A demo on other ports leaves the default HTTP ports to the broker that has the default Kafka port.
+    // Use the default HTTP ports only with the default Kafka port, because another broker may need them.
     let http = if port.is_none_or(|port| port == KAFKA) {
         preferred_range(HTTP, count)?
     } else {

@@ -34,11 +34,11 @@ fn order(number: u64, now_ms: i64) -> ProducedRecord {
         ("beans 250 g", 1190),
     ];
     const CITIES: [&str; 5] = ["Lisbon", "Kyoto", "Nairobi", "Tallinn", "Valparaiso"];
-    let dice = entropy();
-    let pick = |shift: u32, sides: u64| usize::try_from((dice >> shift) % sides).unwrap_or(0);
+    let random = entropy();
+    let pick = |shift: u32, sides: u64| usize::try_from((random >> shift) % sides).unwrap_or(0);
     let (item, price) = ITEMS[pick(0, 6)];
-    let quantity = 1 + (dice >> 8) % 4;
-    let customer = format!("customer-{:03}", (dice >> 16) % 400);
+    let quantity = 1 + (random >> 8) % 4;
+    let customer = format!("customer-{:03}", (random >> 16) % 400);
     let value = json!({
         "order": number,
         "customer": customer,

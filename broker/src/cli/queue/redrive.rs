@@ -77,10 +77,10 @@ pub(super) async fn run(
     let mut report = Report::new(
         "queue redrive",
         &[
-            Column::left("FROM", "topic"),
+            Column::left("DEAD-LETTER-TOPIC", "topic").in_csv("from"),
             Column::right("SENT", "sent"),
-            Column::right("WITHOUT-RECORD", "omitted"),
-            Column::right("REFUSED", "refused"),
+            Column::right("NO-PAYLOAD", "omitted").in_csv("without-record"),
+            Column::right("REJECTED", "refused").in_csv("refused"),
         ],
     );
     report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": rejected}));

@@ -1,4 +1,4 @@
-//! `alluvium topic add-partitions`.
+//! `alluvium topic add-partitions`: increases the partition count of topics.
 
 use std::{str::FromStr, sync::Arc};
 

@@ -230,9 +230,9 @@ async fn change(
     let mut before = settings_of(&client, std::slice::from_ref(topic), &mut report).await?;
     // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
     before.retain(|(topic, settings)| {
-        let wrong = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
-        wrong.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));
-        wrong.is_none()
+        let invalid = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
+        invalid.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));
+        invalid.is_none()
     });
     let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
     let responses = match topics.is_empty() {

@@ -252,7 +252,7 @@ impl Sessions {
             return 0;
         }
         let mut sessions = self.lock();
-        if !make_room(&mut sessions, self.slots, targets.len(), now_ms) {
+        if !evict_if_full(&mut sessions, self.slots, targets.len(), now_ms) {
             return 0;
         }
         let id = loop {
@@ -302,7 +302,7 @@ fn targets(request: &FetchRequest, by_id: bool) -> Vec<Target> {
     let mut targets = Vec::new();
     for topic in &request.topics {
         let key = Arc::new(topic_key(by_id, topic.name.clone(), topic.topic_id));
-        // A name may be long, so it is hashed once for all its partitions.
+        // A topic name may be long, so it is hashed once for all its partitions.
         let positions = positions.entry(Arc::clone(&key)).or_default();
         for wanted in &topic.partitions {
             let target = Target::new(Arc::clone(&key), decode(wanted), 0);
@@ -342,7 +342,7 @@ fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> boo
 
 /// Ensures a free slot for a session with this many partitions, evicting another if needed. Returns false if none can
 /// be evicted.
-fn make_room(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
+fn evict_if_full(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
     if sessions.len() < slots {
         return true;
     }

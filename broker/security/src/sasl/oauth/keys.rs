@@ -7,7 +7,7 @@ use serde_json::Value;
 
 /// A signature verification key.
 pub(super) enum Key {
-    Usual(DecodingKey),
+    Standard(DecodingKey),
     /// An uncompressed P-521 point for ES512, which `jsonwebtoken` does not support.
     P521(Vec<u8>),
 }
@@ -55,14 +55,14 @@ impl Key {
         }
         let key = serde_json::from_value::<Jwk>(normal).ok().and_then(|jwk| DecodingKey::from_jwk(&jwk).ok());
         key.filter(|key| key.family() != AlgorithmFamily::Hmac)
-            .map(Self::Usual)
+            .map(Self::Standard)
             .ok_or("it is incomplete".to_owned())
     }
 
     /// Verifies the token's signature and returns its claims. The claims themselves are not validated.
     pub(super) fn claims_of(&self, token: &str) -> Option<Value> {
         match self {
-            Self::Usual(key) => {
+            Self::Standard(key) => {
                 let mut validation = Validation::new_for_family(key.family());
                 validation.required_spec_claims.clear();
                 (validation.validate_exp, validation.validate_aud) = (false, false);

@@ -25,7 +25,7 @@ static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 #[derive(Debug)]
 pub(super) struct Checked {
     pub(super) batch: RecordBatch,
-    /// Set if the batch needed transaction verification; see `Partition::question`.
+    /// Set if the batch needed transaction verification; see `Partition::start_verification`.
     pub(super) verification: Option<VerificationGuard>,
 }
 

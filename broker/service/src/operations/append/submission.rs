@@ -84,7 +84,7 @@ impl<'a> Submission<'a> {
         let pending = PendingAppend::new(timeout, options.leader_hints);
         let access = AccessCheck::new(broker, context);
         if let Some(transaction) = &options.transaction
-            && let Err(code) = access.needs(Write, (TransactionalId, &transaction.id))
+            && let Err(code) = access.require(Write, (TransactionalId, &transaction.id))
         {
             options.acks = Err(denied(code));
         }

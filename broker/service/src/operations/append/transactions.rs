@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::checks::{Checked, Rejection, check_long};
 use crate::{
     broker::Broker,
-    transactions::{Joins, join},
+    transactions::{VerificationMode, verify_or_add},
 };
 
 /// The transaction that the batches of a request belong to.
@@ -49,8 +49,12 @@ pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverif
             for entry in &unverified {
                 partitions.entry(Arc::clone(&entry.topic)).or_default().insert(entry.partition);
             }
-            let joins = if transaction.adds_partitions { Joins::Now } else { Joins::Added };
-            let joined = join(&broker, &transaction.id, producer, &partitions, joins).await;
+            let mode = if transaction.adds_partitions {
+                VerificationMode::Add
+            } else {
+                VerificationMode::VerifyOnly
+            };
+            let joined = verify_or_add(&broker, &transaction.id, producer, &partitions, mode).await;
             for entry in unverified {
                 let verification = if transaction.adds_partitions {
                     entry.verification.for_new_producer()

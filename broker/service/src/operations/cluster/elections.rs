@@ -41,7 +41,7 @@ pub async fn elect_leaders(
     topics: Option<ByTopic<i32>>,
     timeout: Duration,
 ) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let kind = election_type.ok_or(ErrorCode::InvalidRequest)?;
     let is_preview = kind == ElectionType::UncleanPreview;
     if kind != ElectionType::Preferred

@@ -18,7 +18,7 @@ pub async fn update_features(
     updates: &[FeatureUpdate],
     validate_only: bool,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let local = async { Ok(commit(broker, context, updates, validate_only).await) };
     remote::update_features(broker, context, updates, validate_only, local).await
 }

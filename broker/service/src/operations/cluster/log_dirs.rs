@@ -45,7 +45,7 @@ pub fn describe_log_dir(
     context: &Context,
     topics: Option<ByTopic<i32>>,
 ) -> Result<LogDir, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Describe, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     let topics = replicas(broker, topics);
     let directory = &broker.config.data_dir;
     let path = std::path::absolute(directory).unwrap_or_else(|_| directory.clone());

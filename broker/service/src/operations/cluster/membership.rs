@@ -35,7 +35,7 @@ pub struct QuorumMember {
 
 /// Fails with NOT_LEADER_OR_FOLLOWER if no controller is reached. Requires DESCRIBE on the cluster.
 pub async fn describe_quorum(broker: &Broker, context: &Context) -> Result<QuorumDescription, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Describe, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     remote::describe_quorum(broker, context, async { local_quorum(broker) }).await
 }
 
@@ -46,7 +46,7 @@ pub async fn unregister_broker(
     context: &Context,
     node: i32,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let local = async {
         let is_registered = broker.node.metadata().brokers.contains_key(&node);
         Ok(match is_registered {

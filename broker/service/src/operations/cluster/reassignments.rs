@@ -38,7 +38,7 @@ pub async fn alter_reassignments(
     pinning: Pinning,
     allow_replication_factor_change: bool,
 ) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let local = async { Ok(commit(broker, topics, pinning, allow_replication_factor_change).await) };
     remote::alter_reassignments(broker, context, topics, pinning, allow_replication_factor_change, local)
         .await
@@ -50,7 +50,7 @@ pub fn list_reassignments(
     context: &Context,
     topics: Option<ByTopic<i32>>,
 ) -> Result<ByTopic<OngoingReassignment>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Describe, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     let image = broker.node.metadata();
     Ok(match topics {
         None => image.topics.values().filter_map(|topic| ongoing(topic, None)).collect(),

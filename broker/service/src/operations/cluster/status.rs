@@ -1,6 +1,6 @@
 //! Read-only status for callers without an identity: the admin port, and ApiVersions before authentication.
 //!
-//! Nothing here is authorized, and the results name topics and groups regardless of ACLs.
+//! These functions check no permissions, and the results name topics and groups regardless of ACLs.
 
 use std::{sync::Arc, time::Duration};
 

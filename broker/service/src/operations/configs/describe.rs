@@ -49,7 +49,7 @@ pub fn describe_configs(
     let denied = remove_denied(
         &mut resources,
         |(resource, _)| resource.clone(),
-        |(resource, _)| access.needs(DescribeConfigs, resource.acl_resource()),
+        |(resource, _)| access.require(DescribeConfigs, resource.acl_resource()),
     );
     let mut seen = HashSet::new();
     resources.retain(|(resource, _)| seen.insert(resource.clone()));

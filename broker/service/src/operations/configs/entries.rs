@@ -179,9 +179,9 @@ fn topic_type(kind: SettingKind) -> i8 {
 /// Returns the dynamic values of a broker setting, highest precedence first.
 fn dynamic_values(broker: &Broker, name: &'static str) -> Vec<(Str, Str, Source)> {
     let image = broker.node.metadata();
-    let places = [(Some(broker.config.node_id), Source::Broker), (None, Source::AllBrokers)];
-    let values = places.into_iter().filter_map(|(place, source)| {
-        let value = image.broker_configs(place).get(name)?;
+    let scopes = [(Some(broker.config.node_id), Source::Broker), (None, Source::AllBrokers)];
+    let values = scopes.into_iter().filter_map(|(scope, source)| {
+        let value = image.broker_configs(scope).get(name)?;
         Some((Str::from_static(name), Str::from(value.as_str()), source))
     });
     values.collect()

@@ -60,8 +60,8 @@ pub async fn list(broker: &Broker, context: &Context, filter: ListGroups) -> (Ve
             Err(error) => code = error.code(),
         }
     }
-    if !access.may(Describe, CLUSTER) {
-        groups.retain(|it| access.may(Describe, (Group, &it.group_id)));
+    if !access.is_allowed(Describe, CLUSTER) {
+        groups.retain(|it| access.is_allowed(Describe, (Group, &it.group_id)));
     }
     (groups, code)
 }
@@ -104,7 +104,7 @@ pub async fn describe_assigned(
     let (group_ids, denied) = authorize_describe(&access, group_ids);
     let (mut groups, image) = (Vec::new(), broker.node.metadata());
     for group_id in group_ids {
-        let description = broker.groups.act(broker, &group_id, |groups, now_ms, _| {
+        let description = broker.groups.execute(broker, &group_id, |groups, now_ms, _| {
             groups.expire_consumers(now_ms);
             groups.describe(&group_id, kind)
         });
@@ -123,7 +123,7 @@ pub async fn describe_assigned(
 /// Deletes empty groups with their offsets. Requires DELETE on each group.
 pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>) -> Vec<(Str, ErrorCode)> {
     let access = AccessCheck::new(broker, context);
-    let (group_ids, denied) = authorize_each(group_ids, |id| access.needs(Delete, (Group, id)));
+    let (group_ids, denied) = authorize_each(group_ids, |id| access.require(Delete, (Group, id)));
     let mut results = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
         let code = code_of(&delete_group(broker, &group_id).await);
@@ -148,7 +148,7 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
 /// Returns the allowed groups, and the results of the denied ones. Allowed groups are deduplicated, so that a small
 /// request cannot produce a huge response.
 fn authorize_describe<T>(access: &AccessCheck<'_>, group_ids: Vec<Str>) -> (Vec<Str>, Vec<Described<T>>) {
-    let (mut allowed, denied) = authorize_each(group_ids, |id| access.needs(Describe, (Group, id)));
+    let (mut allowed, denied) = authorize_each(group_ids, |id| access.require(Describe, (Group, id)));
     let mut seen = HashSet::new();
     allowed.retain(|id| seen.insert(id.clone()));
     let denied = denied.into_iter().map(|(group_id, code)| Described {
@@ -172,7 +172,7 @@ fn authorize_assignments(
     let topic_ids: BTreeSet<_> = partitions.map(|(topic_id, _)| topic_id).collect();
     let topics = topic_ids.into_iter().filter_map(|id| image.topics_by_id.get(id));
     let topic_names: HashMap<_, _> = topics.map(|it| (it.id, Str::from(&*it.name))).collect();
-    if !topic_names.values().all(|name| access.sees(name)) {
+    if !topic_names.values().all(|name| access.may_describe_topic(name)) {
         return Err(Denied(ErrorCode::TopicAuthorizationFailed));
     }
     Ok(AssignedGroup { description, topic_names })

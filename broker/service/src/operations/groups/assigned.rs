@@ -46,7 +46,7 @@ pub struct MemberUpdate {
 
 /// Checks READ on the group, before a front end allocates state for a consumer.
 pub fn authorize_join(caller: &Caller, group_id: &str) -> Result<(), ErrorCode> {
-    AccessCheck::new(&caller.broker, &caller.context).joins(group_id)
+    AccessCheck::new(&caller.broker, &caller.context).require_group_read(group_id)
 }
 
 /// Resolves a topic ID from an assignment. Requires DESCRIBE on the topic.
@@ -65,7 +65,7 @@ pub async fn member_heartbeat(
     update: MemberUpdate,
 ) -> Result<MemberHeartbeatResponse, OperationError> {
     let access = AccessCheck::new(broker, context);
-    access.joins(&update.group_id).map_err(Denied)?;
+    access.require_group_read(&update.group_id).map_err(Denied)?;
     update.topics.iter().flatten().try_for_each(|name| access.describes(name)).map_err(Denied)?;
     apply(broker, context, kind, update).await.map_err(Failed)
 }
@@ -81,15 +81,18 @@ async fn apply(
     let (group, member) = (&*update.group_id, &*update.member_id);
     let text = |text: &Option<Str>| text.as_deref().map(str::to_owned);
     let pattern = text(&update.pattern);
-    let to_match = match &pattern {
-        None if kind == Kind::Consumer && update.epoch > 0 => {
-            broker
-                .groups
-                .act(broker, group, |groups, now_ms, _| Ok(groups.pattern_to_match(group, member, now_ms)))
-                .await?
-        }
-        given => given.clone(),
-    };
+    let to_match =
+        match &pattern {
+            None if kind == Kind::Consumer && update.epoch > 0 => {
+                broker
+                    .groups
+                    .execute(broker, group, |groups, now_ms, _| {
+                        Ok(groups.pattern_to_match(group, member, now_ms))
+                    })
+                    .await?
+            }
+            given => given.clone(),
+        };
     let matched = match to_match {
         Some(pattern) => {
             let (broker, context) = (Arc::clone(broker), context.clone());
@@ -121,7 +124,7 @@ async fn apply(
     memory::admit(broker, context, heartbeat.growth()).map_err(consumer_groups::GroupError::from)?;
     let response = broker
         .groups
-        .act(broker, group, |groups, now_ms, outcome| groups.heartbeat(heartbeat, now_ms, outcome));
+        .execute(broker, group, |groups, now_ms, outcome| groups.heartbeat(heartbeat, now_ms, outcome));
     Ok(response.await?)
 }
 
@@ -186,6 +189,6 @@ fn matching(
 ) -> Result<(i64, BTreeSet<String>), ServiceError> {
     let regex = compile_anchored_regex(pattern)?;
     let (image, access) = (broker.node.metadata(), AccessCheck::new(broker, context));
-    let names = image.topics.keys().filter(|name| regex.is_match(name) && access.sees(name));
+    let names = image.topics.keys().filter(|name| regex.is_match(name) && access.may_describe_topic(name));
     Ok((image.next_offset, names.map(|name| name.to_string()).collect()))
 }

@@ -25,7 +25,7 @@ pub async fn join(
     mut join: JoinGroup,
 ) -> Result<JoinedGroup, OperationError<GroupError>> {
     let group_id = Arc::clone(&join.group_id);
-    AccessCheck::new(broker, context).joins(&group_id).map_err(Denied)?;
+    AccessCheck::new(broker, context).require_group_read(&group_id).map_err(Denied)?;
     join.client_id = Arc::from(&*context.client_id);
     join.client_host = client_host(context).into();
     join.reason = join.reason.as_deref().map(truncate_reason);
@@ -39,7 +39,7 @@ pub async fn join(
 /// Returns once the group leader has submitted the assignment.
 pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result<SyncedGroup, ErrorCode> {
     let group_id = Arc::clone(&sync.group_id);
-    AccessCheck::new(broker, context).joins(&group_id)?;
+    AccessCheck::new(broker, context).require_group_read(&group_id)?;
     match broker.groups.admit_and_submit(broker, context, &group_id, Request::SyncGroup(sync)).await {
         Ok(Response::SyncGroup(Ok(synced))) => Ok(synced),
         Ok(Response::SyncGroup(Err(error))) | Err(error) => Err(error.code()),
@@ -50,7 +50,7 @@ pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result
 /// As in Kafka, heartbeats succeed while the group is being loaded.
 pub async fn heartbeat(broker: &Broker, context: &Context, heartbeat: Heartbeat) -> Result<(), ErrorCode> {
     let group_id = Arc::clone(&heartbeat.group_id);
-    AccessCheck::new(broker, context).joins(&group_id)?;
+    AccessCheck::new(broker, context).require_group_read(&group_id)?;
     match broker.groups.submit(broker, &group_id, Request::Heartbeat(heartbeat)).await {
         Ok(Response::Heartbeat(Ok(()))) | Err(GroupError::Loading) => Ok(()),
         Ok(Response::Heartbeat(Err(error))) | Err(error) => Err(error.code()),
@@ -65,7 +65,7 @@ pub async fn leave(
     mut leave: LeaveGroup,
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
     let group_id = Arc::clone(&leave.group_id);
-    AccessCheck::new(broker, context).joins(&group_id)?;
+    AccessCheck::new(broker, context).require_group_read(&group_id)?;
     for member in &mut leave.members {
         member.reason = member.reason.as_deref().map(truncate_reason);
     }

@@ -59,7 +59,7 @@ pub type PartitionErrors = ByTopic<(i32, ErrorCode)>;
 pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) -> PartitionErrors {
     let access = AccessCheck::new(broker, context);
     let index: fn(&PartitionOffset) -> i32 = |it| it.partition;
-    if let Err(code) = access.joins(&commit.group_id) {
+    if let Err(code) = access.require_group_read(&commit.group_id) {
         return commit.topics.into_iter().map(|topic| reject(topic, index, code)).collect();
     }
     let (mut errors, offsets) = resolve(&access, commit.topics, index, |topic, it| PartitionCommit {
@@ -97,7 +97,7 @@ pub async fn delete_offsets(
     topics: ByTopic<i32>,
 ) -> Result<PartitionErrors, OperationError<GroupError>> {
     let access = AccessCheck::new(broker, context);
-    access.needs(Delete, (Group, group_id)).map_err(Denied)?;
+    access.require(Delete, (Group, group_id)).map_err(Denied)?;
     let (mut errors, offsets) =
         resolve(&access, topics, |index| *index, |topic, index| (Arc::clone(&topic.name), index));
     let request = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
@@ -121,7 +121,7 @@ fn resolve<P, T>(
     index: fn(&P) -> i32,
     convert: fn(&TopicInfo, P) -> T,
 ) -> (PartitionErrors, Vec<T>) {
-    let (topics, denied) = authorize_each(topics, |(name, _)| access.needs(Read, (Topic, name)));
+    let (topics, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
     let (table, mut errors, mut accepted) = (&access.broker.partitions, Vec::new(), Vec::new());
     for (name, partitions) in topics {
         let topic = table.topic(&name);

@@ -18,7 +18,7 @@ use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
     error::ServiceError,
-    groups::make_topic,
+    groups::create_offsets_topic,
     topics::{CONSUMER_OFFSETS, TRANSACTION_STATE},
 };
 
@@ -47,11 +47,11 @@ pub async fn find_coordinators(
         CoordinatorType::Transaction => TransactionalId,
     };
     let access = AccessCheck::new(broker, context);
-    let (keys, denied) = authorize_each(keys, |key| access.needs(Describe, (resource_type, key)));
+    let (keys, denied) = authorize_each(keys, |key| access.require(Describe, (resource_type, key)));
     let mut results = Vec::new();
     if !keys.is_empty() {
         let (topic, created) = match kind {
-            CoordinatorType::Group => (CONSUMER_OFFSETS, make_topic(broker).await),
+            CoordinatorType::Group => (CONSUMER_OFFSETS, create_offsets_topic(broker).await),
             CoordinatorType::Transaction => (TRANSACTION_STATE, broker.transactions.begin(broker).await),
         };
         let created = created.map_err(|(code, message)| ServiceError::new(code, message));

@@ -53,7 +53,7 @@ pub async fn fetch_offsets(
     options: FetchOptions,
 ) -> Vec<GroupOffsets> {
     let access = AccessCheck::new(broker, context);
-    let (queries, denied) = authorize_each(queries, |it| access.needs(Describe, (Group, &it.group_id)));
+    let (queries, denied) = authorize_each(queries, |it| access.require(Describe, (Group, &it.group_id)));
     let (mut groups, mut seen) = (Vec::with_capacity(queries.len()), HashMap::<Str, Seen>::new());
     for query in queries {
         // As in Kafka, a group may be listed more than once with different topics.
@@ -67,7 +67,7 @@ pub async fn fetch_offsets(
     }
     for group in &mut groups {
         if seen[&group.group_id].all {
-            group.topics.retain(|(name, _)| access.sees(name));
+            group.topics.retain(|(name, _)| access.may_describe_topic(name));
         }
         for (name, partitions) in &mut group.topics {
             if let Err(code) = access.describes(name) {
@@ -116,7 +116,7 @@ async fn read(
     if let Some((member, epoch)) = &query.member {
         broker
             .groups
-            .act(broker, group_id, |groups, _, _| groups.check_fetch(group_id, member, *epoch))
+            .execute(broker, group_id, |groups, _, _| groups.check_fetch(group_id, member, *epoch))
             .await?;
     }
     let topic = |name: &str, indexes: &mut dyn Iterator<Item = &i32>| {

@@ -50,7 +50,7 @@ pub async fn describe_share_offsets(
     with_counts: bool,
 ) -> Vec<(Str, Result<Vec<ShareTopic>, OperationError>)> {
     let access = AccessCheck::new(broker, context);
-    let (mut groups, denied) = authorize_each(groups, |(id, _)| access.needs(Describe, (Group, id)));
+    let (mut groups, denied) = authorize_each(groups, |(id, _)| access.require(Describe, (Group, id)));
     let want_all: HashSet<_> =
         groups.iter().filter(|(_, topics)| topics.is_none()).map(|(id, _)| id.clone()).collect();
     let (mut results, mut seen) = (Vec::new(), HashSet::new());
@@ -59,7 +59,7 @@ pub async fn describe_share_offsets(
         let mut result = offsets::describe(broker, &group_id, topics, with_counts).await;
         if let Ok(topics) = &mut result {
             if want_all.contains(&group_id) {
-                topics.retain(|topic| access.sees(&topic.name));
+                topics.retain(|topic| access.may_describe_topic(&topic.name));
             }
             for topic in topics {
                 let Err(code) = access.describes(&topic.name) else { continue };
@@ -78,7 +78,7 @@ pub fn dead_letter_topic(caller: &Caller, group_id: &str) -> Option<String> {
     let Caller { broker, context } = caller;
     let image = broker.node.metadata();
     let topic = GroupSettings::of(&broker.config, &image, group_id).text(DEAD_LETTERS);
-    (!topic.is_empty() && AccessCheck::new(broker, context).may(Describe, (Group, group_id)))
+    (!topic.is_empty() && AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)))
         .then(|| topic.to_owned())
 }
 
@@ -93,8 +93,8 @@ pub async fn alter_share_offsets(
     topics: ByTopic<(i32, i64)>,
 ) -> Result<ShareOffsetChanges<PartitionResults>, ErrorCode> {
     let access = AccessCheck::new(broker, context);
-    access.joins(group_id)?;
-    let (allowed, denied) = authorize_each(topics, |(name, _)| access.needs(Read, (Topic, name)));
+    access.require_group_read(group_id)?;
+    let (allowed, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
     let (mut topics, mut starts, image) = (Vec::new(), StartOffsets::new(), broker.node.metadata());
     for (name, partitions) in allowed {
         let (topic_id, count) =
@@ -134,10 +134,10 @@ pub async fn delete_share_offsets(
     topics: Vec<Str>,
 ) -> Result<ShareOffsetChanges<Result<(), OperationError>>, ErrorCode> {
     let access = AccessCheck::new(broker, context);
-    access.needs(Delete, (Group, group_id))?;
-    let (allowed, denied) = authorize_each(topics, |name| access.needs(Read, (Topic, name)));
+    access.require(Delete, (Group, group_id))?;
+    let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
     let (mut topics, image) = (Vec::new(), broker.node.metadata());
-    let deleted = broker.groups.act(broker, group_id, |groups, _, outcome| {
+    let deleted = broker.groups.execute(broker, group_id, |groups, _, outcome| {
         let ledger = groups.ledger_for(group_id, true)?;
         for name in allowed {
             let topic_id = image.topics.get(&*name).map(|topic| topic.id).unwrap_or_default();
@@ -169,7 +169,7 @@ async fn reset(
 ) -> Result<(), ServiceError> {
     features::raise(broker, (QUEUES, 1)).await?;
     broker.groups.admit_queue(broker, context, &group, starts.values().map(BTreeMap::len).sum())?;
-    let stored = broker.groups.act(broker, &group, |groups, now_ms, outcome| {
+    let stored = broker.groups.execute(broker, &group, |groups, now_ms, outcome| {
         groups.make(&group, Kind::Share, now_ms, outcome)?;
         let ledger = groups.ledger_for(&group, true)?;
         for ((topic, count), starts) in starts {

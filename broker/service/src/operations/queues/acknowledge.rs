@@ -13,7 +13,7 @@ use super::sessionless::{authorize, report_consumer};
 use crate::{
     caller::{Caller, RouteTarget},
     error::ServiceError,
-    queues::{Reader, calls::Call},
+    queues::{ShareConsumer, calls::Call},
 };
 
 /// Maximum length of the reason given for a reject or release.
@@ -69,7 +69,7 @@ pub async fn acknowledge(
         let calls = chunk.iter().map(|((member, partition), positions)| {
             acknowledge_partition(
                 caller,
-                Reader { group: group.to_owned(), member: member.clone() },
+                ShareConsumer { group: group.to_owned(), member: member.clone() },
                 *partition,
                 positions.keys().copied().collect(),
                 &settlement,
@@ -98,17 +98,17 @@ pub async fn acknowledge(
 /// Acknowledges offsets at the partition leader. Returns those that failed because their locks had expired.
 pub(super) async fn acknowledge_partition(
     caller: &Caller,
-    reader: Reader,
+    consumer: ShareConsumer,
     partition: PartitionId,
     offsets: Vec<i64>,
     settlement: &Settlement,
 ) -> Result<Vec<i64>, ServiceError> {
-    authorize(caller, &reader.group, partition.0).await?;
+    authorize(caller, &consumer.group, partition.0).await?;
     let topic = caller.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
     let index = topic.check_partition(partition.1)?;
     let leader = RouteTarget::Leader(&topic.info, index);
     let settle = Call::Settle {
-        reader: reader.clone(),
+        consumer: consumer.clone(),
         partition,
         offsets: offsets.clone(),
         settlement: settlement.clone(),
@@ -116,8 +116,8 @@ pub(super) async fn acknowledge_partition(
     match settle.send_to(&caller.broker, leader).await {
         Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
             let verdict = settlement.verdict.unwrap_or(AckType::Release);
-            let verdicts = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
-            Call::Acknowledge { reader, partition, verdicts }
+            let acks = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
+            Call::Acknowledge { consumer, partition, acks }
                 .send_to(&caller.broker, leader)
                 .await
                 .map(|()| Vec::new())

@@ -22,7 +22,7 @@ use crate::{
     error::ServiceError,
     operations::{append::quota, read::rotate_randomly, topics},
     partitions::Topic,
-    queues::{Reader, Taken, calls::Call, reading::damaged},
+    queues::{AcquiredBatches, ShareConsumer, calls::Call, reading::corrupt},
 };
 
 #[derive(Clone, Copy)]
@@ -57,14 +57,14 @@ pub async fn receive(
     may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
     let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
-    let (reader, mut retries) =
-        (Reader { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
+    let (consumer, mut retries) =
+        (ShareConsumer { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
     let (mut records, mut bytes_left) = (Vec::new(), options.max_bytes);
     let (budget, mut memory) = (caller.budget(), Vec::new());
     quota::throttle(caller, Quota::Fetch).await;
     while may_continue() {
         let topic = topics::find(caller, topic, false).await?;
-        authorize(caller, &reader.group, topic.info.id).await?;
+        authorize(caller, &consumer.group, topic.info.id).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
         let leaders = Vec::from_iter(
             by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
@@ -83,15 +83,19 @@ pub async fn receive(
                 Err(_) if !records.is_empty() => break,
                 Err(error) => return Err(error),
             };
-            let room = FetchLimit {
+            let fetch_limit = FetchLimit {
                 records: limit - records.len(),
                 bytes,
                 whole_batches: false,
                 is_empty: records.is_empty(),
             };
-            match (Call::Take { reader: reader.clone(), partitions: partitions.clone(), room })
-                .send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal)
-                .await
+            match (Call::Take {
+                consumer: consumer.clone(),
+                partitions: partitions.clone(),
+                limit: fetch_limit,
+            })
+            .send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal)
+            .await
             {
                 Ok(all) => {
                     for (index, taken) in all {
@@ -99,7 +103,7 @@ pub async fn receive(
                         records.extend(
                             deliveries(
                                 caller,
-                                &reader,
+                                &consumer,
                                 (&topic, index),
                                 taken,
                                 (&mut bytes_left, &mut memory),
@@ -108,7 +112,7 @@ pub async fn receive(
                         );
                     }
                 }
-                Err(error) => failed = Some(error.of(format_args!("queue '{:.200}'", reader.group))),
+                Err(error) => failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group))),
             }
             drop(reserved);
             // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
@@ -120,12 +124,12 @@ pub async fn receive(
                 break;
             }
             waits.push(
-                Call::Wait { group: reader.group.clone(), partitions, wait: deadline - Instant::now() }
+                Call::Wait { group: consumer.group.clone(), partitions, wait: deadline - Instant::now() }
                     .send_as::<()>(&caller.broker, node, &caller.context.principal)
                     .boxed(),
             );
         }
-        report_consumer(caller, &reader.group).await;
+        report_consumer(caller, &consumer.group).await;
         match failed {
             _ if !records.is_empty() => break,
             _ if bytes_left == 0 => return Err(exhausted()),
@@ -143,9 +147,9 @@ pub async fn receive(
 /// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
 async fn deliveries(
     caller: &Caller,
-    reader: &Reader,
+    consumer: &ShareConsumer,
     (topic, index): (&Topic, i32),
-    taken: Taken,
+    taken: AcquiredBatches,
     (bytes_left, memory): (&mut usize, &mut Vec<Share>),
 ) -> Result<Vec<Delivery>, ServiceError> {
     // Charge the quota but throttle only the next request, because these records' locks are already counting down.
@@ -155,12 +159,12 @@ async fn deliveries(
     let picked = pick(taken.batches.into(), (&topic.info.name, index), bytes_left, |offset| {
         counts.contains_key(&offset)
     })
-    .map_err(damaged)?;
+    .map_err(corrupt)?;
     memory.push(caller.budget().charge(picked.memory));
     let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: Receipt {
-            member: reader.member.clone(),
+            member: consumer.member.clone(),
             partition: (topic.info.id, index),
             offset: record.offset,
         },
@@ -181,7 +185,7 @@ async fn deliveries(
             // If this fails, the records are redelivered when their locks expire.
             let settlement = Settlement { verdict, delay_ms: None, reason };
             let _ =
-                acknowledge_partition(caller, reader.clone(), (topic.info.id, index), offsets, &settlement)
+                acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), offsets, &settlement)
                     .await;
         }
     }

@@ -23,7 +23,7 @@ use crate::{
     groups::settings::{GroupSettings, Reset},
     operations::groups::check_share_member_id,
     queues::{
-        AckRanges, Consumer, Reader, Taken,
+        AckRanges, AcquiredBatches, Consumer, ShareConsumer,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},
     },
 };
@@ -32,7 +32,7 @@ use crate::{
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
 pub struct SessionRequest<A> {
-    pub member: Reader,
+    pub member: ShareConsumer,
     /// 0 opens the session and -1 closes it.
     pub epoch: i32,
     /// Partitions, each with a function that decodes its acknowledgements if it has any. Decoded acknowledgements can be
@@ -74,7 +74,7 @@ type Results = BTreeMap<PartitionId, PartitionResult>;
 
 #[derive(Default)]
 pub struct PartitionResult {
-    pub acquired: Option<Taken>,
+    pub acquired: Option<AcquiredBatches>,
     pub fetch_error: Option<ServiceError>,
     pub acknowledge_error: Option<ServiceError>,
     /// After NOT_LEADER_OR_FOLLOWER: the leader's node ID and epoch, or (-1, -1) if there is no leader.
@@ -95,7 +95,7 @@ pub async fn share_fetch(
     context: &Context,
     request: SessionRequest<impl FnOnce() -> Result<AckRanges, ServiceError>>,
 ) -> Result<SessionResponse, ServiceError> {
-    AccessCheck::new(broker, context).joins(&request.member.group).map_err(without_message)?;
+    AccessCheck::new(broker, context).require_group_read(&request.member.group).map_err(without_message)?;
     validate(&request)?;
     features::raise(broker, (QUEUES, 1)).await?;
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
@@ -146,7 +146,7 @@ pub fn disconnected(broker: &Broker, context: &Context) {
 }
 
 fn validate<A>(request: &SessionRequest<A>) -> Result<(), ServiceError> {
-    let Reader { group, member } = &request.member;
+    let ShareConsumer { group, member } = &request.member;
     let FetchLimits { max_records, min_bytes, max_bytes, max_wait_ms, .. } =
         request.fetch.unwrap_or_default();
     check_share_member_id(member)?;
@@ -171,7 +171,7 @@ fn validate<A>(request: &SessionRequest<A>) -> Result<(), ServiceError> {
 async fn acquire(
     broker: &Arc<Broker>,
     context: &Context,
-    member: &Reader,
+    member: &ShareConsumer,
     limits: FetchLimits,
     mut partitions: Vec<PartitionId>,
     results: &mut Results,
@@ -207,17 +207,17 @@ async fn acquire(
     }
     if access.is_outdated() {
         let access = AccessCheck::new(broker, context);
-        access.joins(&member.group)?;
+        access.require_group_read(&member.group)?;
         remove_denied(&access, &mut partitions);
     }
-    let room = FetchLimit {
+    let limit = FetchLimit {
         records: limits.max_records as usize,
         bytes: limits.max_bytes as usize,
         whole_batches: limits.whole_batches,
         is_empty: true,
     };
     let mut bytes = 0;
-    for (id, taken) in broker.queues.take(broker, &budget, user, member, partitions, room).await {
+    for (id, taken) in broker.queues.take(broker, &budget, user, member, partitions, limit).await {
         let result = results.entry(id).or_default();
         match taken {
             Ok(taken) => {

@@ -21,7 +21,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Checks the ACLs, then enables queues in the cluster. The node that receives a `Call` does not check them again.
 pub(super) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    access.joins(group).and_then(|()| access.shares(topic))?;
+    access.require_group_read(group).and_then(|()| access.shares(topic))?;
     features::raise(&caller.broker, (QUEUES, 1)).await
 }
 

@@ -28,7 +28,7 @@ use crate::{
     error::ServiceError,
     operations::append::quota::{charge, throttle},
     partitions::Topic,
-    queues::reading::damaged,
+    queues::reading::corrupt,
 };
 
 /// Maximum wait of a single fetch, and maximum time that a read spends scanning for records that match its filter.
@@ -227,7 +227,7 @@ impl Cursor {
         let has = |bytes: &[u8]| records::has_text(bytes, &self.filter);
         let (mut bytes, mut too_large) = (0, None);
         for (batch, is_visible) in
-            records::batches(response.batches, response.aborted_transactions).map_err(damaged)?
+            records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?
         {
             bytes += batch.size();
             let mut is_whole = true;
@@ -241,7 +241,7 @@ impl Cursor {
                         let next = record.offset + 1;
                         if self.filter.is_empty() || parts.clone().any(has) {
                             let memory = memory_as_json(&record);
-                            if !found.budget.has_room_for_record(memory) {
+                            if !found.budget.has_capacity_for_record(memory) {
                                 (is_whole, found.lacks_memory) = (false, true);
                                 return ControlFlow::Break(());
                             }
@@ -257,7 +257,7 @@ impl Cursor {
                 is_whole = too_large.is_none() && !found.is_full();
                 if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })
-            .map_err(damaged)?;
+            .map_err(corrupt)?;
             if !is_whole {
                 break;
             }

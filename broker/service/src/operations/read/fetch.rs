@@ -194,9 +194,9 @@ impl Reads {
     ) -> Self {
         let authorize = |name: &str| match options.is_replica {
             true => access
-                .needs(Operation::ClusterAction, CLUSTER)
+                .require(Operation::ClusterAction, CLUSTER)
                 .map_err(|_| ErrorCode::TopicAuthorizationFailed),
-            false => access.needs(Operation::Read, (ResourceType::Topic, name)),
+            false => access.require(Operation::Read, (ResourceType::Topic, name)),
         };
         let mut list = Vec::with_capacity(targets.len());
         for targets in targets.chunk_by(|left, right| left.as_ref().topic == right.as_ref().topic) {

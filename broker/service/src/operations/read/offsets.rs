@@ -111,7 +111,7 @@ pub fn epoch_end_offsets(
 ) -> ByTopic<PartitionResult<Option<(i32, i64)>>> {
     let access = AccessCheck::new(broker, context);
     let denied = remove_denied(&mut topics, |name| {
-        access.needs_or(Describe, (ResourceType::Topic, name), ClusterAction)
+        access.require_or_cluster(Describe, (ResourceType::Topic, name), ClusterAction)
     });
     let results = topics.into_iter().map(|(name, partitions)| {
         let topic = broker.partitions.topic(&name);

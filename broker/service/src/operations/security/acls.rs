@@ -37,7 +37,7 @@ pub async fn create_acls(
     AccessCheck::new(broker, context).manages_acls(Operation::Alter)?;
     let acls: Vec<_> = bindings.iter().map(AclBinding::parse).collect();
     for acl in acls.iter().flatten() {
-        audit::requested(context, "create an ACL", acl);
+        audit::change_requested(context, "create an ACL", acl);
     }
     let local = async {
         let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
@@ -55,7 +55,7 @@ pub async fn delete_acls(
 ) -> Result<Vec<Result<Vec<Acl>, ServiceError>>, ErrorCode> {
     AccessCheck::new(broker, context).manages_acls(Operation::Alter)?;
     for acl in broker.node.metadata().access.acls.iter().filter(|acl| any_matches(filters, acl)) {
-        audit::requested(context, "delete an ACL", acl);
+        audit::change_requested(context, "delete an ACL", acl);
     }
     let local = async {
         let owned_filters = filters.to_vec();

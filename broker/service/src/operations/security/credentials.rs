@@ -41,7 +41,7 @@ pub fn describe_credentials(
     context: &Context,
     users: impl IntoIterator<Item = Str>,
 ) -> Result<UserResults<Vec<(Scram, u32)>>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Describe, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
     let mut occurrences: BTreeMap<Str, usize> = BTreeMap::new();
     for user in users {
         *occurrences.entry(user).or_default() += 1;
@@ -71,9 +71,9 @@ pub async fn alter_credentials(
     deletions: &[CredentialDeletion],
     upsertions: &[CredentialUpsertion],
 ) -> Result<UserResults<()>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::Alter, CLUSTER)?;
-    deletions.iter().for_each(|it| audit::requested(context, "delete a password", &it.name));
-    upsertions.iter().for_each(|it| audit::requested(context, "set a password", &it.name));
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    deletions.iter().for_each(|it| audit::change_requested(context, "delete a password", &it.name));
+    upsertions.iter().for_each(|it| audit::change_requested(context, "set a password", &it.name));
     let local = async { Ok(commit(broker, by_user(deletions, upsertions)).await) };
     remote::alter_credentials(broker, context, deletions, upsertions, local).await
 }

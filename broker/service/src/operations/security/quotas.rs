@@ -62,7 +62,7 @@ pub fn describe_quotas(
     filters: &[QuotaFilter],
     strict: bool,
 ) -> Result<Result<Vec<EntityQuotas>, ServiceError>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::DescribeConfigs, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::DescribeConfigs, CLUSTER)?;
     Ok(validate_filters(filters).map(|()| matching(&broker.node.metadata().access, filters, strict)))
 }
 
@@ -73,7 +73,7 @@ pub async fn alter_quotas(
     entries: &[QuotaAlteration],
     validate_only: bool,
 ) -> Result<Vec<Result<(), ServiceError>>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Operation::AlterConfigs, CLUSTER)?;
+    AccessCheck::new(broker, context).require(Operation::AlterConfigs, CLUSTER)?;
     for entry in entries.iter().filter(|_| !validate_only) {
         let parts = entry
             .entity
@@ -83,7 +83,7 @@ pub async fn alter_quotas(
             .changes
             .iter()
             .map(|it| if it.remove { format!("{}=", it.key) } else { format!("{}={}", it.key, it.value) });
-        audit::requested(context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
+        audit::change_requested(context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
     }
     let local = async { Ok(commit(broker, entries, validate_only).await) };
     remote::alter_quotas(broker, context, entries, validate_only, local).await

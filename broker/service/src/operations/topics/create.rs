@@ -85,7 +85,7 @@ pub async fn create_topics(
         on_controller(broker, context, context.version, request, remote::created_topics, local).await;
     for (name, result) in &mut results {
         if let Ok(created) = result
-            && !access.may(DescribeConfigs, (Topic, name))
+            && !access.is_allowed(DescribeConfigs, (Topic, name))
         {
             created.details = None;
         }
@@ -189,7 +189,8 @@ fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, 
             ));
         }
     };
-    topics::place(&topics::candidates(broker, factor), image.topics.len(), count, factor).map_err(Into::into)
+    topics::place_replicas(&topics::candidates(broker, factor), image.topics.len(), count, factor)
+        .map_err(Into::into)
 }
 
 /// Validates and returns the replica assignment given in the request.

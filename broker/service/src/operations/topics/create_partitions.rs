@@ -40,7 +40,7 @@ pub async fn create_partitions(
 ) -> Mutations<Str> {
     let access = AccessCheck::new(broker, context);
     let authorize = |topic: &NewPartitions| {
-        access.needs(Alter, (Topic, &topic.name))?;
+        access.require(Alter, (Topic, &topic.name))?;
         let current = access.partitions_of(&topic.name).filter(|_| !validate_only);
         mutation::charge(&access, current.map(|it| i64::from(topic.count) - it), options.strict_quota)
     };
@@ -146,7 +146,7 @@ fn assign_replicas(
             let brokers = topics::candidates(broker, factor);
             let leader = info.partitions.first().and_then(|replicas| replicas.first());
             let first = brokers.iter().position(|(broker, _)| Some(broker) == leader).unwrap_or(0);
-            let all = topics::place(&brokers, first, topic.count, factor)?;
+            let all = topics::place_replicas(&brokers, first, topic.count, factor)?;
             Ok(all.into_iter().skip(current).collect())
         }
     }

@@ -67,8 +67,8 @@ fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> 
         }
         (None, None) => return Ok(()),
     };
-    access.needs_or(Describe, (Topic, name), Delete)?;
-    match (access.needs_or(Delete, (Topic, name), Delete), access.partitions_of(name)) {
+    access.require_or_cluster(Describe, (Topic, name), Delete)?;
+    match (access.require_or_cluster(Delete, (Topic, name), Delete), access.partitions_of(name)) {
         (Err(_), None) => Err(ErrorCode::UnknownTopicOrPartition),
         (allowed, partitions) => allowed.and_then(|()| mutation::charge(access, partitions, strict_quota)),
     }

@@ -30,7 +30,7 @@ pub async fn delete_records(
     let access = AccessCheck::new(broker, context);
     let mut denied = Vec::new();
     topics.retain(|(name, partitions)| {
-        let Err(code) = access.needs(Delete, (ResourceType::Topic, name)) else { return true };
+        let Err(code) = access.require(Delete, (ResourceType::Topic, name)) else { return true };
         denied.push((name.clone(), partitions.iter().map(|(index, _)| (*index, Err(code))).collect()));
         false
     });

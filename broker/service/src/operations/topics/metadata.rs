@@ -92,7 +92,7 @@ impl PartialEq for MetadataVersion {
 }
 
 /// Whether no ACLs apply to the caller, so that it may be served a cached result of [`all_metadata`].
-pub fn sees_all_topics(broker: &Broker, context: &Context) -> bool {
+pub fn may_describe_all_topics(broker: &Broker, context: &Context) -> bool {
     !AccessCheck::new(broker, context).is_checked()
 }
 
@@ -104,7 +104,7 @@ pub fn all_metadata(broker: &Broker, context: &Context) -> (Metadata, Option<Met
     let access = AccessCheck::new(broker, context);
     // Read the version first, so that a concurrent leader change invalidates the cached result.
     let (image, leaders) = (broker.node.metadata(), broker.node.leaders_version());
-    let visible = image.topics.values().filter(|info| access.sees(&info.name));
+    let visible = image.topics.values().filter(|info| access.may_describe_topic(&info.name));
     let topics: Vec<_> = visible.map(|info| TopicMetadata::of(&access, info, false)).collect();
     let is_cacheable = !access.is_checked()
         && topics.iter().flat_map(|topic| &topic.partitions).all(|it| it.leader.is_some());
@@ -162,7 +162,7 @@ pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQ
         }
     } else {
         let image = broker.node.metadata();
-        for info in image.topics.values().filter(|info| access.sees(&info.name)) {
+        for info in image.topics.values().filter(|info| access.may_describe_topic(&info.name)) {
             results.push(TopicMetadata::of(&access, info, query.include_topic_operations));
             described += 1 + info.partitions.len();
             yield_if_due(&mut described).await;

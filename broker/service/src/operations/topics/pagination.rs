@@ -43,7 +43,8 @@ pub fn describe_topic_partitions(
     let all = requested.is_empty();
     let names: BTreeSet<Str> = match all {
         true => {
-            let rest = image.topics.keys().filter(|name| ***name >= *first && access.sees(name));
+            let rest =
+                image.topics.keys().filter(|name| ***name >= *first && access.may_describe_topic(name));
             // Every topic has at least one partition, so the partition limit also bounds the topics per page. Take one
             // more for the next cursor.
             rest.take(MAX_PARTITIONS as usize + 1).map(|name| Str::from(&**name)).collect()

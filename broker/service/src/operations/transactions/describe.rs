@@ -30,7 +30,7 @@ pub async fn describe(
 ) -> Vec<(Str, Result<Transaction, ErrorCode>)> {
     let access = AccessCheck::new(broker, context);
     let (mut seen, mut denied) = (HashSet::new(), Vec::new());
-    ids.retain(|id| match access.needs(Describe, (TransactionalId, id)) {
+    ids.retain(|id| match access.require(Describe, (TransactionalId, id)) {
         Ok(()) => seen.insert(id.clone()),
         Err(code) => {
             denied.push((id.clone(), Err(code)));
@@ -46,7 +46,7 @@ pub async fn describe(
                 Err(error) => Err(error.code()),
             };
         if let Ok(transaction) = &mut described {
-            transaction.partitions.retain(|topic, _| access.sees(topic));
+            transaction.partitions.retain(|topic, _| access.may_describe_topic(topic));
         }
         results.push((id, described));
     }
@@ -93,7 +93,7 @@ pub async fn list(
             matched.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))?
         }
     };
-    listings.retain(|it| access.may(Describe, (TransactionalId, &it.transactional_id)));
+    listings.retain(|it| access.is_allowed(Describe, (TransactionalId, &it.transactional_id)));
     Ok(listings)
 }
 
@@ -133,7 +133,7 @@ pub fn describe_producers<T>(
     let access = AccessCheck::new(broker, context);
     let (mut results, mut denied, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
     for (name, mut indexes) in topics {
-        if let Err(code) = access.needs(Read, (ResourceType::Topic, &name)) {
+        if let Err(code) = access.require(Read, (ResourceType::Topic, &name)) {
             denied.push((name, indexes.into_iter().map(|index| (index, Err(code))).collect()));
             continue;
         }

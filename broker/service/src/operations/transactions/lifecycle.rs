@@ -13,7 +13,7 @@ use crate::{
     access::{AccessCheck, CLUSTER},
     broker::{Broker, Context},
     error::HasErrorCode,
-    transactions::markers::{End, Targets, write_here},
+    transactions::markers::{End, Targets, write_locally},
 };
 
 /// Returns a producer ID and epoch. A transactional producer passes its `current` ones to bump the epoch (KIP-360).
@@ -28,9 +28,9 @@ pub async fn init_producer(
 ) -> Result<Producer, ErrorCode> {
     let access = AccessCheck::new(broker, context);
     match transactional_id {
-        Some(id) => access.needs(Write, (TransactionalId, id))?,
-        None if access.may_write_somewhere() => {}
-        None => access.needs(IdempotentWrite, CLUSTER)?,
+        Some(id) => access.require(Write, (TransactionalId, id))?,
+        None if access.may_write_any_topic() => {}
+        None => access.require(IdempotentWrite, CLUSTER)?,
     }
     if current.is_some_and(|(id, epoch)| id < 0 || epoch < 0) || transactional_id == Some("") {
         return Err(ErrorCode::InvalidRequest);
@@ -67,7 +67,7 @@ pub async fn end(
     producer: Producer,
     options: EndOptions,
 ) -> Result<Producer, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Write, (TransactionalId, id))?;
+    AccessCheck::new(broker, context).require(Write, (TransactionalId, id))?;
     let EndOptions { commits, bumps_epoch: bumps } = options;
     let new_id = if bumps && producer.1 >= i16::MAX - 1 { next_producer_id(broker).await? } else { -1 };
     let end = Request::End { id: Arc::from(id), producer, commits, bumps, new_id };
@@ -90,10 +90,10 @@ pub async fn write_markers(
     context: &Context,
     markers: impl Iterator<Item = (End, Targets)>,
 ) -> Result<Vec<Vec<(Arc<str>, i32, ErrorCode)>>, ErrorCode> {
-    AccessCheck::new(broker, context).needs_or(Alter, CLUSTER, ClusterAction)?;
+    AccessCheck::new(broker, context).require_or_cluster(Alter, CLUSTER, ClusterAction)?;
     let mut results = Vec::new();
     for (end, partitions) in markers {
-        results.push(write_here(broker, end, partitions).await);
+        results.push(write_locally(broker, end, partitions).await);
     }
     Ok(results)
 }

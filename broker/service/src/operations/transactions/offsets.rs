@@ -18,10 +18,10 @@ use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
     error::HasErrorCode,
-    groups::make_topic,
+    groups::create_offsets_topic,
     partitions::Lookup,
     topics::CONSUMER_OFFSETS,
-    transactions::{Joins, add, join},
+    transactions::{VerificationMode, add, verify_or_add},
 };
 
 /// Adds a group's offsets partition to a transaction. Requires WRITE on the transactional ID and READ on the group.
@@ -33,9 +33,9 @@ pub async fn add_offsets(
     group: &str,
 ) -> Result<(), ErrorCode> {
     let access = AccessCheck::new(broker, context);
-    access.needs(Write, (TransactionalId, id))?;
-    access.joins(group)?;
-    make_topic(broker).await.map_err(|(code, _)| code)?;
+    access.require(Write, (TransactionalId, id))?;
+    access.require_group_read(group)?;
+    create_offsets_topic(broker).await.map_err(|(code, _)| code)?;
     let count = broker.node.metadata().topics.get(CONSUMER_OFFSETS).map(|topic| topic.partitions.len());
     let count = count.and_then(|count| i32::try_from(count).ok()).filter(|count| *count > 0);
     let index = partition_for(group, count.ok_or(ErrorCode::CoordinatorNotAvailable)?);
@@ -50,7 +50,7 @@ pub struct TransactionalCommit<'a> {
     pub instance_id: Option<&'a str>,
     pub generation: i32,
     /// How the group's offsets partition becomes part of the transaction.
-    pub joins: Joins,
+    pub mode: VerificationMode,
     pub topics: Vec<(&'a Str, Vec<PartitionOffset<'a>>)>,
 }
 
@@ -69,11 +69,11 @@ pub async fn commit_offsets(
     commit: TransactionalCommit<'_>,
 ) -> Result<TopicResults, ErrorCode> {
     let access = AccessCheck::new(broker, context);
-    access.needs(Write, (TransactionalId, commit.transactional_id))?;
-    access.joins(commit.group_id)?;
+    access.require(Write, (TransactionalId, commit.transactional_id))?;
+    access.require_group_read(commit.group_id)?;
     let (mut results, mut denied, mut offsets) = (TopicResults::new(), Vec::new(), Vec::new());
     for &(name, ref partitions) in &commit.topics {
-        if let Err(code) = access.needs(Read, (Topic, name)) {
+        if let Err(code) = access.require(Read, (Topic, name)) {
             denied.push((name.clone(), partitions.iter().map(|it| (it.partition, Err(code))).collect()));
             continue;
         }
@@ -117,7 +117,7 @@ async fn store(
     commit: &TransactionalCommit<'_>,
     offsets: Vec<PartitionCommit>,
 ) -> Result<Vec<Result<(), GroupError>>, ErrorCode> {
-    let &TransactionalCommit { transactional_id, producer, joins, .. } = commit;
+    let &TransactionalCommit { transactional_id, producer, mode, .. } = commit;
     let request = OffsetCommit {
         group_id: Arc::from(commit.group_id),
         member_id: Arc::from(commit.member_id),
@@ -127,13 +127,18 @@ async fn store(
         retention_ms: None,
         offsets,
     };
-    let join =
-        async |index: i32| match join(broker, transactional_id, producer, &offsets_partition(index), joins)
-            .await
-        {
-            Err(ErrorCode::ProducerFenced) => Err(ErrorCode::InvalidProducerEpoch),
-            joined => joined,
-        };
+    let join = async |index: i32| match verify_or_add(
+        broker,
+        transactional_id,
+        producer,
+        &offsets_partition(index),
+        mode,
+    )
+    .await
+    {
+        Err(ErrorCode::ProducerFenced) => Err(ErrorCode::InvalidProducerEpoch),
+        joined => joined,
+    };
     match broker.groups.commit_in_transaction(broker, context, request, producer, join).await {
         // The client is talking to a group coordinator, so report errors of the offsets partition as coordinator
         // errors.

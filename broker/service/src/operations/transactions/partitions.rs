@@ -17,7 +17,7 @@ use crate::{
     error::HasErrorCode,
     partitions::Lookup,
     producer_memory, topics,
-    transactions::{Joins, add, join_here},
+    transactions::{VerificationMode, add, verify_or_add_locally},
 };
 
 /// Coordinator memory used per topic and per partition of an open transaction.
@@ -33,7 +33,7 @@ pub async fn add_partitions(
     producer: Producer,
     topics: &[(&Str, &[i32])],
 ) -> Result<TopicResults, ErrorCode> {
-    AccessCheck::new(broker, context).needs(Write, (TransactionalId, id))?;
+    AccessCheck::new(broker, context).require(Write, (TransactionalId, id))?;
     let access = AccessCheck::new(broker, context);
     let denied: BTreeSet<&Str> =
         topics.iter().map(|(name, _)| *name).filter(|name| access.writes(name).is_err()).collect();
@@ -59,7 +59,7 @@ pub struct LeaderCheck<'a> {
     pub transactional_id: &'a str,
     pub producer: Producer,
     pub topics: Vec<(&'a Str, &'a [i32])>,
-    pub joins: Joins,
+    pub mode: VerificationMode,
 }
 
 /// Returns the results of each check. A partition that is not in its transaction fails with TRANSACTION_ABORTABLE.
@@ -69,10 +69,11 @@ pub async fn add_or_verify_partitions(
     context: &Context,
     checks: Vec<LeaderCheck<'_>>,
 ) -> Result<Vec<TopicResults>, ErrorCode> {
-    AccessCheck::new(broker, context).needs(ClusterAction, CLUSTER)?;
+    AccessCheck::new(broker, context).require(ClusterAction, CLUSTER)?;
     let mut all = Vec::with_capacity(checks.len());
-    for LeaderCheck { transactional_id, producer, topics, joins } in checks {
-        let joined = join_here(broker, transactional_id, producer, partitions(&topics), joins).await;
+    for LeaderCheck { transactional_id, producer, topics, mode } in checks {
+        let joined =
+            verify_or_add_locally(broker, transactional_id, producer, partitions(&topics), mode).await;
         all.push(results(&topics, |name, index| match &joined {
             Err(error) => Err(error.code()),
             Ok(missing) if missing.get(name.as_str()).is_some_and(|it| it.contains(&index)) => {

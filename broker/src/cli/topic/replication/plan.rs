@@ -25,7 +25,7 @@ impl Planner {
         planner
     }
 
-    /// Called before the partitions of a topic are resized.
+    /// Called once per topic, before its partitions' new replicas are chosen.
     pub(super) fn begin(&mut self, topic: &MetadataTopic) {
         self.load.values_mut().for_each(|(of_topic, _)| *of_topic = 0);
         for node in topic.partitions.iter().flat_map(|it| &it.replica_nodes) {

@@ -55,7 +55,7 @@ impl Output {
             ready!(Pin::new(stream).poll_flush(context))?;
             self.unflushed = false;
         }
-        self.settle();
+        self.observe_send_times();
         Poll::Ready(Ok(()))
     }
 
@@ -88,11 +88,11 @@ impl Output {
         }
         let mut collected = Vec::with_capacity(self.bytes.min(COLLECTED_BYTES));
         for piece in &self.pieces {
-            let room = COLLECTED_BYTES - collected.len();
+            let spare = COLLECTED_BYTES - collected.len();
             match piece {
-                Piece::Encoded(bytes) => collected.extend_from_slice(&bytes[..bytes.len().min(room)]),
+                Piece::Encoded(bytes) => collected.extend_from_slice(&bytes[..bytes.len().min(spare)]),
                 Piece::Slice(LogSlice::Bytes(bytes)) => {
-                    copy_mapped(&bytes[..bytes.len().min(room)], &mut collected)?;
+                    copy_mapped(&bytes[..bytes.len().min(spare)], &mut collected)?;
                 }
                 Piece::Slice(LogSlice::File { .. }) => break,
             }

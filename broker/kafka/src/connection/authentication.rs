@@ -102,7 +102,7 @@ impl Authentication<'_> {
     }
 
     /// Re-authenticates. The user and the mechanism must stay the same.
-    pub(super) async fn again(
+    pub(super) async fn reauthenticate(
         mut self,
         handshake: Bytes,
         before: Option<&Session>,
@@ -125,7 +125,7 @@ impl Authentication<'_> {
             let reason = match self.sasl.step(&access, self.context.peer.ip(), expected, &message).await {
                 Ok((reply, Next::Expect(next))) => {
                     expected = next;
-                    self.reply(header, reply, None).await?;
+                    self.send_sasl_response(header, reply, None).await?;
                     continue;
                 }
                 Ok((reply, Next::Done(authenticated)))
@@ -136,7 +136,7 @@ impl Authentication<'_> {
                         StoredUser::find(&access, &authenticated.user).filter(|_| authenticated.is_stored);
                     audit::authenticated(self.broker, self.context, mechanism.name());
                     let lifetime = self.lifetime(&authenticated);
-                    self.reply(header, reply, lifetime).await?;
+                    self.send_sasl_response(header, reply, lifetime).await?;
                     return Ok(Session {
                         mechanism,
                         user: authenticated.user,
@@ -153,7 +153,7 @@ impl Authentication<'_> {
             if mechanism == Mechanism::OauthBearer {
                 // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628,
                 // 3.2.3).
-                self.reply(header, oauth::REJECTION.to_owned(), None).await?;
+                self.send_sasl_response(header, oauth::REJECTION.to_owned(), None).await?;
                 (header, _) = self.message(is_bare).await?;
             }
             if let Some(header) = header {
@@ -214,7 +214,7 @@ impl Authentication<'_> {
         }
     }
 
-    async fn reply(
+    async fn send_sasl_response(
         &mut self,
         header: Option<RequestHeader>,
         message: String,
@@ -270,10 +270,12 @@ impl Authentication<'_> {
     }
 }
 
-async fn with_timeout(sign_in: impl Future<Output = Result<Session, Close>>) -> Result<Session, Close> {
+async fn with_timeout(
+    authentication: impl Future<Output = Result<Session, Close>>,
+) -> Result<Session, Close> {
     let late =
         |_| Close::Authentication(format!("the client did not authenticate within {} s", TIMEOUT.as_secs()));
-    timeout(TIMEOUT, sign_in).await.map_err(late)?
+    timeout(TIMEOUT, authentication).await.map_err(late)?
 }
 
 /// Decodes the request that the SASL exchange expects next. Any other request is an error.

@@ -28,27 +28,27 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether to verify partitions or add them to the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Joins {
+pub enum VerificationMode {
     /// Only verify that the client has added the partitions.
-    Added,
+    VerifyOnly,
     /// Add the partitions on the client's behalf.
-    Now,
+    Add,
 }
 
 /// Asks the transaction coordinator, local or remote, to verify or add the partitions.
 ///
 /// # Errors
 /// The coordinator's error, which is TRANSACTION_ABORTABLE if a partition is not in the transaction.
-pub(crate) async fn join(
+pub(crate) async fn verify_or_add(
     broker: &Broker,
     id: &str,
     producer: Producer,
     partitions: &Partitions,
-    joins: Joins,
+    mode: VerificationMode,
 ) -> Result<(), ErrorCode> {
     let begun = Instant::now();
     loop {
-        let joined = join_once(broker, id, producer, partitions, joins).await;
+        let joined = join_once(broker, id, producer, partitions, mode).await;
         if joined != Err(ErrorCode::ConcurrentTransactions) || begun.elapsed() >= CONCURRENT_TXN_TIMEOUT {
             return joined;
         }
@@ -61,7 +61,7 @@ async fn join_once(
     id: &str,
     producer: Producer,
     partitions: &Partitions,
-    joins: Joins,
+    mode: VerificationMode,
 ) -> Result<(), ErrorCode> {
     let unknown = ErrorCode::CoordinatorNotAvailable;
     let image = broker.node.metadata();
@@ -69,7 +69,7 @@ async fn join_once(
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let leader = broker.node.leader(topic, partition_for(id, count)).ok_or(unknown)?;
     if leader.node == broker.config.node_id {
-        let missing = join_here(broker, id, producer, partitions.clone(), joins).await;
+        let missing = verify_or_add_locally(broker, id, producer, partitions.clone(), mode).await;
         let missing = missing.map_err(|error| error.code())?;
         return if missing.is_empty() { Ok(()) } else { Err(ErrorCode::TransactionAbortable) };
     }
@@ -81,7 +81,7 @@ async fn join_once(
         transactional_id: Str::from(id),
         producer_id: producer.0,
         producer_epoch: producer.1,
-        verify_only: joins == Joins::Added,
+        verify_only: mode == VerificationMode::VerifyOnly,
         topics: topics.collect(),
     };
     let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
@@ -111,18 +111,18 @@ pub(crate) async fn add(
     added.map_err(|error| error.code())
 }
 
-/// Like `join`, when this node is the coordinator. Returns the partitions that are not in the transaction.
-pub(crate) async fn join_here(
+/// Like `verify_or_add`, when this node is the coordinator. Returns the partitions that are not in the transaction.
+pub(crate) async fn verify_or_add_locally(
     broker: &Broker,
     id: &str,
     producer: Producer,
     partitions: Partitions,
-    joins: Joins,
+    mode: VerificationMode,
 ) -> Result<Partitions, TransactionError> {
     let owned = Arc::from(id);
-    let request = match joins {
-        Joins::Added => Request::Find { id: owned, producer, partitions },
-        Joins::Now => Request::Add { id: owned, producer, partitions, bumps: true },
+    let request = match mode {
+        VerificationMode::VerifyOnly => Request::Find { id: owned, producer, partitions },
+        VerificationMode::Add => Request::Add { id: owned, producer, partitions, bumps: true },
     };
     match broker.transactions.submit(broker, id, request).await? {
         Response::Add(added) => added.map(|()| BTreeMap::new()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use alluvium_security::socket::Socket;
 use alluvium_service::{
-    access::listener::{Entrance, HandshakeError},
+    access::listener::{Authenticator, HandshakeError},
     broker::Context,
 };
 use bytes::BytesMut;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::{
     Close,
-    sign_in::{Authentication, Session},
+    authentication::{Authentication, Session},
 };
 use crate::KafkaBroker;
 
@@ -35,33 +35,33 @@ impl Admitted {
 }
 
 pub(super) async fn admit(
-    entrance: &Arc<Entrance>,
+    authenticator: &Arc<Authenticator>,
     broker: &Arc<KafkaBroker>,
     stream: TcpStream,
     context: Context,
 ) -> Result<Admitted, Close> {
-    let (owned, broker) = (Arc::clone(entrance), Arc::clone(broker));
-    let admitted = entrance.runtime.spawn(async move {
+    let (owned, broker) = (Arc::clone(authenticator), Arc::clone(broker));
+    let admitted = authenticator.runtime.spawn(async move {
         tokio::select! {
-            admitted = greet(&owned, &broker, stream, context) => admitted,
+            admitted = establish(&owned, &broker, stream, context) => admitted,
             () = broker.stopping.wait() => Err(Close::Stopping),
         }
     });
     admitted.await.unwrap_or(Err(Close::Stopping))
 }
 
-async fn greet(
-    entrance: &Entrance,
+async fn establish(
+    authenticator: &Authenticator,
     broker: &Arc<KafkaBroker>,
     stream: TcpStream,
     mut context: Context,
 ) -> Result<Admitted, Close> {
-    let socket = match &entrance.tls {
-        Some(tls) => entrance.handshake(tls, broker, stream, &mut context).await?,
+    let socket = match &authenticator.tls {
+        Some(tls) => authenticator.handshake(tls, broker, stream, &mut context).await?,
         None => Socket::Plain(stream),
     };
     let mut admitted = Admitted::new(socket, context);
-    if let Some(sasl) = &entrance.sasl {
+    if let Some(sasl) = &authenticator.sasl {
         let Admitted { socket, context, incoming, session } = &mut admitted;
         *session = Some(Authentication { broker, sasl, socket, context, incoming }.first().await?);
     }
