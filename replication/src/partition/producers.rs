@@ -172,7 +172,9 @@ impl Producers {
 
     /// Records that a batch was rejected with a retriable error.
     pub(crate) fn rejected(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
-        if producer < 0 || sequence < 0 || self.committed.get(producer).is_some() {
+        // A marker-only entry may expire at any time, so it cannot be relied on to enforce the sequence.
+        if producer < 0 || sequence < 0 || self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
+        {
             return;
         }
         let now = Instant::now();
@@ -433,4 +435,27 @@ impl Producers {
 /// `max_timestamp` if the broker set it, else -1.
 pub(crate) fn log_append_time(header: &BatchHeader) -> i64 {
     if header.is_log_append_time() { header.max_timestamp } else { -1 }
+}
+
+#[cfg(test)]
+mod tests {
+    use log_store::batch::BatchBuilder;
+
+    use super::*;
+
+    #[test]
+    fn no_batch_overtakes_a_rejected_one_when_a_marker_only_entry_expires() {
+        let (mut producers, marker) = (Producers::default(), Marker { commits: false, coordinator_epoch: 0 });
+        producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
+        producers.rejected((7, 1), 0);
+        producers.expire_marker_only();
+        assert_eq!(producers.count(), 0);
+        let mut admit = |sequence| {
+            let mut batch = BatchBuilder::default().producer(7, 1, sequence);
+            batch.append(0, None, None, &[]);
+            producers.admit(&batch.build().header(), &mut Completion::Discard, None)
+        };
+        assert!(matches!(admit(1), Err(ReplicationError::NotLeader)));
+        assert!(admit(0).is_ok() && admit(1).is_ok());
+    }
 }

@@ -690,7 +690,7 @@ async fn rule_1_acks_are_ordered() {
 async fn rule_1_no_round_overtakes_another() {
     no_round_overtakes_another(Mutation::None).await.unwrap();
     let seen = no_round_overtakes_another(Mutation::RoundBeforeRound).await.unwrap_err();
-    assert!(seen.contains("no start"), "{seen}");
+    assert!(seen.contains("startup failed"), "{seen}");
 }
 
 /// Proves: durability rule 1, fault P01: writing a WAL round before syncing the segments that it references is
