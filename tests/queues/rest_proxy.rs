@@ -50,6 +50,7 @@ fn producers_and_consumers_of_rest_proxy_work() {
     let [a, b] = [("a", "json"), ("b", "binary")]
         .map(|(name, format)| create(name, format)["base_uri"].as_str().expect("a URI").to_owned());
     assert_eq!(create("a", "json")["error_code"], 40902);
+    assert_eq!(send_json(&a, "POST /subscription", json!({"topics": vec!["t"; 100_001]})).0, 400);
     ok(&a, "POST /subscription", json!({"topics": ["t"]}));
     assert_eq!(each(&get(&a, "/records?timeout=9000"), "value"), json!([{"a": 1}, 7]));
     assert_eq!(get(&a, "/records?timeout=0"), json!([]), "this commits them");

@@ -1,10 +1,8 @@
 //! Authenticates HTTP requests by their `Authorization` header.
 
-use std::sync::Arc;
-
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
-    Principal, StoredUser, sasl,
+    Principal, sasl,
     sasl::{Expected, Mechanism},
 };
 use alluvium_service::{
@@ -71,15 +69,14 @@ impl Guard {
             _ => return Err(rejected("authenticate with the header Authorization: Basic or Bearer")),
         };
         let Caller { broker, context } = &mut user.caller;
-        let (access, arrived) = (listener::credentials(broker), Instant::now());
-        let (own, users, address) = (self.authenticator.clone(), Arc::clone(&access), context.peer.ip());
+        let (credentials, arrived) = (listener::Credentials::of(broker), Instant::now());
+        let (own, users, address) = (self.authenticator.clone(), credentials.clone(), context.peer.ip());
         let mut check = tokio::task::JoinSet::new();
         check.spawn_on(
             async move {
                 Some(
-                    own?.sasl
-                        .as_ref()?
-                        .step(&users, address, Expected::First(mechanism), message.as_bytes())
+                    users
+                        .step(own?.sasl.as_ref()?, address, Expected::First(mechanism), message.as_bytes())
                         .await,
                 )
             },
@@ -91,7 +88,7 @@ impl Guard {
                 if known.is_stored || sasl.settings.mechanisms.contains(&mechanism) =>
             {
                 context.principal = Principal::user(&known.user);
-                context.stored_user = StoredUser::find(&access, &known.user).filter(|_| known.is_stored);
+                context.stored_user = credentials.user(&known.user).filter(|_| known.is_stored);
                 user.expires_ms = known.expires_ms;
                 if user.acquire_user_slot()? {
                     audit::authenticated(&user.broker, &user.context, mechanism.name());

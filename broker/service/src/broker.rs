@@ -119,7 +119,7 @@ pub struct Context {
     pub stored_user: Option<StoredUser>,
     /// Name of the API.
     pub api: &'static str,
-    /// Version of the API that the client used.
+    /// The Kafka API version of the request. Without one, requests are forwarded in the latest version.
     pub version: i16,
     /// The client ID from the request header; empty if none was sent.
     pub client_id: Str,
@@ -162,7 +162,7 @@ impl Context {
         Self {
             principal: Principal::anonymous(),
             api: "",
-            version: 0,
+            version: i16::MAX,
             client_id,
             software,
             listener,

@@ -20,18 +20,18 @@ use crate::{
 pub const END: i64 = -1;
 pub const START: i64 = -2;
 /// Timeout for a request to another node. Long polls wait for at most half of this.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Retries after retriable errors, until a deadline long enough to outlast a failover.
-pub struct RetryBackoff(Instant);
+pub(crate) struct RetryBackoff(Instant);
 
 impl RetryBackoff {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Instant::now() + Duration::from_secs(15))
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
-    pub async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
+    pub(crate) async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
         if !rejected.error.is_retriable() || Instant::now() > self.0 {
             return Err(rejected);
         }
@@ -42,13 +42,13 @@ impl RetryBackoff {
 
 /// The node that a request must be routed to.
 #[derive(Clone, Copy)]
-pub enum RouteTarget<'a> {
+pub(crate) enum RouteTarget<'a> {
     Leader(&'a TopicInfo, i32),
     Coordinator(&'a str),
 }
 
 impl RouteTarget<'_> {
-    pub async fn node(self, broker: &Broker) -> Result<i32, ServiceError> {
+    pub(crate) async fn node(self, broker: &Broker) -> Result<i32, ServiceError> {
         let leader = match self {
             Self::Leader(topic, index) => {
                 broker.partitions.topic_by_id(topic.id).and_then(|now| broker.partitions.leader(&now, index))
@@ -71,7 +71,7 @@ impl RouteTarget<'_> {
 }
 
 /// Groups partitions by leader node ID. Leaderless partitions are grouped under `None`.
-pub async fn by_leader(
+pub(crate) async fn by_leader(
     broker: &Broker,
     topic: &TopicInfo,
     partitions: impl IntoIterator<Item = i32>,
@@ -84,7 +84,7 @@ pub async fn by_leader(
 }
 
 /// Runs `work` on the request handler runtime. Dropping the future cancels it.
-pub async fn on_handler_runtime(
+pub(crate) async fn on_handler_runtime(
     broker: &Broker,
     work: impl Future<Output = Bytes> + Send + 'static,
 ) -> Bytes {
@@ -169,7 +169,7 @@ impl Caller {
 }
 
 /// Extracts the result from the response to a single-item request.
-pub fn only<T>(responses: Vec<T>) -> Result<T, ServiceError> {
+pub(crate) fn only<T>(responses: Vec<T>) -> Result<T, ServiceError> {
     responses
         .into_iter()
         .next()

@@ -4,7 +4,7 @@ mod inbound;
 
 use std::{net::SocketAddr, time::Duration};
 
-use alluvium_protocol::{Request, Str, decode_response, encode_request};
+use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_request};
 use alluvium_security::{Principal, StoredUser};
 use replication::ReplicationError;
 
@@ -92,12 +92,11 @@ pub(crate) fn decode<R: Request>(
 /// How long a broker keeps trying to forward a request to the controller.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a metadata operation on the controller: as `local` on this node, or else as `request` in `version`, whose
+/// Runs a metadata operation on the controller: as `local` on this node, or else as `request`, whose
 /// response `read` converts. If no controller is reached, `local` runs and fails with a retriable error.
 pub(crate) async fn on_controller<R: Request, T>(
     broker: &Broker,
     context: &Context,
-    version: i16,
     request: impl FnOnce() -> R,
     read: impl FnOnce(R::Response) -> T,
     local: impl Future<Output = T>,
@@ -105,7 +104,8 @@ pub(crate) async fn on_controller<R: Request, T>(
     // The handler of a forwarded request holds the controller's guard already.
     let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
     if !context.is_forwarded && guard.is_none() {
-        let context = Context { version, ..context.clone() };
+        let latest = APIS.iter().find(|api| api.key == R::KEY).map_or(0, |api| api.max);
+        let context = Context { version: context.version.min(latest), ..context.clone() };
         if let Ok(response) = forward_to_controller(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
             return read(response);
         }

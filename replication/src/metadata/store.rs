@@ -34,8 +34,7 @@ pub(crate) struct MetadataStore {
 impl MetadataStore {
     /// Builds the image from the metadata log.
     pub(crate) fn new(metadata: Arc<Partition>, static_settings: Configs) -> Result<Self, ReplicationError> {
-        let mut image = MetadataImage::default();
-        image.static_settings = Arc::new(static_settings);
+        let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
         image.catch_up(&metadata)?;
         Ok(Self {
             metadata,

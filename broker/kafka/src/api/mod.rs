@@ -277,10 +277,6 @@ pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
 pub type HandlerResult = Result<EncodedResponse, Close>;
 
 /// An in-flight request.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the value is matched immediately, and boxing would add an allocation per produce request"
-)]
 pub enum Started {
     /// A Produce request whose batches have been submitted to their partitions.
     Produce(PendingProduce),

@@ -54,6 +54,7 @@ pub fn start(
 ) -> Result<PendingProduce, Close> {
     let version = context.version;
     let options = AppendOptions {
+        request_bytes: context.frame_bytes,
         acks: decode_acks(request.acks),
         timeout: Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)),
         transaction: request.transactional_id.map(|id| Transaction {

@@ -18,7 +18,10 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::transactions::{self, PartitionOffset, TopicResults, TransactionalCommit, VerificationMode},
+    operations::{
+        groups::{PartitionErrors, PartitionOffset},
+        transactions::{self, TransactionalCommit, VerificationMode},
+    },
 };
 
 use super::error_response::ErrorResponse;
@@ -40,9 +43,9 @@ fn decode(request: &TxnOffsetCommitRequest, version: i16) -> TransactionalCommit
             partition: it.partition_index,
             offset: it.committed_offset,
             leader_epoch: it.committed_leader_epoch,
-            metadata: it.committed_metadata.as_deref().unwrap_or_default(),
+            metadata: it.committed_metadata.clone().unwrap_or_default(),
         });
-        (&topic.name, partitions.collect())
+        (topic.name.clone(), partitions.collect())
     });
     TransactionalCommit {
         transactional_id: &request.transactional_id,
@@ -56,13 +59,12 @@ fn decode(request: &TxnOffsetCommitRequest, version: i16) -> TransactionalCommit
     }
 }
 
-fn encode(results: TopicResults, version: i16) -> TxnOffsetCommitResponse {
+fn encode(results: PartitionErrors, version: i16) -> TxnOffsetCommitResponse {
     let partition = |(partition_index, result)| {
         let code = match result {
-            Ok(()) => ErrorCode::None,
-            Err(ErrorCode::TransactionAbortable) if version < 4 => ErrorCode::InvalidTxnState,
-            Err(ErrorCode::CoordinatorLoadInProgress) if version <= 1 => ErrorCode::CoordinatorNotAvailable,
-            Err(code) => code,
+            ErrorCode::TransactionAbortable if version < 4 => ErrorCode::InvalidTxnState,
+            ErrorCode::CoordinatorLoadInProgress if version <= 1 => ErrorCode::CoordinatorNotAvailable,
+            code => code,
         };
         TxnOffsetCommitResponsePartition { partition_index, error_code: code.number() }
     };

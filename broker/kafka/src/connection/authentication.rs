@@ -21,7 +21,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_security::{
-    Principal, StoredUser,
+    Principal,
     sasl::{Authenticated, Expected, Mechanism, Next, Sasl, oauth},
     socket::Socket,
 };
@@ -121,8 +121,8 @@ impl Authentication<'_> {
         loop {
             let (mut header, message) = self.message(is_bare).await?;
             let arrived = Instant::now();
-            let access = listener::credentials(self.broker);
-            let reason = match self.sasl.step(&access, self.context.peer.ip(), expected, &message).await {
+            let credentials = listener::Credentials::of(self.broker);
+            let reason = match credentials.step(self.sasl, self.context.peer.ip(), expected, &message).await {
                 Ok((reply, Next::Expect(next))) => {
                     expected = next;
                     self.send_sasl_response(header, reply, None).await?;
@@ -133,7 +133,7 @@ impl Authentication<'_> {
                 {
                     self.context.principal = Principal::user(&authenticated.user);
                     self.context.stored_user =
-                        StoredUser::find(&access, &authenticated.user).filter(|_| authenticated.is_stored);
+                        credentials.user(&authenticated.user).filter(|_| authenticated.is_stored);
                     audit::authenticated(self.broker, self.context, mechanism.name());
                     let lifetime = self.lifetime(&authenticated);
                     self.send_sasl_response(header, reply, lifetime).await?;
@@ -145,7 +145,7 @@ impl Authentication<'_> {
                         is_renewed: before.is_some(),
                     });
                 }
-                Ok(_) => "the client signs in again as another user".to_owned(),
+                Ok(_) => "the client tried to re-authenticate as another user".to_owned(),
                 Err(reason) => reason,
             };
             audit::rejected(self.broker, self.context, mechanism.name(), &reason);

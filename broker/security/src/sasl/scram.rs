@@ -149,7 +149,7 @@ impl Challenge {
         let [header, nonce] = attributes(signed, ['c', 'r']).ok_or(MALFORMED)?;
         // librdkafka before 2.6.1 prepends its client nonce a second time.
         if header != self.header || !nonce.ends_with(&self.nonce) {
-            return Err("the proof belongs to another sign-in".to_owned());
+            return Err("the proof belongs to another SCRAM exchange".to_owned());
         }
         let proof = BASE64.decode(proof).map_err(|_| MALFORMED)?;
         let (Credential { stored_key, server_key, .. }, is_known) = look_up(access, &self.user, self.scram);
@@ -244,7 +244,7 @@ mod tests {
             Ok((LAST.into(), SIGNATURE.into()))
         );
         assert_eq!(exchange(FIRST, NONCE, LAST).unwrap(), SIGNATURE);
-        assert!(exchange(FIRST, "another", LAST).unwrap_err().contains("another sign-in"));
+        assert!(exchange(FIRST, "another", LAST).unwrap_err().contains("another SCRAM exchange"));
         assert_eq!(exchange("n,a=root,n=user,r=x", NONCE, LAST).unwrap_err(), AUTHZID_MISMATCH);
         for iterations in ["1", "2147483648"] {
             assert!(

@@ -1,14 +1,15 @@
 //! The TLS and SASL settings of a listener, which all front ends share.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use alluvium_security::{
-    Principal,
-    sasl::Sasl,
+    Principal, StoredUser,
+    sasl::{Expected, Next, Sasl},
     socket::Socket,
     tls,
     tls::{HANDSHAKE_TIME, Tls},
 };
+use replication::metadata::access::Access;
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use crate::{
@@ -61,7 +62,27 @@ impl Authenticator {
     }
 }
 
-/// The stored credentials, for one step of a SASL exchange.
-pub fn credentials(broker: &Broker) -> Arc<replication::metadata::access::Access> {
-    Arc::clone(&broker.node.metadata().access)
+/// A snapshot of the stored credentials. A front end can authenticate clients with it, but cannot read it.
+#[derive(Clone)]
+pub struct Credentials(Arc<Access>);
+
+impl Credentials {
+    pub fn of(broker: &Broker) -> Self {
+        Self(Arc::clone(&broker.node.metadata().access))
+    }
+
+    /// See [`Sasl::step`].
+    pub async fn step(
+        &self,
+        sasl: &Sasl,
+        address: IpAddr,
+        expected: Expected,
+        message: &[u8],
+    ) -> Result<(String, Next), String> {
+        sasl.step(&self.0, address, expected, message).await
+    }
+
+    pub fn user(&self, name: &Arc<str>) -> Option<StoredUser> {
+        StoredUser::find(&self.0, name)
+    }
 }

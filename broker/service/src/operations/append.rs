@@ -82,6 +82,7 @@ async fn produce_locally(
 ) -> Result<i64, ServiceError> {
     caller.context.api = "Produce";
     let options = AppendOptions {
+        request_bytes: batch.len(),
         acks: Ok(Acks::All),
         timeout: REQUEST_TIMEOUT,
         transaction: None,

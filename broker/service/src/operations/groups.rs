@@ -8,7 +8,7 @@
 mod admin;
 mod assigned;
 mod classic;
-mod commit;
+pub(super) mod commit;
 mod discovery;
 mod fetch;
 mod remote;

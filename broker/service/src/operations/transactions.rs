@@ -8,7 +8,7 @@ mod partitions;
 use alluvium_protocol::{ErrorCode, Str};
 pub use describe::{ListFilter, Listing, describe, describe_producers, list};
 pub use lifecycle::{EndOptions, end, init_producer, write_markers};
-pub use offsets::{PartitionOffset, TransactionalCommit, add_offsets, commit_offsets};
+pub use offsets::{TransactionalCommit, add_offsets, commit_offsets};
 pub use partitions::{LeaderCheck, add_or_verify_partitions, add_partitions};
 
 pub use crate::{

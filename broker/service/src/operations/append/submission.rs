@@ -43,6 +43,8 @@ const ADMIN_CLIENT_ID: &str = "__admin_client";
 
 #[derive(Debug)]
 pub struct AppendOptions {
+    /// The size that is charged to `producer_byte_rate`.
+    pub request_bytes: usize,
     /// An error rejects every batch. The quota is still charged, and a denied transactional ID takes precedence.
     pub acks: Result<Acks, AppendError>,
     pub timeout: Duration,
@@ -76,7 +78,7 @@ impl<'a> Submission<'a> {
         completions: &'a Arc<CompletionQueue>,
     ) -> Self {
         let throttle_time = TokenBucket::of(broker, context, Quota::Produce)
-            .map_or(Duration::ZERO, |bucket| bucket.take(context.frame_bytes as f64));
+            .map_or(Duration::ZERO, |bucket| bucket.take(options.request_bytes as f64));
         let timeout = match options.acks {
             Ok(Acks::All) | Err(_) => options.timeout,
             Ok(Acks::None | Acks::Leader) => NO_TIMEOUT,

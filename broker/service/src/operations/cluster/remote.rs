@@ -69,9 +69,7 @@ pub(super) async fn alter_reassignments(
         });
         Ok(topics.collect())
     };
-    // Version 0 always allows the replication factor to change.
-    let version = context.version.max((!allow_replication_factor_change).into());
-    on_controller(broker, context, version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 /// Sends the request under the broker's own identity. Returns `None` if no controller responds.
@@ -146,7 +144,7 @@ pub(super) async fn describe_quorum(
             endpoints: endpoints.collect(),
         })
     };
-    on_controller(broker, context, context.version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 pub(super) async fn unregister_broker(
@@ -157,7 +155,7 @@ pub(super) async fn unregister_broker(
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     let request = || UnregisterBrokerRequest { broker_id };
     let read = |it: UnregisterBrokerResponse| controller_result(it.error_code, it.error_message);
-    on_controller(broker, context, context.version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 pub(super) async fn update_features(
@@ -177,9 +175,7 @@ pub(super) async fn update_features(
         UpdateFeaturesRequest { feature_updates: updates.collect(), validate_only, ..Default::default() }
     };
     let read = |it: UpdateFeaturesResponse| controller_result(it.error_code, it.error_message);
-    // Version 0 has no `validate_only`.
-    let version = context.version.max(validate_only.into());
-    on_controller(broker, context, version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 /// Converts the error fields of the controller's response. An error has no message only if the controller rejected the

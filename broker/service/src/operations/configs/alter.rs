@@ -60,7 +60,7 @@ pub async fn alter_configs(
     let denied = remove_denied(&mut resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::alter(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, Configs::clone);
-    let mut results = on_controller(broker, context, context.version, request, remote::altered, local).await;
+    let mut results = on_controller(broker, context, request, remote::altered, local).await;
     results.extend(denied);
     results
 }
@@ -86,7 +86,7 @@ pub async fn replace_configs(
     let denied = remove_denied(&mut resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, |_| Configs::new());
-    let mut results = on_controller(broker, context, context.version, request, remote::replaced, local).await;
+    let mut results = on_controller(broker, context, request, remote::replaced, local).await;
     results.extend(denied);
     results
 }

@@ -62,14 +62,7 @@ pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) 
     if let Err(code) = access.require_group_read(&commit.group_id) {
         return commit.topics.into_iter().map(|topic| reject(topic, index, code)).collect();
     }
-    let (mut errors, offsets) = resolve(&access, commit.topics, index, |topic, it| PartitionCommit {
-        topic: Arc::clone(&topic.name),
-        topic_id: topic.id,
-        partition: it.partition,
-        offset: it.offset,
-        leader_epoch: it.leader_epoch,
-        metadata: Arc::from(&*it.metadata),
-    });
+    let (mut errors, offsets) = resolve_commits(&access, commit.topics);
     let request = Request::OffsetCommit(OffsetCommit {
         group_id: Arc::from(&*commit.group_id),
         member_id: Arc::from(&*commit.member_id),
@@ -114,6 +107,25 @@ pub async fn delete_offsets(
     }
 }
 
+pub(crate) fn resolve_commits(
+    access: &AccessCheck<'_>,
+    topics: ByTopic<PartitionOffset>,
+) -> (PartitionErrors, Vec<PartitionCommit>) {
+    resolve(
+        access,
+        topics,
+        |it| it.partition,
+        |topic, it| PartitionCommit {
+            topic: Arc::clone(&topic.name),
+            topic_id: topic.id,
+            partition: it.partition,
+            offset: it.offset,
+            leader_epoch: it.leader_epoch,
+            metadata: Arc::from(&*it.metadata),
+        },
+    )
+}
+
 /// Rejects the partitions that are unknown or that the client may not read, and converts the rest for the coordinator.
 fn resolve<P, T>(
     access: &AccessCheck<'_>,
@@ -147,7 +159,7 @@ fn reject<P>(
 }
 
 /// Assigns the coordinator's results, in order, to the partitions that `resolve` accepted.
-fn complete(errors: &mut PartitionErrors, results: impl Iterator<Item = ErrorCode>) {
+pub(crate) fn complete(errors: &mut PartitionErrors, results: impl Iterator<Item = ErrorCode>) {
     let codes = errors.iter_mut().flat_map(|(_, partitions)| partitions).map(|(_, code)| code);
     for (code, result) in codes.filter(|code| **code == ErrorCode::None).zip(results) {
         *code = result;

@@ -12,6 +12,7 @@ use super::{Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, Sh
 use crate::{
     caller::{Caller, END, RetryBackoff, RouteTarget, only},
     error::ServiceError,
+    operations::topics::batch::truncated,
 };
 
 /// Offsets with their metadata, by partition.
@@ -82,7 +83,7 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupSummary, Serv
         (Some(Kind::Consumer), "ConsumerGroupDescribe"),
         (Some(Kind::Share), "ShareGroupDescribe"),
     ] {
-        let group_id = truncate(group);
+        let group_id = truncated(group);
         let local = move |caller| summarize(caller, group_id, kind);
         let remote = |node| remote::describe(caller, node, group, kind);
         match on_coordinator(caller, group, api, local, remote).await {
@@ -114,7 +115,7 @@ async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<
 }
 
 pub async fn delete(caller: &Caller, group: &str) -> Result<(), ServiceError> {
-    let group_id = truncate(group);
+    let group_id = truncated(group);
     let local = move |Caller { broker, context }| async move {
         check(only(super::delete(&broker, &context, vec![group_id]).await)?.1)
     };
@@ -126,12 +127,13 @@ pub async fn consumer_heartbeat(
     caller: &Caller,
     update: &MemberUpdate,
 ) -> Result<MemberHeartbeatResponse, ServiceError> {
+    check_subscription(update.topics.as_ref().map_or(0, Vec::len))?;
     let mut copy = update.clone();
     let optional = [&mut copy.instance_id, &mut copy.rack, &mut copy.pattern].into_iter().flatten();
     let required = [&mut copy.group_id, &mut copy.member_id];
     for text in copy.topics.iter_mut().flatten().chain(required).chain(optional) {
         if text.len() > MAX_STRING_BYTES {
-            *text = truncate(text);
+            *text = truncated(text);
         }
     }
     let local = move |Caller { broker, context }| async move {
@@ -143,7 +145,7 @@ pub async fn consumer_heartbeat(
 
 /// Returns a group's committed offsets in the topics that the caller may describe.
 pub async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, Commits>, ServiceError> {
-    let group_id = truncate(group);
+    let group_id = truncated(group);
     let local = move |Caller { broker, context }| async move {
         let queries = vec![OffsetQuery { group_id, member: None, topics: None }];
         let group = only(super::fetch_offsets(&broker, &context, queries, FetchOptions::default()).await)?;
@@ -186,11 +188,11 @@ pub async fn commit(
         partition,
         offset,
         leader_epoch: -1,
-        metadata: truncate(&metadata),
+        metadata: truncated(&metadata),
     });
     let (member_id, generation) = member.unwrap_or((Str::default(), -1));
     let commit = Commit {
-        group_id: truncate(group),
+        group_id: truncated(group),
         member_id,
         instance_id: None,
         generation,
@@ -208,7 +210,7 @@ pub async fn commit(
 
 /// Returns the start offsets, lag and record counts of a share group, in the topics that the caller may describe.
 pub async fn share_offsets(caller: &Caller, group: &str) -> Result<Vec<ShareTopic>, ServiceError> {
-    let groups = vec![(truncate(group), None)];
+    let groups = vec![(truncated(group), None)];
     let local = move |Caller { broker, context }| async move {
         Ok(only(super::describe_share_offsets(&broker, &context, groups, true).await)?.1?)
     };
@@ -223,7 +225,7 @@ pub async fn alter_share_offsets(
     topic: &str,
     offsets: &BTreeMap<i32, i64>,
 ) -> Result<(), ServiceError> {
-    let (group_id, topics) = (truncate(group), vec![(topic.into(), Vec::from_iter(offsets.clone()))]);
+    let (group_id, topics) = (truncated(group), vec![(topic.into(), Vec::from_iter(offsets.clone()))]);
     let local = move |Caller { broker, context }| async move {
         let changes = super::alter_share_offsets(&broker, &context, &group_id, topics).await?;
         changes.result?;
@@ -276,7 +278,14 @@ fn check(code: ErrorCode) -> Result<(), ServiceError> {
 
 const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// Truncates a string as the Kafka encoder does, so that a local coordinator gets the same input as a remote one.
-fn truncate(text: &str) -> Str {
-    text[..text.floor_char_boundary(MAX_STRING_BYTES)].into()
+/// Every heartbeat copies and authorizes each name.
+const MAX_SUBSCRIBED_TOPICS: usize = 100_000;
+
+fn check_subscription(topics: usize) -> Result<(), ServiceError> {
+    if topics > MAX_SUBSCRIBED_TOPICS {
+        return Err(ServiceError::invalid(format!(
+            "a subscription may name {MAX_SUBSCRIBED_TOPICS} topics, not {topics}: use a pattern"
+        )));
+    }
+    Ok(())
 }

@@ -27,9 +27,6 @@ use crate::{
     routing::on_controller,
 };
 
-/// The oldest version of the ACL APIs that brokers serve.
-const MIN_ACL_VERSION: i16 = 1;
-
 pub(super) async fn create_acls(
     broker: &Broker,
     context: &Context,
@@ -40,7 +37,7 @@ pub(super) async fn create_acls(
     let read = |response: CreateAclsResponse| {
         response.results.into_iter().map(|it| controller_result(it.error_code, it.error_message)).collect()
     };
-    on_controller(broker, context, context.version.max(MIN_ACL_VERSION), request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 pub(super) async fn delete_acls(
@@ -57,7 +54,7 @@ pub(super) async fn delete_acls(
         });
         results.collect()
     };
-    on_controller(broker, context, context.version.max(MIN_ACL_VERSION), request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 pub(super) async fn alter_credentials(
@@ -75,7 +72,7 @@ pub(super) async fn alter_credentials(
         let results = response.results.into_iter();
         results.map(|it| Ok((it.user, controller_result(it.error_code, it.error_message)?))).collect()
     };
-    on_controller(broker, context, context.version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 pub(super) async fn alter_quotas(
@@ -95,7 +92,7 @@ pub(super) async fn alter_quotas(
     let read = |response: AlterClientQuotasResponse| {
         response.entries.into_iter().map(|it| controller_result(it.error_code, it.error_message)).collect()
     };
-    on_controller(broker, context, context.version, request, read, local).await
+    on_controller(broker, context, request, read, local).await
 }
 
 /// Implements `From` in both directions; the Kafka handlers and the CLI use these conversions too. Fields after `;` have

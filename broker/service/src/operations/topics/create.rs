@@ -81,8 +81,7 @@ pub async fn create_topics(
     let denied = remove_denied(&mut topics, |it| it.name.clone(), authorize);
     let request = || remote::create_topics(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
-    let mut results =
-        on_controller(broker, context, context.version, request, remote::created_topics, local).await;
+    let mut results = on_controller(broker, context, request, remote::created_topics, local).await;
     for (name, result) in &mut results {
         if let Ok(created) = result
             && !access.is_allowed(DescribeConfigs, (Topic, name))

@@ -47,8 +47,7 @@ pub async fn create_partitions(
     let denied = remove_denied(&mut topics, |it| it.name.clone(), authorize);
     let request = || remote::create_partitions(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
-    let mut results =
-        on_controller(broker, context, context.version, request, remote::created_partitions, local).await;
+    let mut results = on_controller(broker, context, request, remote::created_partitions, local).await;
     results.extend(denied);
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
 }

@@ -49,8 +49,7 @@ pub async fn delete_topics(
         remove_denied(&mut topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
     let request = || remote::delete_topics(&topics, options.timeout_ms);
     let local = delete_locally(broker, &topics, options.timeout_ms);
-    let mut results =
-        on_controller(broker, context, context.version, request, remote::deleted_topics, local).await;
+    let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;
     results.extend(denied);
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
 }

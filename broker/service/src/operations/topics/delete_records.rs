@@ -11,7 +11,7 @@ use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
     error::HasErrorCode,
-    partitions::{Lookup, Topic},
+    partitions::Topic,
 };
 
 const HIGH_WATERMARK: i64 = -1;
@@ -57,11 +57,7 @@ async fn delete(
     deadline: Instant,
 ) -> Result<i64, ErrorCode> {
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = match broker.partitions.partition(topic, index) {
-        Lookup::Here(partition) => partition,
-        Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
-        Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
-    };
+    let partition = broker.partitions.replica(topic, index)?;
     if topic.is_internal() {
         return Err(ErrorCode::InvalidTopicException);
     }

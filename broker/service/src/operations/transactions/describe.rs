@@ -16,7 +16,7 @@ use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
     error::HasErrorCode,
-    partitions::{Lookup, Topic},
+    partitions::Topic,
     topics,
     workers::Workers,
 };
@@ -159,11 +159,7 @@ fn producers(
         return Err(ErrorCode::InvalidTopicException);
     }
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = match broker.partitions.partition(topic, index) {
-        Lookup::Here(partition) => partition,
-        Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
-        Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
-    };
+    let partition = broker.partitions.replica(topic, index)?;
     // Followers serve this request too.
     partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| error.code())?;
     Ok(partition.producers())

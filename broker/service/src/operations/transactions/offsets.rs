@@ -2,24 +2,23 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use alluvium_protocol::{ErrorCode, Str};
+use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     GroupError, partition_for,
     request::{OffsetCommit, PartitionCommit},
     transactions::{Partitions, Producer},
 };
-use replication::metadata::access::acl::{
-    Operation::{Read, Write},
-    ResourceType::{Topic, TransactionalId},
-};
+use replication::metadata::access::acl::{Operation::Write, ResourceType::TransactionalId};
 
-use super::TopicResults;
 use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
     error::HasErrorCode,
     groups::create_offsets_topic,
-    partitions::Lookup,
+    operations::groups::{
+        ByTopic, PartitionErrors, PartitionOffset,
+        commit::{complete, resolve_commits},
+    },
     topics::CONSUMER_OFFSETS,
     transactions::{VerificationMode, add, verify_or_add},
 };
@@ -51,14 +50,7 @@ pub struct TransactionalCommit<'a> {
     pub generation: i32,
     /// How the group's offsets partition becomes part of the transaction.
     pub mode: VerificationMode,
-    pub topics: Vec<(&'a Str, Vec<PartitionOffset<'a>>)>,
-}
-
-pub struct PartitionOffset<'a> {
-    pub partition: i32,
-    pub offset: i64,
-    pub leader_epoch: i32,
-    pub metadata: &'a str,
+    pub topics: ByTopic<PartitionOffset>,
 }
 
 /// Stores offsets that take effect when the transaction commits. Requires WRITE on the transactional ID, and READ on
@@ -66,49 +58,20 @@ pub struct PartitionOffset<'a> {
 pub async fn commit_offsets(
     broker: &Broker,
     context: &Context,
-    commit: TransactionalCommit<'_>,
-) -> Result<TopicResults, ErrorCode> {
+    mut commit: TransactionalCommit<'_>,
+) -> Result<PartitionErrors, ErrorCode> {
     let access = AccessCheck::new(broker, context);
     access.require(Write, (TransactionalId, commit.transactional_id))?;
     access.require_group_read(commit.group_id)?;
-    let (mut results, mut denied, mut offsets) = (TopicResults::new(), Vec::new(), Vec::new());
-    for &(name, ref partitions) in &commit.topics {
-        if let Err(code) = access.require(Read, (Topic, name)) {
-            denied.push((name.clone(), partitions.iter().map(|it| (it.partition, Err(code))).collect()));
-            continue;
-        }
-        let topic = broker.partitions.topic(name);
-        let mut accept = |it: &PartitionOffset<'_>| {
-            let topic = topic
-                .as_ref()
-                .filter(|topic| !matches!(broker.partitions.partition(topic, it.partition), Lookup::Unknown))
-                .ok_or(ErrorCode::UnknownTopicOrPartition)?;
-            offsets.push(PartitionCommit {
-                topic: Arc::clone(&topic.info.name),
-                topic_id: topic.info.id,
-                partition: it.partition,
-                offset: it.offset,
-                leader_epoch: it.leader_epoch,
-                metadata: Arc::from(it.metadata),
-            });
-            Ok(())
-        };
-        results.push((name.clone(), partitions.iter().map(|it| (it.partition, accept(it))).collect()));
-    }
+    let (mut errors, offsets) = resolve_commits(&access, std::mem::take(&mut commit.topics));
     if !offsets.is_empty() {
         let stored = store(broker, context, &commit, offsets).await;
-        let accepted = results.iter_mut().flat_map(|(_, partitions)| partitions).filter(|it| it.1.is_ok());
-        for (position, (_, result)) in accepted.enumerate() {
-            *result = match stored.as_ref().map(|stored| stored.get(position)) {
-                Ok(Some(Ok(()))) => Ok(()),
-                Ok(Some(Err(error))) => Err(error.code()),
-                Ok(None) => Err(ErrorCode::UnknownServerError),
-                Err(code) => Err(*code),
-            };
-        }
+        let codes =
+            stored.iter().flatten().map(|it| it.as_ref().err().map_or(ErrorCode::None, GroupError::code));
+        let otherwise = stored.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError);
+        complete(&mut errors, codes.chain(std::iter::repeat(otherwise)));
     }
-    results.extend(denied);
-    Ok(results)
+    Ok(errors)
 }
 
 async fn store(
