@@ -1,5 +1,5 @@
-//! Rejects unsupported operating systems. A `compile_error!` in the crate would appear only after its dependencies are built, among
-//! the errors about missing system calls.
+//! Rejects unsupported operating systems. A `compile_error!` in the crate would do so only after all dependencies are
+//! built, and would be buried among errors about missing system calls.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

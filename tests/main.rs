@@ -1,6 +1,7 @@
 //! The suites that test the real binary from outside. They are one target, so that they share their support code and are linked once.
 //!
-//! A test that is not part of `cargo test` names its tier: `#[ignore = ".ci/run cluster"]`. `README.md` describes the tiers.
+//! A test that plain `cargo test` skips gives the command for its CI tier as the reason:
+//! `#[ignore = ".ci/run cluster"]`. `README.md` describes the tiers.
 
 #[macro_use]
 mod support;

@@ -71,8 +71,8 @@ fn remove_leftovers(parent: &Path) {
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             continue;
         }
-        // The brokers of a killed demo may still be writing. The lock file is removed last, because a directory without
-        // one is skipped.
+        // Removing `data` can fail if the brokers of a killed `alluvium demo` are still writing to it. Keep the lock
+        // file in that case, because later cleanups skip a directory without a lock file.
         let data = entry.path().join("data");
         if std::fs::remove_dir_all(&data).is_ok() || !data.exists() {
             let _ = std::fs::remove_dir_all(entry.path());

@@ -255,7 +255,8 @@ async fn serve(
         None => None,
     };
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
-    // Drop the original sockets, or the ports would stay open during shutdown.
+    // The listeners use duplicates of the pre-bound sockets. Drop the originals, or the ports would stay open during
+    // shutdown.
     drop(given);
     let options =
         node_options(&config, disk, &clock, &endpoints, admin.recovery_observer(), &limits, fsync_seconds);
@@ -374,7 +375,8 @@ async fn serve(
 
 /// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
 const START_AFTER_STOP: Duration = Duration::from_secs(2);
-/// Niceness of the blocking threads, which read from the disk for consumers and followers. Commits get the CPU first.
+/// Niceness of the blocking threads, which read from the disk for consumers and followers. Their priority is lowered so
+/// that the write path gets the CPU first.
 const READER_NICE: i32 = 10;
 /// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep
 /// them busy.

@@ -242,7 +242,8 @@ impl AssignedGroup {
         Ok(())
     }
 
-    /// Adds the member unless it exists. It replaces any member with the same instance ID.
+    /// Adds a member unless its member ID is already in the group. A new static member replaces any member with the
+    /// same instance ID.
     fn admit(
         &mut self,
         id: &Arc<str>,
@@ -302,8 +303,8 @@ impl AssignedGroup {
         }
     }
 
-    /// Reconciles a member with its target assignment. `has` holds the partitions that the member reports owning.
-    /// Returns whether its assignment changed.
+    /// Reconciles a member with its target assignment. The parameter `has` holds the partitions that the member reports
+    /// owning. Returns whether its assignment changed.
     fn advance(
         &mut self,
         id: &Arc<str>,
@@ -341,7 +342,8 @@ impl AssignedGroup {
         loses || !gains.is_empty()
     }
 
-    /// The member's target partitions that are not yet assigned to it and are available now.
+    /// The member's target partitions that are not yet assigned to it and that no other member still owns. Share groups
+    /// ignore ownership.
     fn free_for<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = PartitionId> + 'a {
         let lacking = member.target.iter().copied().filter(|it| !member.assigned.contains_key(it));
         lacking.filter(|it| self.head.kind == Kind::Share || !self.owned.contains(it))

@@ -50,8 +50,8 @@ use crate::{
 /// Limit on the total size of a member's protocol metadata, as a multiple of the maximum record size. All its protocols
 /// are kept in memory but only the selected one is stored, so nothing else limits them.
 const MAX_PROTOCOLS_SIZE_FACTOR: usize = 4;
-/// Minimum wait before checking again when no member has rejoined. Needed because clients may set a rebalance timeout
-/// of zero.
+/// Minimum time by which the join phase is extended when no member has rejoined. The usual extension is the rebalance
+/// timeout, which clients may set to zero.
 const MIN_JOIN_WAIT_MS: i64 = 1_000;
 
 /// The coordinator state that a group can access while it handles one request or timeout.
@@ -175,8 +175,8 @@ impl ClassicGroup {
             + self.protocol_type.as_deref().map_or(0, str::len)
     }
 
-    /// Starts a group that was downgraded from a consumer group. Triggers a rebalance, so that one member becomes the
-    /// leader and watches topic metadata.
+    /// Starts a classic group that was downgraded from a consumer group. Triggers a rebalance, so that one member
+    /// becomes the leader and watches topic metadata.
     pub(crate) fn take_over(&mut self, context: &mut GroupContext<'_>) {
         self.loaded(context);
         self.rebalance_or_complete(RebalanceCause::ProtocolChanged, context);

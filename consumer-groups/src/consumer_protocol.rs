@@ -49,7 +49,7 @@ pub(crate) fn decode_subscription(subscription: &[u8]) -> Option<(Vec<Arc<str>>,
     Some((topics, if version >= 1 { read_partitions(&mut reader)? } else { Vec::new() }))
 }
 
-/// Returns the assigned partitions, and the user data unless it is truncated.
+/// Returns the assigned partitions and the user data. The user data is `None` if that field is truncated.
 pub fn decode_assignment(assignment: &[u8]) -> Option<(TopicPartitions, Option<Bytes>)> {
     let mut reader = Reader::new("an assignment", assignment);
     reader.int16().ok()?;

@@ -233,7 +233,8 @@ impl Coordinator {
                     let committed = CommittedOffset::decode(value)?;
                     let stored =
                         self.groups.get(&group_id).and_then(|it| it.offsets.get(&topic)?.get(&partition));
-                    // Skip a duplicate written by a log rewrite: it must not supersede pending transactional offsets.
+                    // Compacting this log appends a copy of every live offset. Skip such a copy: treated as a new
+                    // commit, it would supersede pending transactional offsets.
                     if stored != Some(&committed) {
                         self.put_offset(&group_id, &topic, partition, committed, 0);
                     }
@@ -274,7 +275,8 @@ impl Coordinator {
     ) -> Result<(), RecordError> {
         if let (Key::Offset { group_id, topic, partition }, Some(value)) = (Key::decode(key)?, value) {
             let (offset_key, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
-            // Skip a duplicate written by a log rewrite, so that the offset keeps its original write order.
+            // Compacting this log appends a copy of every pending offset. Skip such a copy, so that the offset keeps
+            // its original place in the write order.
             if !self.pending.contains(producer, &offset_key, &committed) {
                 self.put_pending(producer, offset_key, committed);
             }
@@ -399,7 +401,7 @@ impl Coordinator {
         outcome
     }
 
-    /// When `tick` should next be called. Any other call may change this time.
+    /// When `tick` should next be called. Calling any other coordinator method may change the result.
     pub fn next_deadline(&self) -> Option<i64> {
         self.deadlines.next()
     }
@@ -519,8 +521,9 @@ impl Coordinator {
         self.live_bytes + self.ledger.bytes()
     }
 
-    /// The whole state as records. Replaying them into an empty coordinator is equivalent to replaying the partition. A
-    /// failover can interrupt a log rewrite, so replaying any prefix of them after the partition must change nothing.
+    /// The whole state as records, used to compact the log. Replaying them into an empty coordinator is equivalent to
+    /// replaying the log. A failover can interrupt compaction, so replaying the old log followed by any prefix of these
+    /// records must give the same state too.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         let groups = self.groups.iter().filter_map(|(group_id, group)| {
             let value = group.classic.stored()?.clone();
@@ -541,7 +544,8 @@ impl Coordinator {
                 Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
             })
         };
-        // The last write wins, so superseded pending offsets go before the committed ones, and the rest after.
+        // On replay the last write wins. So transactional offsets that a later commit superseded go before the
+        // committed offsets, and the other transactional offsets go after them.
         pending(true).chain(stored).chain(pending(false))
     }
 

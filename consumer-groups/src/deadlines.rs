@@ -12,7 +12,7 @@ pub(crate) enum Deadline {
     /// A member's session timeout.
     Session {
         group_id: Arc<str>,
-        /// May be a pending member.
+        /// May identify a pending member: one that was given an ID but has not yet joined with it.
         member_id: Arc<str>,
     },
     /// The rebalance timeout within which a consumer group member must revoke partitions.

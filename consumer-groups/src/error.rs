@@ -86,10 +86,10 @@ pub enum GroupError {
     /// UNSUPPORTED_VERSION: consumer group members must use OffsetCommit v9 or later.
     #[error("consumer group members must use OffsetCommit version 9 or later")]
     OldCommit,
-    /// FENCED_LEADER_EPOCH: a newer partition leader has loaded the queue.
+    /// FENCED_LEADER_EPOCH: a newer partition leader has loaded the share partition.
     #[error("a newer partition leader has loaded the queue")]
     FencedLeader,
-    /// FENCED_STATE_EPOCH: the queue was reset, deleted or reloaded.
+    /// FENCED_STATE_EPOCH: the share partition was reset, deleted or reloaded.
     #[error("the queue was reset, deleted or reloaded")]
     FencedProgress,
     /// INVALID_RECORD_STATE: this consumer does not hold the record's acquisition lock, which may have expired.
@@ -134,7 +134,7 @@ pub enum RecordError {
         /// The duplicated member ID or instance ID.
         id: Arc<str>,
     },
-    /// Written by a newer version.
+    /// The record's format version is newer than this broker supports.
     #[error("version {version} of {what} is not known")]
     UnknownVersion {
         /// Describes the value being decoded.

@@ -180,7 +180,7 @@ mod tests {
 
     /// A standalone consumer's offsets expire relative to the last commit.
     ///
-    /// Proves: O9.
+    /// Proves: O9. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn simple_commits_expire_after_the_last_one() {
         let mut run = Run::new();
@@ -196,7 +196,7 @@ mod tests {
     /// Offsets of subscribed topics are kept regardless of age, and their retention period starts when the group
     /// becomes empty. Offsets of topics that are no longer subscribed expire.
     ///
-    /// Proves: O9.
+    /// Proves: O9. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn offsets_of_members_stay_until_the_group_is_empty() {
         let mut run = Run::new();
@@ -225,7 +225,7 @@ mod tests {
     /// Offsets of a deleted topic are removed by the topic ID recorded at commit time. Offsets of a recreated topic
     /// with the same name, or with an unknown topic ID, are kept. A replay gives the same result.
     ///
-    /// Proves: O11.
+    /// Proves: O11. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn offsets_of_deleted_topics_are_removed_and_no_others() {
         let mut run = Run::new();

@@ -36,7 +36,7 @@ fn bytes_of((group_id, topic, _): &OffsetKey, committed: &CommittedOffset) -> us
 }
 
 impl Pending {
-    /// Adds a pending offset. Returns the bytes (added to, removed from) the live state.
+    /// Adds a pending offset. Returns its size in bytes and the size of the pending offset that it replaced, or 0.
     pub(crate) fn put(
         &mut self,
         (producer_id, epoch): (i64, i16),

@@ -179,7 +179,7 @@ pub struct MemberMetadata {
     pub instance_id: Option<Arc<str>>,
     pub client_id: Arc<str>,
     pub client_host: Arc<str>,
-    /// -1 if absent (version 0).
+    /// -1 for a group metadata record of version 0, which lacks this field.
     pub rebalance_timeout_ms: i32,
     pub session_timeout_ms: i32,
     /// The member's metadata for the selected protocol.
@@ -189,7 +189,7 @@ pub struct MemberMetadata {
 }
 
 impl GroupMetadata {
-    /// Encodes the record value in version 3.
+    /// Encodes the value of a group metadata record, in schema version 3.
     pub fn encode(&self) -> Bytes {
         let members =
             self.members.iter().map(|member| 128 + member.subscription.len() + member.assignment.len());
@@ -214,7 +214,7 @@ impl GroupMetadata {
         out.freeze()
     }
 
-    /// Decodes a record value of version 0 to 4.
+    /// Decodes the value of a group metadata record, in schema versions 0 to 4.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -276,7 +276,8 @@ impl GroupMetadata {
 }
 
 pub(crate) fn put_string(out: &mut BytesMut, text: &str) {
-    // Group IDs, member IDs and metadata all arrive in request strings with the same or a lower length limit.
+    // Client input cannot trigger this assertion: group IDs, member IDs and metadata in requests have the same or a
+    // lower length limit.
     assert!(
         text.len() <= i16::MAX as usize,
         "a string of {} bytes is too long for an int16 length",
@@ -535,7 +536,7 @@ mod tests {
         ) -> CommittedOffset {
             CommittedOffset {
                 offset,
-                // Version 1, used when there is an expiry time, has no leader epoch or topic ID.
+                // Offset record version 1, used when there is an expiry time, has no leader epoch or topic ID.
                 leader_epoch: if expires.is_some() { -1 } else { leader_epoch },
                 metadata,
                 commit_timestamp_ms,

@@ -74,9 +74,10 @@ pub struct JoinGroup {
     pub protocol_type: Arc<str>,
     /// (name, metadata) pairs, in order of preference.
     pub protocols: Vec<(Arc<str>, Bytes)>,
-    /// v4+: a dynamic member without an ID gets MEMBER_ID_REQUIRED and must rejoin with the assigned ID (KIP-394).
+    /// JoinGroup v4+: a dynamic member without an ID gets MEMBER_ID_REQUIRED and must rejoin with the assigned ID
+    /// (KIP-394).
     pub requires_known_member_id: bool,
-    /// v9+: the client supports `skip_assignment` (KIP-814).
+    /// JoinGroup v9+: the client supports `skip_assignment` (KIP-814).
     pub supports_skip_assignment: bool,
     /// The client-supplied reason for joining (KIP-800).
     pub reason: Option<Arc<str>>,
@@ -90,11 +91,11 @@ pub struct JoinedGroup {
     pub protocol: Option<Arc<str>>,
     /// The leader's member id.
     pub leader: Arc<str>,
-    /// Tells the leader to skip computing the assignment (v9+).
+    /// Tells the leader to skip computing the assignment (JoinGroup v9+).
     pub skip_assignment: bool,
     /// The ID of the member that sent the request.
     pub member_id: Arc<str>,
-    /// All members in the leader's response; empty for followers.
+    /// All members of the group if the response goes to the group leader; otherwise empty.
     pub members: Vec<JoinedMember>,
 }
 
@@ -113,9 +114,9 @@ pub struct SyncGroup {
     pub member_id: Arc<str>,
     pub instance_id: Option<Arc<str>>,
     pub generation: i32,
-    /// v5+: the protocol type that the member expects.
+    /// SyncGroup v5+: the protocol type that the member expects.
     pub protocol_type: Option<Arc<str>>,
-    /// v5+: the protocol that the member expects.
+    /// SyncGroup v5+: the protocol that the member expects.
     pub protocol: Option<Arc<str>>,
     /// (member ID, assignment) pairs; only the leader sends them.
     pub assignments: Vec<(Arc<str>, Bytes)>,
@@ -162,9 +163,9 @@ pub struct OffsetCommit {
     pub instance_id: Option<Arc<str>>,
     /// The generation or member epoch; negative for standalone consumers.
     pub generation: i32,
-    /// v9+: an unknown group is reported as GROUP_ID_NOT_FOUND instead of ILLEGAL_GENERATION.
+    /// OffsetCommit v9+: an unknown group is reported as GROUP_ID_NOT_FOUND instead of ILLEGAL_GENERATION.
     pub supports_group_not_found: bool,
-    /// v2 to v4: how long to keep the offsets; `None` means the broker's setting.
+    /// OffsetCommit v2 to v4: how long to keep the offsets; `None` means the broker's setting.
     pub retention_ms: Option<i64>,
     pub offsets: Vec<PartitionCommit>,
 }
@@ -330,7 +331,7 @@ pub enum RebalanceCause {
 const REBALANCES_KEPT: usize = 50;
 
 impl Rebalance {
-    /// Appends this rebalance to a group's history, evicting the oldest entry if it is full.
+    /// Appends this rebalance to a group's history. If the history is full, evicts the oldest entry.
     pub(crate) fn append_to(self, last: &mut VecDeque<Self>) {
         if last.len() == REBALANCES_KEPT {
             last.pop_front();

@@ -225,7 +225,8 @@ impl Script {
 
     fn name(&self, id: &str) -> String {
         let found = self.names.iter().find(|(known, _)| **known == *id);
-        // An ID not yet returned to any member is shown as its prefix: the client ID or instance ID.
+        // A member ID that no response has carried yet has no script name, so show its prefix: the client ID or
+        // instance ID.
         let beginning = || id.split_once("-00000000").map_or(id, |(name, _)| name).to_owned();
         found.map_or_else(beginning, |(_, name)| name.clone())
     }
@@ -349,6 +350,7 @@ impl Script {
 /// Runs all scripts, which cover every group state transition.
 ///
 /// Proves: G1, G2, G4, G5, G6, G7, G8, G9, G10, G11, G12, G13, G14, G15, G17, G19, O2, O3, O4, O9, O10.
+/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn scripts_produce_the_expected_output() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");

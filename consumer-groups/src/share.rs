@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Number of consecutive offsets that one page of delivery state covers.
+/// Delivery state is stored in fixed-size ranges of offsets, called pages. This is the number of offsets in each.
 const PAGE: i64 = 1024;
 
-/// One bit for each offset of a page.
+/// A bitmap over a range of `PAGE` consecutive offsets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Bits([u64; PAGE as usize / 64]);
 
@@ -39,23 +39,23 @@ impl Bits {
         self.0.iter().map(|word| i64::from(word.count_ones())).sum()
     }
 
-    /// The offsets that are set in the page that begins at `base`.
+    /// The offsets whose bits are set, given that bit 0 stands for offset `base`.
     fn offsets(self, base: i64) -> impl Iterator<Item = i64> {
         (base..base.saturating_add(PAGE)).filter(move |offset| self.has(*offset))
     }
 }
 
-/// The persisted state of the unfinished records in a range of 1,024 offsets.
+/// The persisted state of the records whose delivery is not complete, in a range of 1,024 offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     open: Bits,
-    /// No record in the page is due for delivery before this time.
+    /// No record in this offset range is due for delivery before this time.
     due_ms: i64,
     /// The records with failed delivery attempts, in offset order.
     tried: Vec<(i64, FailedDeliveries)>,
 }
 
-/// The failed delivery attempts of an unfinished record.
+/// The failed delivery attempts of a record whose delivery is not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FailedDeliveries {
     count: i16,
@@ -83,17 +83,18 @@ pub enum Cause {
 pub struct Progress {
     /// The first offset that the queue has not read from the log.
     end: i64,
-    /// The default delivery delay that was used to compute the pages' due times.
+    /// The default delivery delay that was used to compute the due times in `pages`.
     delay_ms: i64,
-    /// Keyed by base offset. `None` deletes a page whose records are all finished.
+    /// The state of each range of 1,024 offsets, keyed by base offset. `None` deletes a range in which all deliveries
+    /// are complete.
     pages: BTreeMap<i64, Option<Page>>,
     /// Number of records written to the dead-letter topic.
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
 }
 
-/// Deserializes a trailing field that older versions do not write, using the default if it is absent. Older versions
-/// ignore trailing bytes.
+/// Deserializes a trailing field that older broker versions do not write, using the default if it is absent. Those
+/// versions can still read the record, because they ignore trailing bytes.
 ///
 /// # Errors
 /// Never fails.

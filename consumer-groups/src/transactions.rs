@@ -220,7 +220,7 @@ pub struct Transactions {
     ids: BTreeMap<Arc<str>, Transaction>,
     /// The transactional IDs in PrepareCommit or PrepareAbort.
     ending: BTreeSet<Arc<str>>,
-    /// The IDs whose transactions were being ended when the coordinator was loaded.
+    /// The transactional IDs that were in PrepareCommit or PrepareAbort when the coordinator was loaded.
     inherited: BTreeSet<Arc<str>>,
     deadlines: Deadlines<Arc<str>>,
     live_bytes: usize,
@@ -276,7 +276,7 @@ impl Transactions {
         self.inherited.contains(id)
     }
 
-    /// When `tick` should next be called. Any other call may change this time.
+    /// When `tick` should next be called. Calling any other coordinator method may change the result.
     pub fn next_deadline(&self) -> Option<i64> {
         self.deadlines.next()
     }
@@ -472,8 +472,8 @@ impl Transactions {
         let known = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
         if !end_request.check(known)? {
             let mut known = known.clone();
-            // A timeout abort used the epoch reserved for markers. Without a new producer ID, the next transaction
-            // could not end.
+            // The transaction timed out, and aborting it raised the epoch to `i16::MAX`. Switch to a new producer ID,
+            // because ending the next transaction needs another epoch bump.
             if end_request.bumps && known.epoch > LAST_EPOCH {
                 known.renew(end_request.new_id);
                 self.store(id, known.clone(), outcome);

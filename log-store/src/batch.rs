@@ -43,9 +43,9 @@ pub use validate::{LongBatch, ProduceRules, Validated, validate, validate_short}
 pub const HEADER_BYTES: usize = 61;
 /// Bytes before the part of the batch that `batchLength` counts.
 pub const LENGTH_OVERHEAD: usize = 12;
-/// The only supported format.
+/// The only supported record batch format version.
 pub const MAGIC: i8 = 2;
-/// Attribute bit: every record carries the batch's largest timestamp, written by the broker.
+/// Attribute bit: the timestamp type is LogAppendTime, so `max_timestamp` is the timestamp of every record.
 pub const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
 /// Attribute bit: the batch belongs to a transaction.
 pub const TRANSACTIONAL_BIT: i16 = 1 << 4;
@@ -82,7 +82,7 @@ pub struct BatchHeader {
     pub base_offset: i64,
     /// Size in bytes of the batch after this field (total size minus 12).
     pub batch_length: i32,
-    /// Term under which the leader appended the batch.
+    /// The Raft term in which the leader appended the batch.
     pub partition_leader_epoch: i32,
     /// CRC-32C over everything from `attributes` to the end.
     pub crc: u32,
@@ -194,7 +194,7 @@ impl BatchHeader {
         Codec::from_attributes(self.attributes)
     }
 
-    /// Whether the broker set the timestamps.
+    /// Whether the timestamp type is LogAppendTime.
     pub fn is_log_append_time(&self) -> bool {
         self.attributes & LOG_APPEND_TIME_BIT != 0
     }
@@ -295,7 +295,7 @@ impl RecordBatch {
         i64::from_be_bytes(field(&self.head, 0))
     }
 
-    /// Term under which the leader appended the batch.
+    /// The Raft term in which the leader appended the batch.
     pub fn leader_epoch(&self) -> i32 {
         i32::from_be_bytes(field(&self.head, EPOCH_AT))
     }
@@ -380,8 +380,8 @@ impl RecordBatch {
         RecordStream::new(self)
     }
 
-    /// The codec to decode the payload with. Older versions left the codec bits set in batches emptied by compaction,
-    /// although an empty payload is not valid for any codec.
+    /// The codec to decode the payload with. Older Alluvium versions left the codec bits set in batches emptied by
+    /// compaction, although an empty payload is not valid for any codec.
     fn payload_codec(&self) -> Result<Codec, CompressionError> {
         let header = self.header();
         let is_emptied = header.record_count == 0 && self.records.is_empty();
@@ -473,7 +473,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets attribute bits besides the codec's, [`TRANSACTIONAL_BIT`] for example.
+    /// Sets attribute bits such as `TRANSACTIONAL_BIT`. The codec bits in `bits` are ignored.
     pub fn attributes(mut self, bits: i16) -> Self {
         self.header.attributes |= bits & !7;
         self

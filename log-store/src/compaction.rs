@@ -10,9 +10,9 @@
 //! ```
 //! Retained records keep their offsets and timestamps. A tombstone is retained for `delete.retention.ms` after the first compaction that sees it, so a consumer that reads the whole log within that time sees every tombstone. The delete horizon is stored in the batch, as in Kafka (KIP-534). A tombstone is also retained until every other replica has compacted past it. Otherwise a replica that missed it, or a new replica that got the older record from another leader, would keep that record forever.
 //!
-//! Commit markers expire the same way, once their records are gone from every replica. Abort markers are kept: a
-//! consumer that knows of an aborted transaction treats all later records of that producer as aborted until it sees the
-//! marker.
+//! Like tombstones, commit markers expire after `delete.retention.ms`, once the transaction's records are gone from
+//! every replica. Abort markers are kept: a consumer that knows of an aborted transaction treats all later records of
+//! that producer as aborted until it sees the marker.
 //!
 //! `OffsetMap` has a fixed size. If it fills up, compaction stops early and the next run resumes from there.
 
@@ -129,7 +129,8 @@ pub(crate) struct Filter<'a> {
     pub(crate) upto: i64,
     /// The previous compaction's offset map ended at this offset.
     pub(crate) compacted_before: i64,
-    /// Producers with transactional records or retained sequence numbers whose marker has not been reached yet.
+    /// Producers whose next transaction marker must be retained, because this pass has seen a batch of that transaction
+    /// that has records or preserves the producer's last sequence number.
     pub(crate) in_transactions: HashSet<i64>,
 }
 
@@ -149,7 +150,8 @@ impl Filter<'_> {
         }
         if header.record_count == 0 {
             return Ok(match is_last_of_active_producer {
-                // Older versions left the codec bits set in emptied batches.
+                // Older Alluvium versions left the codec bits set in batches that compaction emptied. Rewriting clears
+                // the bits.
                 true if header.codec()? != Codec::None => {
                     Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
                 }
@@ -205,9 +207,9 @@ impl Filter<'_> {
         let is_needed = self.in_transactions.remove(&header.producer_id)
             || !Marker::read(batch).is_ok_and(|marker| marker.commits)
             || (self.rules.is_last_of_active_producer)(header);
-        // The transaction's records are gone from this replica, but a replica that has compacted less may still have
-        // them. A new replica could get the records from there and the rest of its log from here, so it would need the
-        // marker.
+        // The transaction's records are gone here, but a less compacted replica may still have them. After a leader
+        // change, a new replica could end up with those records followed by the rest of this log, and would need the
+        // marker. So keep the marker until all replicas have compacted as far.
         let is_gone_everywhere = header.last_offset() < self.compacted_before
             && self.compacted_before <= self.rules.peers_compacted_upto;
         Ok(match self.deadline(header) {
@@ -238,7 +240,8 @@ fn rewrite(
     };
     header.last_offset_delta = i32::try_from(last - base_offset).map_err(|_| too_far)?;
     if header.base_sequence >= 0 {
-        // Keep the last sequence number unchanged.
+        // The base offset moved back by `earlier`, so move the base sequence too. The last sequence number then stays
+        // the same.
         header.base_sequence = header.base_sequence.wrapping_sub(earlier) & i32::MAX;
     }
     if let Some(deadline) = deadline {
@@ -306,7 +309,7 @@ impl Gap {
         }
     }
 
-    /// Merges two adjacent gaps if a single batch can represent both.
+    /// Merges two adjacent ranges of emptied batches, if a single empty batch can represent both.
     pub(crate) fn and(self, next: Self) -> Option<Self> {
         let entries = self.entries.checked_add(next.entries)?;
         let is_short = next.next_offset - self.base_offset <= i64::from(i32::MAX);
@@ -314,7 +317,7 @@ impl Gap {
         can_merge.then_some(Self { next_offset: next.next_offset, entries, ..self })
     }
 
-    /// The empty batch that represents the gap.
+    /// The single empty batch that replaces this range of emptied batches.
     pub(crate) fn into_batch(self) -> RecordBatch {
         let header = BatchHeader {
             base_offset: self.base_offset,
@@ -336,10 +339,10 @@ impl Gap {
 
 /// Adjusts a batch received from another replica so that it starts at the local log end offset, `next_offset`.
 ///
-/// Replicas compact independently, so they assign different offsets to the emptied entries within a gap
-/// (`BatchHeader::entry`). A replica that receives those entries one by one, perhaps from several leaders, never gets
-/// ahead of the original offsets, because each original entry had at least one offset. The batch after the gap is
-/// extended backwards to cover any shortfall.
+/// Compaction merges emptied batches and loses their boundaries. Replicas compact independently, so they may give the
+/// same emptied Raft entry different offsets (`BatchHeader::entry`). Each original entry had at least one offset, so a
+/// follower that receives such entries, even from several leaders, can fall behind the original offsets but never get
+/// ahead. The next retained batch is extended backwards to close the difference.
 ///
 /// # Errors
 /// The records cannot be read.
@@ -371,8 +374,9 @@ impl BatchHeader {
         }
     }
 
-    /// Builds the empty batch for entry `at` of a merged batch (see `BatchHeader::entries`). Each entry gets one offset
-    /// and the last gets the remainder, regardless of the original batch boundaries.
+    /// Compaction merges several emptied Raft entries into one batch; this builds a separate empty batch for the entry
+    /// at position `at` among them. The original boundaries are lost, so each entry gets one offset and the last entry
+    /// gets the remaining offsets.
     pub fn entry(&self, at: u32) -> RecordBatch {
         let first = self.base_offset + i64::from(at);
         let next_offset = if at + 1 == self.entries() { self.next_offset() } else { first + 1 };
@@ -432,7 +436,7 @@ mod tests {
         .unwrap()
     }
 
-    /// Proves: D1, D4, D5, D6.
+    /// Proves: D1, D4, D5, D6. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn the_newest_record_of_each_key_stays_as_it_is() {
         for codec in [Codec::None, Codec::Gzip, Codec::Zstd] {
@@ -466,7 +470,7 @@ mod tests {
         }
     }
 
-    /// Proves: D7, D8, D9, T13.
+    /// Proves: D7, D8, D9, T13. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn transactions_and_sequences_stay_as_long_as_they_are_needed() {
         let mut builder = BatchBuilder::default().producer(7, 1, 40).attributes(TRANSACTIONAL_BIT);
@@ -486,7 +490,7 @@ mod tests {
         };
         assert_eq!(left.header().record_count, 1);
 
-        // The records are removed first. The marker gets a delete horizon in a pass that finds none of them.
+        // The first pass removes the transaction's records. Only the next pass gives the marker a delete horizon.
         let mut filter = Filter {
             keys: &keys,
             rules: &RULES,

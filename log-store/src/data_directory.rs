@@ -41,11 +41,12 @@ pub const FORMAT_VERSION: u32 = 1;
 /// The identity file.
 pub const META: &str = "meta.toml";
 pub const LOCK: &str = ".lock";
-/// File that stores the write progress reported by peers, used to detect lost writes.
+/// File that stores how far each peer has reported writing, used to detect a peer that has lost writes.
 pub const PEER_PROGRESS_FILE: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
-/// Marks a surviving node that adopts another survivor's metadata at its next start.
+/// Marker file written by disaster recovery: at its next start, this node replaces its cluster metadata with that of
+/// another surviving node.
 pub const SUPERSEDED: &str = "metadata-superseded";
 /// Marks a node known to have lost records or votes, until it has rejoined its cluster.
 pub const REJOINING: &str = "rejoining";
@@ -172,7 +173,8 @@ impl DataDirectory {
         self.write_meta(&Meta { cluster_id: cluster_id.to_owned(), ..self.meta.clone() })
     }
 
-    /// Removes the files of a first start that has created no replica. Does nothing to a directory that was in use before.
+    /// Removes the files created by the node's first start, which must not have created any replica yet. Does nothing
+    /// if the directory was already initialized when it was opened.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -229,8 +231,8 @@ fn make_dirs(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
         disk.sync_dir(parent).map_err(LogStoreError::io("sync", parent))?;
     }
     if missing.is_empty() {
-        // After kill -9, the directory entry may exist only in the page cache. Errors are ignored: an unreadable parent
-        // predates that run.
+        // If an earlier process created the directory and was killed, the entry may exist only in the page cache, so
+        // sync the parent. Errors are ignored: a parent that cannot be read was not created by that process.
         _ = disk.sync_dir(parent_of(path));
     }
     Ok(())
@@ -392,7 +394,8 @@ fn check_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path, meta: &Meta) -> R
     Ok(())
 }
 
-/// The first start writes nothing to the WAL, so a non-empty WAL belongs to another data directory.
+/// A node writes nothing to the WAL until its data directory is initialized. So if the data directory is new, a
+/// non-empty WAL belongs to another one.
 fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(), LogStoreError> {
     for entry in list_if_exists(disk, wal_dir)? {
         if wal::file_number(&entry.name).is_none() {

@@ -22,7 +22,7 @@
 //! A rename replaces its target atomically: the name refers to either the old or the new file, each complete as far as
 //! it was synced. Writes tear only at 512-byte boundaries and do not affect surrounding bytes. After a failed sync, the
 //! disk contents are unknown and the next sync may succeed without writing the data, so the first error is fatal
-//! (durability rule 6). A write past the end of a file fills the gap with zeros.
+//! (durability rule 6 in the crate documentation). A write past the end of a file fills the gap with zeros.
 
 pub mod overlay;
 
@@ -64,7 +64,7 @@ pub enum Access {
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiting {
-    /// Never block: if a required header is not in the page cache, the read reports that it would block.
+    /// Never block: if a required batch header is not in the page cache, the read reports that it would block.
     Never,
     /// The calling thread may block on disk I/O.
     ForDisk,
@@ -180,8 +180,8 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     fn set_len(&self, len: u64) -> io::Result<()>;
 
     /// Allocates `len` bytes and zero-fills them, so later writes in that range change no file metadata. Durable after
-    /// `DiskFile::sync`. `wants_zeros` is called before each chunk and may block to throttle; once it returns `false`,
-    /// the rest is only allocated (and still reads as zeros).
+    /// `DiskFile::sync`. `wants_zeros` is called before each chunk and may block to throttle the writes. Once it
+    /// returns `false`, the remainder is allocated but not written, and still reads as zeros.
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()>;
 
     /// Reserves disk space for bytes that are not written yet, so that they can be written even when the disk is full. The
@@ -356,7 +356,8 @@ struct RealFile {
 
 impl Drop for RealFile {
     fn drop(&mut self) {
-        // Closing is not enough: a child process that another thread is spawning shares the descriptor, and so the lock, until its `exec`.
+        // Closing the file may not release the lock: if another thread is spawning a child process, the child shares
+        // the descriptor, and so the lock, until it calls `exec`.
         if self.is_locked {
             _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
         }
@@ -364,8 +365,8 @@ impl Drop for RealFile {
 }
 
 impl RealFile {
-    /// Starts writing dirty pages; with `waits`, waits until they are written. A file system without this call writes them
-    /// at the next sync.
+    /// Starts write-back of the dirty pages in `range`; with `waits`, waits for it to finish. Where `sync_file_range`
+    /// is unsupported, the next sync writes the pages instead.
     fn write_back_range(&self, range: &Range<u64>, waits: bool) -> io::Result<()> {
         if range.is_empty() {
             // The system call treats a length of 0 as the whole file.
@@ -414,7 +415,7 @@ impl DiskFile for RealFile {
     }
 
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()> {
-        // if this is not supported, the zeros below reserve the space
+        // If the file system cannot preallocate, writing the zeros below reserves the space instead.
         let is_reserved = sys::allocate(&self.file, len)?;
         const CHUNK_BYTES: usize = 256 << 10;
         // O_DIRECT needs an aligned buffer, so over-allocate and take an aligned slice.
@@ -547,7 +548,7 @@ mod tests {
         file.split_off(7)
     }
 
-    /// Proves: fault D07.
+    /// Proves: fault D07. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn short_and_interrupted_writes_are_continued() {
         let parts: Vec<Vec<u8>> = (0_u8..40).map(|i| vec![i; usize::from(i) % 7]).collect();

@@ -48,7 +48,7 @@ pub enum LogStoreError {
     /// A WAL record is inconsistent with its replica's state.
     #[error("replica {replica}: {reason}")]
     Invariant { replica: ReplicaId, reason: String },
-    /// No WAL file is free until the next checkpoint.
+    /// All WAL files are in use, and none can be reused until the next checkpoint.
     #[error("the write-ahead log is full until the next checkpoint")]
     WalFull,
     /// An earlier write or sync failed. Only recovery can find out what is on the disk.

@@ -5,7 +5,7 @@
 //!                      |  as of round R             |  as of round R + n
 //!                      '--- recovery reads rounds, the running node folds each round once it is durable
 //! ```
-//! [`GroupStates::fold`] is the only code that changes a state ("folding" a record means applying it). Recovery folds the rounds into the checkpoint's states. The
+//! [`GroupStates::fold`] is the only code that changes a state ("folding" a record means applying it). Recovery folds the WAL's group commits ("rounds") into the checkpoint's states. The
 //! running node keeps a copy of every group's state as of the last durable round, called the shadow; a checkpoint is this
 //! copy written to disk. Tests compare the two.
 //!
@@ -15,7 +15,7 @@
 //!   the term, the stored vote changes to the winner (`Vote::may_follow`).
 //! - Entries are contiguous: a batch has the next index, terms never decrease, and a batch starts at the log end
 //!   offset, either at the end of the active segment or at byte 0 of a new segment with that base offset.
-//! - A truncation ends at an existing entry, never below the purge floor. The floor never decreases.
+//! - A truncation ends at an existing entry, never below the last purged entry (`floor`), which never decreases.
 //! - `floor <= end`, `log_start <= end`, `committed <= end` (the last two are clamped, not checked; durability rule 4).
 
 use std::collections::{BTreeMap, btree_map};
@@ -40,9 +40,9 @@ pub struct GroupState {
     pub vote: Option<Vote>,
     /// Terms with an entry in the log, oldest first.
     pub terms: Vec<TermStart>,
-    /// Control entries above the purge floor, in index order.
+    /// Raft entries that are not record batches and have not been purged, in index order.
     pub controls: Vec<ControlEntry>,
-    /// The purge floor: the last entry removed from the start of the log, and the offset after it.
+    /// The last Raft entry purged from the start of the log, and the offset after that entry.
     pub floor: Option<(LogId, i64)>,
     /// The end of the log.
     pub end: LogEnd,
@@ -78,7 +78,7 @@ impl GroupState {
         format!("{}-{}", self.topic, self.partition)
     }
 
-    /// The term of the entry at `index`, if the log has it; the purge floor counts as an entry.
+    /// The term of the entry at `index`, if it is in the log or is the last purged entry (`floor`).
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if let Some((floor, _)) = self.floor
             && floor.index >= index
@@ -89,8 +89,9 @@ impl GroupState {
         (index <= self.end.last?.index).then_some(row.term)
     }
 
-    /// Sets the committed entry and log start offset from the running partition, clamped to the log end. openraft would
-    /// purge the whole log if the applied entry were past the end, and would fail to start if the committed entry were.
+    /// Sets the committed entry and log start offset from the running partition, clamped to the log end. Without
+    /// clamping, openraft would purge the whole log (applied entry past the end) or fail to start (committed entry past
+    /// the end).
     pub fn clamp(&mut self, committed: Option<LogId>, log_start: i64) {
         self.committed = match (committed, self.end.last) {
             (Some(committed), Some(last)) => {
@@ -142,7 +143,7 @@ impl GroupState {
     }
 
     fn fold_control(&mut self, log_id: LogId, offset: i64, payload: &Bytes) -> Result<(), LogStoreError> {
-        // openraft's storage suite appends control entries with gaps between their indexes
+        // Index gaps are allowed, because openraft's storage test suite appends non-batch entries with such gaps.
         if log_id.index < self.next_index() || offset != self.end.next_offset {
             return Err(self
                 .invalid(format!("control entry {log_id:?} at offset {offset}, the end is {:?}", self.end)));
@@ -224,7 +225,7 @@ impl GroupState {
         let rises =
             self.floor.is_none_or(|(old, old_offset)| old.index <= floor.index && old_offset <= offset);
         let beyond = end.last.is_none_or(|last| last.index < floor.index);
-        // Purging past the log end is allowed only if no batch is lost, i.e. the log holds only control entries.
+        // Purging past the log end is allowed only if the log holds no record batches, so that none is lost.
         let fits = if beyond {
             offset == end.next_offset && self.floor.map_or(0, |(_, old_offset)| old_offset) == offset
         } else {

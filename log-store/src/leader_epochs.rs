@@ -32,7 +32,7 @@ pub fn end_offset_for(terms: &[TermStart], end_offset: i64, epoch: i32) -> Optio
     Some((known, end))
 }
 
-/// The leader epoch of the record at `offset`, if the term table still covers it.
+/// The leader epoch of the record at `offset`; `None` if the offset precedes all of `terms`.
 pub fn epoch_of(terms: &[TermStart], offset: i64) -> Option<i32> {
     let behind = terms.partition_point(|row| row.start_offset <= offset);
     i32::try_from(terms[..behind].last()?.term).ok()
@@ -95,7 +95,8 @@ pub fn from_checkpoint(text: &str) -> Result<Vec<(i32, i64)>, MalformedCheckpoin
 mod tests {
     use super::*;
 
-    /// Terms 2 (offsets 0 to 9), 5 (no record), 6 (10 to 24), 9 (no record), 12 (from 25).
+    /// Five Raft terms: term 2 has offsets 0 to 9, term 6 has 10 to 24, and term 12 starts at 25. Terms 5 and 9 have no
+    /// records.
     fn terms() -> Vec<TermStart> {
         [(2, 0, 0), (5, 3, 10), (6, 4, 10), (9, 9, 25), (12, 10, 25)]
             .map(|(term, first_index, start_offset)| TermStart { term, first_index, start_offset })
@@ -103,7 +104,7 @@ mod tests {
     }
 
     /// Proves: L4 (end offset of the largest epoch at or below the requested one, including unknown and current
-    /// epochs).
+    /// epochs). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn the_end_of_an_epoch_is_where_the_next_one_with_records_begins() {
         let terms = terms();

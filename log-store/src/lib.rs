@@ -4,8 +4,8 @@
 //! # Order of durability
 //! These rules make an acknowledgement safe. For each rule, tests plant a bug that breaks it and check that it is
 //! detected.
-//! 1. WAL rounds (group commits) are serial. Nothing in a round is acknowledged until that round and all earlier ones
-//!    are durable, callbacks run in entry order, and the next round is not written until the current one is durable. A
+//! 1. Group commits ("rounds") are serial. Nothing in a round is acknowledged until that round and all earlier ones are
+//!    durable, callbacks run in entry order, and the next round is not written until the current one is durable. A
 //!    round that refers to batches in segments is written only after those segments and their directory entries are
 //!    synced.
 //! 2. Votes and installed snapshots share a queue with the Raft group's appends; their calls return once the round is

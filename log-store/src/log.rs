@@ -12,8 +12,9 @@
 //! need neither a memory map nor the disk. Older batches are found through the sparse indexes: those of the active and of rolled
 //! segments are in memory, those of sealed segments in the pool.
 //!
-//! Control entries (blank, membership, trim) are never written to a `.log`; those above the floor are kept in memory. Hence
-//! `index of a batch = first index of its segment + its ordinal + control entries of the segment before it`.
+//! Control entries (Raft no-ops, membership changes and log trims) are never written to a `.log` file; they stay in
+//! memory until purged. So a batch's Raft index is the first index of its segment, plus the number of batches and
+//! control entries that precede it in that segment.
 //!
 //! Invariants: Raft indexes and base offsets are contiguous, and terms never decrease. Applied entries are never
 //! truncated. Slices of a memory map are handed out only below the committed end, so truncation cannot invalidate them.
@@ -87,12 +88,13 @@ pub struct LogRead {
     pub would_wait: bool,
     /// The read stopped before the upper bound because it reached `max_bytes`, found corruption or would have blocked.
     pub is_cut_short: bool,
-    /// Segments written before the last restart that this read accessed for the first time. `Log::scrub` verifies them.
+    /// Base offsets of segments written before the last restart that this read accessed for the first time.
+    /// `Log::scrub` verifies their checksums.
     pub unchecked: Vec<i64>,
 }
 
-/// Smallest number of bytes between entries of an index. Kafka's 4 KiB would cost more memory, and only save reading a few
-/// headers in each search.
+/// Minimum number of log bytes between offset index entries. Kafka's 4 KiB would cost more memory, and only save
+/// reading a few batch headers in each search.
 const MIN_INDEX_INTERVAL: u64 = 32 << 10;
 
 /// The log of one partition. All methods may be called from any thread.
@@ -147,10 +149,10 @@ struct Slot {
     stats: SegmentStats,
     /// Log ID of the segment's first batch, if known.
     first: Option<LogId>,
-    /// Starting point for mapping batches to Raft indexes: (ordinal of the segment's first batch above the purge floor,
-    /// Raft index). That batch has this index, unless control entries occupy it; then the batch follows them.
+    /// Starting point for mapping batches to Raft indexes: (number of purged batches in the segment, Raft index). The
+    /// first unpurged batch has this index, or, if non-batch entries occupy it, the first index after them.
     anchor: (u32, u64),
-    /// Held in memory until a background worker has written the index files.
+    /// The segment's offset and time indexes, held in memory until a background worker has written the index files.
     index: Option<Arc<SegmentIndex>>,
 }
 
@@ -208,7 +210,7 @@ impl State {
         self.segments.partition_point(|slot| slot.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Counts the control entries with an index in `from..to`.
+    /// Counts the non-batch Raft entries with an index in `from..to`.
     fn controls_between(&self, from: u64, to: u64) -> u64 {
         let at = |index| self.controls.partition_point(|control| control.log_id.index < index);
         at(to).saturating_sub(at(from)) as u64
@@ -267,7 +269,7 @@ impl State {
         }
     }
 
-    /// The term of the entry at `index`, if the log has it; the purge floor counts as an entry.
+    /// The term of the entry at `index`, if it is in the log or is the last purged entry (`floor`).
     fn term_at(&self, index: u64) -> Option<u64> {
         if let Some((floor, _)) = self.floor
             && floor.index >= index
@@ -278,7 +280,7 @@ impl State {
         (index <= self.last?.index).then_some(row.term)
     }
 
-    /// Raises the purge floor, and removes control entries and terms below it.
+    /// Makes `floor` the last purged entry, and forgets the non-batch entries and terms that end at or before it.
     fn raise_floor(&mut self, floor: LogId, offset: i64) {
         self.floor = Some((floor, offset));
         let kept = self.controls.partition_point(|control| control.log_id.index <= floor.index);
@@ -379,7 +381,7 @@ impl Log {
         self.state().floor
     }
 
-    /// The terms with an entry above the purge floor, oldest first.
+    /// The terms that still have an unpurged entry, oldest first.
     pub fn terms(&self) -> Vec<TermStart> {
         self.state().terms.clone()
     }
@@ -411,7 +413,8 @@ impl Log {
         self.state().segments.iter().map(|slot| slot.stats.bytes).sum()
     }
 
-    /// Marks batches that recovery found in a segment as unsynced. Returns the segment, unless the log no longer has it.
+    /// Marks a byte range of a segment as unsynced after crash recovery. Returns the segment, or `None` if it is no
+    /// longer in the log.
     pub(crate) fn mark_unsynced(&self, base_offset: i64, bytes: Range<u64>) -> Option<Arc<Segment>> {
         let state = self.state();
         let slot = state.segments.iter().find(|slot| slot.base_offset() == base_offset)?;

@@ -1,6 +1,6 @@
 //! Deliberate bugs for mutation testing.
 
-/// A bug that a test plants. Without the feature `mutants` it has no effect.
+/// A deliberate bug that a mutation test can enable. Has no effect without the `mutants` feature.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Mutation {
@@ -40,7 +40,7 @@ macro_rules! planted {
 #[cfg(not(feature = "mutants"))]
 macro_rules! planted {
     ($mutation:expr, $bug:ident) => {{
-        // Never called: it only keeps the operand from being reported as unused.
+        // The closure is never called. It only prevents an unused-variable warning for `$mutation`.
         let _ = || $mutation;
         false
     }};

@@ -14,7 +14,7 @@ use crate::{
 /// Kafka's file with the topic id.
 const PARTITION_METADATA: &str = "partition.metadata";
 
-/// The file in which `replication` saves the producers' state with checkpoints.
+/// The file in which the `replication` crate saves producer state at checkpoints.
 pub const SAVED_PRODUCERS: &str = "producers.raft";
 
 /// The extensions of a segment's files.

@@ -13,8 +13,8 @@
 //! Kafka's parser keeps only the last row, the one Kafka would have written; Alluvium keeps all five. Duplicates are
 //! therefore still detected after a restart, from the snapshot and the headers of later batches.
 //!
-//! This module provides only the rules, `check_sequence` and `Producer::find`. The caller applies them to the
-//! producer's in-flight batches if there are any, and otherwise to this state.
+//! This module only provides the checks, `check_sequence` and `Producer::find`. The caller checks a new batch against
+//! the producer's in-flight batches if there are any, and otherwise against `ProducerState`.
 //!
 //! Source: KIP-98, KIP-360; `ProducerStateManager`, `ProducerAppendInfo` of Kafka.
 
@@ -25,10 +25,11 @@ use crate::{BatchHeader, Marker, batch::crc32c};
 /// Number of batches tracked per producer. Clients keep at most this many in flight.
 pub const RECENT_BATCHES: usize = 5;
 
-/// Producer IDs from this value up are never allocated to clients. Each identifies a single request, so a partition
+/// Producer IDs from this value up are never allocated to clients. Each is used for only one request, so a partition
 /// keeps only the newest `MAX_SINGLE_USE` of them.
 pub const FIRST_SINGLE_USE: i64 = 1 << 62;
-/// Maximum number of single-use producer IDs per partition (about 10 MB).
+/// Maximum number of per-request producer IDs (see `FIRST_SINGLE_USE`) that a partition tracks, which takes about 10
+/// MB.
 pub const MAX_SINGLE_USE: usize = 50_000;
 
 /// Metadata of a recently appended batch, for duplicate detection.
@@ -110,7 +111,8 @@ impl Producer {
         self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
     }
 
-    /// Whether the entry holds only what a transaction marker left: no batch to deduplicate, and no open transaction.
+    /// Whether this producer is known only from a transaction marker: it has no batch to deduplicate and no open
+    /// transaction.
     pub fn is_marker_only(&self) -> bool {
         self.count == 0 && self.transaction_start.is_none()
     }
@@ -173,7 +175,8 @@ pub struct ProducerState {
     producers: HashMap<i64, Producer>,
     /// Open transactions as (first offset, producer ID).
     open: BTreeSet<(i64, i64)>,
-    /// Single-use producer IDs as (offset of first write, producer ID), for evicting the oldest.
+    /// Producer IDs that are used for only one request, as (offset of first write, producer ID), for evicting the
+    /// oldest.
     single_use: BTreeSet<(i64, i64)>,
     /// Transactions aborted since [`ProducerState::begin_segment`], in the order of their markers.
     aborted: Vec<EndedTransaction>,
@@ -218,7 +221,7 @@ impl ProducerState {
         }
     }
 
-    /// Tracks a new single-use producer ID, evicting the oldest one if the limit is reached.
+    /// If `producer_id` is a new per-request ID, tracks it and evicts the oldest such ID once the limit is reached.
     fn track_single_use(&mut self, producer_id: i64, offset: i64) {
         if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
             return;
@@ -344,8 +347,8 @@ impl ProducerState {
     }
 }
 
-/// The batches of a producer as rows, each with whether it is the last one. A producer without a batch in its epoch gets
-/// one row without sequence.
+/// A producer's batches for the `.snapshot` file, as (batch, is last). A producer with no batch in its current epoch
+/// gets one placeholder with sequence -1.
 fn rows_of(producer: &Producer) -> impl Iterator<Item = (RecentBatch, bool)> {
     let batches = if producer.count == 0 { &[NO_BATCH] } else { producer.batches() };
     batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len()))
@@ -446,9 +449,9 @@ impl SnapshotRow {
 }
 
 fn field_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let mut field_at = [0; N];
-    field_at.copy_from_slice(&bytes[at..at + N]);
-    field_at
+    let mut field = [0; N];
+    field.copy_from_slice(&bytes[at..at + N]);
+    field
 }
 
 #[cfg(test)]
@@ -482,7 +485,7 @@ mod tests {
         assert_eq!([7, i64::MAX - 1, i64::MAX - 2].map(|id| state.get(id).is_some()), [true, false, true]);
     }
 
-    /// Proves: I3, I4, I6 (the rules, case by case).
+    /// Proves: I3, I4, I6 (the rules, case by case). `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn sequences_follow_kafkas_rules() {
         use SequenceCheck::{Fenced, InOrder, OutOfOrder};
@@ -506,7 +509,7 @@ mod tests {
     }
 
     /// Proves: I5 (exactly five batches are tracked, matched by sequence range and epoch), I3 (sequence wraparound
-    /// within a batch).
+    /// within a batch). `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn five_batches_are_remembered() {
         let mut state = ProducerState::default();
@@ -544,7 +547,8 @@ mod tests {
         assert_eq!(producer.find(1, 0, 1), None);
     }
 
-    /// Proves: I9 (expiration uses the write time, not record timestamps).
+    /// Proves: I9 (expiration uses the write time, not record timestamps). `tests/CODES.md` defines this requirement
+    /// ID.
     #[test]
     fn producers_expire_by_their_last_write() {
         let mut state = ProducerState::default();
@@ -591,7 +595,8 @@ mod tests {
         assert!(state.aborted().is_empty());
     }
 
-    /// Proves: I7 (the file remembers all five batches, not only the last).
+    /// Proves: I7 (the file remembers all five batches, not only the last). `tests/CODES.md` defines this requirement
+    /// ID.
     #[test]
     fn snapshots_round_trip_with_all_batches() {
         let mut state = ProducerState::default();

@@ -30,7 +30,7 @@ pub struct Vote {
     pub term: u64,
     /// The replica voted for.
     pub node: u64,
-    /// Whether a quorum granted it.
+    /// Whether a quorum voted for `node` in this term.
     pub committed: bool,
 }
 
@@ -76,7 +76,7 @@ pub struct LogEnd {
     pub segment: i64,
     /// Byte position of the next batch in the active segment.
     pub position: u64,
-    /// The last entry, or the purge floor if there is no entry above it; `None` for a log that never had an entry.
+    /// The last entry, even if it has been purged; `None` for a log that never had an entry.
     pub last: Option<LogId>,
     /// Offset of the next record.
     pub next_offset: i64,
@@ -88,7 +88,7 @@ mod tests {
 
     /// A replica that voted for itself and lost the election stores a vote for the winner in the same term.
     ///
-    /// Proves: R01 (one vote in a term).
+    /// Proves: R01 (one vote in a term). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_vote_changes_in_its_term_only_for_the_winner() {
         let vote = |term, node, committed| Vote { term, node, committed };

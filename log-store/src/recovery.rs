@@ -1,29 +1,29 @@
-//! Crash recovery: replays the WAL rounds (group commits) after the checkpoint, reconciles the segments with them, and
-//! returns the open logs and a WAL writer.
+//! Crash recovery: replays the WAL's group commits ("rounds") after the checkpoint, reconciles the segments with them,
+//! and returns the open logs and a WAL writer.
 //!
 //! ```text
 //!   1  load the checkpoint (or its copy); sync the WAL; read the rounds after the checkpoint
-//!   2  apply their records in memory, which gives each replica's log end, purge floor and vote without reading a segment
+//!   2  apply their records in memory, which gives each replica's log end, purge point and vote without reading a segment
 //!   3  delete the directories of dropped replicas and move unreferenced ones aside; compare each surviving batch header
 //!      with its segment, and on a mismatch rewrite that replica's batches from the WAL
 //!   4  open each log: truncate it to its end and verify every batch written since the checkpoint
 //!   5  if a log fails to open, rewrite its batches from the WAL and retry
-//!   6  mark the WAL's batches as unsynced in their segments and resume the WAL ring after the last round; the next
+//!   6  mark the WAL's batches as unsynced in their segments and resume the WAL after the last round; the next
 //!      checkpoint releases the rounds
 //! ```
 //! After kill -9 the segments are complete, because their data is still in the page cache. Recovery then writes no batches and reads only the WAL records and the unverified segment tails. After a power failure it rewrites the batches that never reached the disk.
 //!
-//! In unusual cases recovery instead rewrites every batch in the WAL, syncs everything, and starts a new WAL ring with
-//! a checkpoint and a new salt before the node serves requests. This happens on the first start, if a log cannot be
-//! opened, if the checkpoint differs from its copy, or if the WAL files have an unexpected size or count or are full.
-//! It also happens if the previous recovery resumed the ring (marked by an empty round) and no checkpoint followed;
-//! otherwise a crash loop would fill the ring and block all acknowledgements.
+//! In unusual cases recovery does not resume the existing WAL. It rewrites every batch in the WAL to its segment, syncs
+//! everything, and starts an empty WAL with a checkpoint and a new salt before the node serves requests. This happens
+//! on the first start, if a log cannot be opened, if the checkpoint differs from its copy, or if the WAL files have an
+//! unexpected size or count or are full. It also happens if the previous recovery resumed the WAL (marked by an empty
+//! group commit) and no checkpoint followed; otherwise a crash loop would fill the WAL and block all acknowledgements.
 //!
-//! A crash during recovery does no harm: the checkpoint and its rounds stay as they are, and the next recovery repeats
-//! every step with the same result. The work is bounded by the size of the ring.
+//! A crash during recovery does no harm: the checkpoint and the WAL records after it stay as they are, and the next
+//! recovery repeats every step with the same result. The work is bounded by the total size of the WAL files.
 //!
 //! # Guarantees
-//! A record is durable once its round's sync has returned. Given the disk assumptions in `wal`:
+//! A record is durable once its group commit ("round") is synced. Given the disk assumptions in `wal`:
 //! - after any crash, every durable batch is intact and at its position, no vote goes backwards, and no log extends
 //!   past its last round;
 //! - bytes past a log's end were never acknowledged and are truncated;
@@ -34,10 +34,10 @@
 //! - a corrupt durable batch affects only its own log: nothing in that log is truncated or deleted, its Raft group
 //!   stays offline and keeps its log end in the new checkpoint, and all other groups are served.
 //!
-//! A partition whose files cannot be written now (permissions, a missing mount) is offline, too. The new checkpoint frees
-//! the rounds, so recovery saves the partition's batches from the rounds in `<data>/<replica>.rescued`. The next recovery
-//! that can write the partition first writes these batches to it, and then removes the file, durably, before anything is
-//! served.
+//! A partition whose files cannot be written now (permissions, a missing mount) stays offline. The new checkpoint
+//! allows the WAL to be overwritten, so recovery copies the partition's batches from the WAL to
+//! `<data>/<replica>.rescued`. The next recovery that can write the partition restores these batches and durably
+//! removes that file before anything is served.
 //!
 //! A file or directory is removed only for a durable record that names its replica: `Dropped`, `Cut`, `Purge`,
 //! `Installed`. Directories that no record refers to are moved to `<data>/unclaimed` ([`unclaimed`](crate::unclaimed))
@@ -100,7 +100,8 @@ pub enum Progress {
 pub struct RecoveryOptions<'a> {
     /// Size of each WAL file.
     pub wal_file_bytes: u64,
-    /// A fresh random salt, used if recovery starts a new WAL ring.
+    /// A fresh random salt, used if recovery starts a new WAL. It distinguishes new records from stale ones in reused
+    /// WAL files.
     pub salt: u64,
     /// Wall clock, milliseconds.
     pub now_ms: i64,
@@ -109,14 +110,14 @@ pub struct RecoveryOptions<'a> {
     pub progress: &'a mut dyn FnMut(Progress),
     /// The replica that the node cannot run without: its possible IDs, and a description for error messages.
     pub required: Option<(Range<u64>, &'a str)>,
-    /// For tests.
+    /// A deliberate bug to enable, for mutation tests.
     #[doc(hidden)]
     pub mutation: Mutation,
 }
 
 #[derive(Debug)]
 pub struct RecoveredGroup {
-    /// The state as of the last durable WAL round.
+    /// The replica's state as of the last durable group commit.
     pub state: GroupState,
     /// The open log, or the error that keeps the replica offline.
     pub log: Result<Arc<Log>, LogStoreError>,
@@ -127,7 +128,7 @@ pub struct Recovered {
     pub groups: Vec<RecoveredGroup>,
     /// Replicas whose state was unreadable. They are offline, and only their ids are known.
     pub lost: Vec<ReplicaId>,
-    /// Replica states as of the last WAL round. They initialize the flusher's copy of the durable state.
+    /// Replica states as of the last group commit in the WAL. They initialize the flusher's copy of the durable state.
     pub states: GroupStates,
     /// The corrupt state bytes of the `lost` replicas, carried forward in later checkpoints.
     pub damaged: Vec<DamagedGroup>,
@@ -135,9 +136,9 @@ pub struct Recovered {
     pub dirty: Vec<Arc<Segment>>,
     /// Replicas with WAL records since the checkpoint.
     pub touched: HashSet<ReplicaId>,
-    /// Number of the last round found in the WAL.
+    /// Sequence number of the last group commit (`round`) found in the WAL.
     pub last_round: u64,
-    /// The write-ahead log, which continues after the last round.
+    /// The WAL writer, ready to append the next group commit.
     pub wal: WalWriter,
 }
 
@@ -205,8 +206,8 @@ pub fn recover(
         && redo.is_ordinary(&groups)
         && Checkpoint::matches_its_copy(disk, &data)?
     {
-        // After kill -9, the checkpoint's rename may exist only in the page cache. Sync it before overwriting the WAL
-        // files that it released.
+        // After kill -9, the rename of the checkpoint file may exist only in the page cache. Sync the directory before
+        // overwriting the WAL files that this checkpoint made obsolete.
         disk.sync_dir(&data).map_err(LogStoreError::io("sync", &data))?;
         let ring = Ring::prepare(disk, &mut wal_options)?;
         if ring.can_resume(rounds, &wal_options) {
@@ -247,7 +248,7 @@ pub struct Examination {
     pub groups: Vec<(GroupState, Option<LogStoreError>)>,
     /// Replicas whose state is damaged in the checkpoint and in its copy: only their ids are known.
     pub lost: Vec<ReplicaId>,
-    /// Set if startup would fail because WAL rounds are missing.
+    /// Set if startup would fail because group commits are missing from the WAL.
     pub rejected: Option<LogStoreError>,
 }
 
@@ -275,7 +276,7 @@ pub fn examine(
     Ok(Examination { groups, lost, rejected })
 }
 
-/// The last durable WAL round according to the `last-round` file.
+/// The last durable group commit (`round`) according to the `last-round` file.
 fn recorded_round(
     disk: &dyn Disk,
     directory: &DataDirectory,
@@ -324,8 +325,9 @@ fn check_ring(
     )))
 }
 
-/// Fails if the WAL ends before the last round the node recorded. That means a WAL file is missing, empty, truncated or
-/// stale, or the checkpoint does not match the WAL. Continuing would delete the records of the missing rounds.
+/// Fails if the WAL ends before the last group commit (`round`) that the node recorded as durable. That means a WAL
+/// file is missing, empty, truncated or stale, or the checkpoint does not match the WAL. Continuing would delete the
+/// records of the missing group commits.
 fn check_no_rounds_missing(
     directory: &DataDirectory,
     last_round: u64,
@@ -345,7 +347,8 @@ fn check_no_rounds_missing(
     )))
 }
 
-/// Makes the writer record each durable round, for `check_no_rounds_missing` at the next startup.
+/// Makes the WAL writer record the number of each durable group commit (`round`), so that the next startup can detect
+/// missing ones.
 fn record_rounds(disk: &dyn Disk, directory: &DataDirectory, wal: &mut WalWriter) {
     match LastRound::open(disk, directory.path(), directory.meta().directory_id, wal.salt()) {
         Ok(last_round) => wal.record_rounds(last_round),
@@ -355,8 +358,8 @@ fn record_rounds(disk: &dyn Disk, directory: &DataDirectory, wal: &mut WalWriter
     }
 }
 
-/// Fails if the essential replica's checkpoint state is corrupt. Runs before any write, so its WAL records still exist
-/// when the operator restores the checkpoint.
+/// Fails if the checkpoint's state is corrupt for the replica that the node cannot run without. Runs before any write,
+/// so that replica's WAL records still exist when the operator restores the checkpoint.
 fn check_required_replica(
     data: &Path,
     checkpoint: &Checkpoint,
@@ -373,8 +376,8 @@ fn check_required_replica(
     )))
 }
 
-/// Fails if the essential replica's log cannot be opened. Runs before the WAL is released, so the next startup can
-/// still replay it after a repair.
+/// Fails if the replica that the node cannot run without has a log that cannot be opened. Runs before any WAL records
+/// are discarded, so the next startup can still replay them after a repair.
 fn check_required_log(
     data: &Path,
     groups: &[RecoveredGroup],

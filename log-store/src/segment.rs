@@ -60,7 +60,7 @@ pub struct Segment {
     key: u64,
     /// Keeps the file open, outside the pool, while batches are being appended.
     pinned: Mutex<Option<Arc<OpenSegment>>>,
-    /// Already in the flusher's list of segments to sync.
+    /// Whether the segment is already in the flusher thread's list of segments to sync.
     dirty: AtomicBool,
     /// Written or truncated since the last sync began.
     changed: AtomicBool,
@@ -68,8 +68,8 @@ pub struct Segment {
     dir_dirty: AtomicBool,
     /// The directory entry of the `.log` file or of the partition directory may be unsynced.
     path_unsynced: AtomicBool,
-    /// Whether a write-back or sync has failed. Held during those calls, so a second thread either finds the data
-    /// durable or sees the first thread's failure, which the OS reports only once.
+    /// Whether a write-back or sync has failed. This mutex is held during those calls, so a second thread either finds
+    /// the data durable or sees the first thread's failure, which the OS reports only once.
     failed: Mutex<bool>,
     /// The segment is being deleted; its file closes when the last reader finishes.
     gone: AtomicBool,
@@ -79,12 +79,12 @@ pub struct Segment {
     /// The range of bytes written since the last sync.
     unsynced: Mutex<Range<u64>>,
     /// Byte range of batches that recovery found already in the file. They are rewritten before the next sync, because
-    /// after a failed write-back the page cache is correct but the disk is not. Held while rewriting and while
-    /// truncating the file.
+    /// after a failed write-back the page cache is correct but the disk is not. This mutex is held while rewriting them
+    /// and while truncating the file.
     found: Mutex<Range<u64>>,
     persisted: Mutex<Persisted>,
-    /// No first-read verification is needed: this process created the segment, or a read has already triggered the
-    /// check.
+    /// Whether the next read can skip triggering a verification of the segment: this process created the segment, or an
+    /// earlier read already triggered it.
     checked: AtomicBool,
     /// Positions of the corrupt batches found by the last scrub.
     damaged: Mutex<Vec<u64>>,
@@ -219,8 +219,8 @@ impl Segment {
     /// becomes free only when it is closed.
     fn keep(&self, open: Arc<OpenSegment>) {
         self.pool.insert(self.key, open);
-        // `forget` first sets the flag and then removes the file from the pool. Here the order is reversed, so one of the
-        // two always removes it.
+        // `forget` sets the `gone` flag and then removes the file from the pool. This function inserts the file and
+        // then checks the flag, so if the two race, at least one of them removes the file.
         if self.is_gone() {
             self.pool.remove(self.key);
         }
@@ -290,7 +290,8 @@ impl Segment {
         Ok(self.make_dirty())
     }
 
-    /// Puts the file into the pool, because no more batches are written to it.
+    /// Moves the open file to the LRU cache of open segments, which may close it. Called once no more batches will be
+    /// written to it.
     pub(crate) fn unpin(&self) {
         if let Some(open) = lock(&self.pinned).take() {
             self.keep(open);
@@ -341,7 +342,7 @@ pub struct SegmentSummary {
     pub base_offset: i64,
     /// Offset after the last record.
     pub end_offset: i64,
-    /// Raft index of the first batch above the purge floor, if any.
+    /// Raft index of the first batch that has not been purged from the Raft log, if any.
     pub first_index: Option<u64>,
     /// Size of the `.log` file in bytes.
     pub size: u64,

@@ -4,11 +4,11 @@
 //! be a stale copy, in which case deleting unknown directories would destroy acknowledged records. Recovery moves them
 //! to `<data>/unclaimed` instead, and reports them at every startup until the operator removes them.
 //!
-//! The files of a replica that is being replaced are kept in the same directory (see `Replaced`). They are not
+//! The files of a replica that is being replaced are kept in `<data>/unclaimed` as well (see `Replaced`). They are not
 //! reported, and are deleted once the new replica has caught up.
 //!
-//! Segments that do not belong to their partition's log are moved there too. They are reported only once, because after
-//! a power failure they may simply be unacknowledged.
+//! Segments that do not belong to their partition's log are moved to `<data>/unclaimed` too. They are reported only
+//! once, because after a power failure they may simply be unacknowledged.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,8 @@ pub const UNCLAIMED: &str = "unclaimed";
 const KEEP: &str = "keep";
 /// Directory name suffix of a `Replaced` replica.
 const REPLACED: &str = "-replaced";
-/// Subdirectory of `UNCLAIMED` for unknown segments, with one directory per partition.
+/// Subdirectory of the quarantine directory for segments that are not part of their partition's log. It has one
+/// directory per partition.
 const SEGMENTS: &str = "segments";
 
 /// Lists the quarantined entries that need an operator's attention.
@@ -44,7 +45,8 @@ fn names(disk: &dyn Disk, data: &Path) -> Vec<String> {
     entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
 }
 
-/// A replica whose files are kept until its successor has all records, as `<topic>-<partition>.<topic id>.<replica>-replaced`.
+/// A replica whose files are kept until its replacement has caught up. Its directory is named
+/// `<topic>-<partition>.<topic id>.<replica>-replaced`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replaced {
     pub topic_id: Uuid,
@@ -62,7 +64,8 @@ impl Replaced {
 
     fn name(self, directory: &str) -> String {
         let topic = directory.rsplit_once('-').map_or(directory, |(topic, _)| topic);
-        // a file name has at most 255 bytes, and a topic's name is ASCII
+        // Truncate the topic name to fit the 255-byte limit on file names. It is ASCII, so this cannot split a
+        // character.
         let topic = topic.get(..160).unwrap_or(topic);
         format!("{topic}-{}.{}.{}{REPLACED}", self.partition, self.topic_id.simple(), self.replica.0)
     }
@@ -94,8 +97,8 @@ pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> b
     released.collect()
 }
 
-/// Prepares a partition's directory for being set aside after its replica is dropped: marks it for recovery, and syncs its segments, whose
-/// batches the write-ahead log will no longer restore.
+/// Prepares a partition directory to be quarantined after its replica is dropped. Adds a marker file so that recovery
+/// does not delete it, and syncs its segments, because the WAL will no longer restore their batches.
 pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let keep = dir.join(KEEP);
     disk.open(&keep, Access::Write)

@@ -47,8 +47,8 @@
 //! Bytes covered by a successful sync survive a power cut; a write can tear only into pieces of 512 bytes or more;
 //! bytes outside a write do not change.
 //!
-//! `writer` and `reader` handle rounds, and `record` their contents. [`checkpoint`] stores the state that replaces old rounds,
-//! and [`last_round`] lets recovery detect missing ones.
+//! `writer` and `reader` handle group commits, and `record` their contents. [`checkpoint`] stores the state that
+//! replaces old group commits, and [`last_round`] lets recovery detect missing ones.
 
 pub mod checkpoint;
 pub mod last_round;
@@ -69,17 +69,17 @@ pub use record::WalRecord;
 pub(crate) use record::{put_log_id, put_optional, take, take_log_id, take_optional, take_sized};
 pub use writer::{NewWalFile, RoundBuilder, WalFile, WalWriter};
 
-/// Magic bytes and format version at the start of each WAL round.
+/// Magic bytes and format version at the start of each group commit in the WAL.
 const MAGIC: [u8; 8] = *b"ALVMWAL\x02";
-/// Size of a round's header.
+/// Header size of a group commit (round) in the WAL.
 const ROUND_HEADER: usize = 40;
 /// Bytes of the header that its CRC covers.
 const CHECKSUMMED_HEADER: usize = 36;
-/// Alignment of rounds within a WAL file.
+/// Alignment of group commits within a WAL file.
 const BLOCK: usize = DIRECT_ALIGNMENT;
 /// Size limit of a round (one group commit), unless a single record is larger.
 pub const ROUND_BYTES: usize = 8 << 20;
-/// Minimum number of files in a fully grown ring.
+/// Number of files that the WAL may always grow to, regardless of free disk space.
 pub const RING_FILES: usize = 8;
 /// Maximum number of WAL files, disk space permitting: enough for about ten seconds of writes at full speed. Segment
 /// write-back is deferred during such a burst, because writing each byte to both the WAL and its segment at once would
@@ -87,15 +87,16 @@ pub const RING_FILES: usize = 8;
 const MAX_RING_FILES: usize = 48;
 /// The WAL may use the free disk space divided by this value, but always gets its minimum number of files.
 const FREE_SPACE_DIVISOR: u64 = 16;
-/// Smallest number of blocks in a file: with fewer, no round would fit.
+/// Minimum number of blocks in a WAL file: with fewer, no group commit would fit.
 const MIN_BLOCKS: u64 = 2;
 /// Default size of a WAL file.
 pub const FILE_BYTES: u64 = 64 << 20;
 
-/// The end of a WAL round. The next round starts at `position` in the same file, or at the start of another file.
+/// The end of a group commit in the WAL. The next one starts at `position` in the same file, or at the start of another
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalPosition {
-    /// Number of the round that ends at this position.
+    /// Sequence number of the group commit that ends at this position.
     pub round: u64,
     /// The `n` in `<n>.wal`.
     pub file: u32,
@@ -109,7 +110,7 @@ pub struct WalOptions {
     pub(crate) dir: PathBuf,
     /// Size of each file, a multiple of 4 KiB.
     pub(crate) file_bytes: u64,
-    /// Number of files in the fully grown ring; at least two.
+    /// Number of files that the WAL may grow to; at least two.
     pub(crate) files: usize,
 }
 
@@ -135,7 +136,7 @@ impl WalOptions {
         usize::try_from(max).unwrap_or(MAX_RING_FILES).max(RING_FILES)
     }
 
-    /// Size limit of a WAL round.
+    /// Size limit of one group commit, in bytes.
     pub fn round_bytes(&self) -> usize {
         ROUND_BYTES.min(usize::try_from(self.file_bytes).unwrap_or(usize::MAX) - BLOCK)
     }
@@ -156,11 +157,11 @@ pub(crate) fn file_number(name: &std::ffi::OsStr) -> Option<u32> {
     (name == file_name(number).as_str()).then_some(number)
 }
 
-/// The salt that identifies rounds of the current WAL ring.
+/// A random value in each group commit's header that distinguishes the current WAL's data from stale bytes.
 #[derive(Clone, Copy, Debug)]
 struct Salt {
     value: u64,
-    /// For mutation testing: accept rounds with any salt.
+    /// For mutation testing: accept group commits with any salt.
     any: bool,
 }
 
@@ -176,7 +177,7 @@ struct RoundHeader {
 }
 
 impl RoundHeader {
-    /// Parses a round header; `None` unless the magic and salt match.
+    /// Parses a group commit's header; `None` unless the magic and salt match.
     fn decode(mut bytes: &[u8], salt: Salt) -> Option<Self> {
         let magic = bytes.get(..8)? == MAGIC.as_slice();
         bytes.advance(8);
@@ -196,7 +197,7 @@ impl RoundHeader {
     }
 }
 
-/// Whether `head` is the header of a round that another version of Alluvium wrote after round `after`.
+/// Whether `head` is the header of a group commit with a different format version and a sequence number above `after`.
 fn is_of_other_version(mut head: &[u8], salt: u64, after: u64) -> bool {
     let (version, rest) = (MAGIC.len() - 1, head.len() >= 24);
     if !rest || head[..version] != MAGIC[..version] || head[version] == MAGIC[version] {

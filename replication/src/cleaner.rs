@@ -137,8 +137,8 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
     }
 }
 
-/// Picks the next log to compact. If a due log only needs a checkpoint, waits briefly for that instead of a whole
-/// backoff interval.
+/// Picks the next log to compact. If a log is due but its segments are not checkpointed yet, waits briefly for the
+/// checkpoint instead of a whole backoff interval.
 async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, DirtyRange)> {
     for _ in 0..MAX_CHECKPOINT_POLLS {
         let (dirtiest, lacks_checkpoint) = cleaner.upgrade()?.dirtiest();
@@ -150,7 +150,7 @@ async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, DirtyRange
     None
 }
 
-/// The log cleaner. Its counters start at zero with the node.
+/// The log cleaner. Its counters reset when the node restarts.
 pub(crate) struct Cleaner {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,

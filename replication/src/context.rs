@@ -26,7 +26,7 @@ use crate::{
 /// How long the response to a forwarded request waits for the change to reach the local metadata.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// The state that all components of a node share. The data directory stays locked until it is dropped.
+/// The state that all components of a node share. The data directory stays locked until this struct is dropped.
 pub(crate) struct NodeContext {
     pub(crate) options: NodeOptions,
     pub(crate) directory: DataDirectory,
@@ -51,8 +51,8 @@ impl NodeContext {
         self.store.image()
     }
 
-    /// `ControllerClient::confirmed_metadata` without waiting, which is possible only on the metadata's sole voter. Any other controller may have been
-    /// deposed without knowing it.
+    /// The metadata, if it is known to be up to date without asking other nodes. That is possible only if this node is
+    /// the sole metadata voter: any other controller may have been deposed without knowing it.
     pub(crate) fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
         let image = self.metadata();
         let committed = self.metadata.offsets().ok()?.high_watermark;
@@ -105,7 +105,7 @@ impl NodeContext {
             .map(|it| it.id)
     }
 
-    /// Waits for an image that includes all records below an offset, at most for [`CATCH_UP`].
+    /// Waits for a metadata image that includes all records below an offset, at most for [`CATCH_UP`].
     pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
         let caught_up = async {
             while self.metadata().next_offset < offset {

@@ -53,9 +53,9 @@ pub(crate) const METADATA_REPLICA: ReplicaId = ReplicaId(1);
 pub(crate) const METADATA_REPLICAS: Range<u64> = 1..FIRST_REPLICA;
 /// The first replica ID for ordinary partitions.
 const FIRST_REPLICA: u64 = 1 << 20;
-/// The log is rewritten once it has at least this many records, most of them obsolete.
+/// The metadata log is compacted once it has at least this many records, most of them obsolete.
 pub(crate) const REWRITE_RECORDS: usize = 10_000;
-/// Number of records in each batch of a rewritten image.
+/// Records per batch when the metadata log is compacted by appending the whole image.
 pub(crate) const REWRITE_BATCH: usize = 500;
 /// Number of bytes of the log to read at a time.
 const READ_CHUNK_BYTES: usize = 1 << 20;
@@ -196,7 +196,7 @@ impl TopicInfo {
         if self.is_pinned(partition) { factor.min(self.wanted(partition).count()) } else { factor }
     }
 
-    /// The nodes of [`TopicInfo::wanted`].
+    /// The nodes that will host a partition once any ongoing reassignment completes.
     pub(crate) fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
         let placed = nodes.into_iter().flatten().copied().zip(self.replicas_of(partition));
@@ -419,7 +419,7 @@ impl MetadataImage {
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
                 let of = |broker: &BrokerInfo| broker.peer.as_ref().map(|peer| peer.directory);
-                // Another directory may have reused the node ID since.
+                // A node with another data directory may have reused the ID since; keep that node.
                 if self.brokers.get(&gone.node).and_then(of) == Some(directory) {
                     Arc::make_mut(&mut self.brokers).remove(&gone.node);
                     self.broker_configs.remove(&Some(gone.node));
@@ -486,7 +486,7 @@ impl MetadataImage {
     }
 
     fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
-        // Concatenate the slices, because a batch that is still in memory is split across two.
+        // Concatenate the slices, because a batch that is still in memory spans two of them.
         let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(slices) {
             Ok([bytes]) => bytes,
@@ -513,7 +513,7 @@ impl MetadataImage {
             + self.group_configs.len()
     }
 
-    /// Whether the log, which begins at `log_start`, should be rewritten.
+    /// Whether the metadata log, which begins at `log_start`, should be compacted.
     pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
         let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
         records >= REWRITE_RECORDS.max(4 * self.live_records())
@@ -529,7 +529,7 @@ impl MetadataImage {
         if *self.features != FeatureLevels::default() {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
-        // Write these before the topics, so that no node sees a topic without its ACLs.
+        // Write group configs and access rules before the topics, so that no node sees a topic without its ACLs.
         records.extend(
             self.group_configs
                 .clone()
@@ -712,7 +712,7 @@ mod tests {
         assert!(image.wants_rewrite(0) && !image.wants_rewrite(9_000));
     }
 
-    /// Proves: A3.
+    /// Proves: A3. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn names_collide_by_dot_and_underscore() {
         let mut image = MetadataImage::default();
@@ -818,7 +818,7 @@ mod tests {
 
     proptest! {
         /// Proves: D17 (a log and its rewrite yield the same image), A2: no sequence of changes allocates a replica ID
-        /// twice, and the name collision index agrees with a full scan.
+        /// twice, and the name collision index agrees with a full scan. `tests/CODES.md` defines these requirement IDs.
         #[test]
         fn any_changes_read_the_same_from_the_log_and_from_its_rewrite(changes in changes()) {
             let (mut image, mut log) = (MetadataImage::default(), Vec::new());
@@ -838,7 +838,8 @@ mod tests {
             }
             prop_assert_eq!(&replayed(&log), &image);
             prop_assert_eq!(&replayed(&image.to_records()), &image);
-            // A rewrite appends the image to the existing log, so replaying both must give the same image.
+            // Compaction appends the whole image to the metadata log, so replaying the old and the appended records
+            // must give the same image.
             log.extend(image.to_records());
             prop_assert_eq!(&replayed(&log), &image);
             for name in ["a", "a.b", "a_b", "c.d_e", "c_d.e", "c.d.e", "f"] {

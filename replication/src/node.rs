@@ -114,7 +114,7 @@ impl Node {
         }
     }
 
-    /// Overwrites WAL records that are already durable in segments. Blocks for seconds.
+    /// Zeroes WAL records that are already durable in segments. Blocks for seconds.
     pub fn wipe_wal(&self) {
         self.context.flusher.wipe();
     }

@@ -108,8 +108,8 @@ impl ClusterOptions {
 /// Thresholds that are not settings. A server uses the defaults; tests lower them to reach rare paths sooner.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A follower hibernates after being idle for one to two times this duration. Short in tests, so that simulations
-    /// hibernate often.
+    /// A follower hibernates (stops its Raft task) after being idle for one to two times this duration. Short in tests,
+    /// so that simulations hibernate often.
     pub(crate) hibernate_after: Duration,
     /// After this long without heavy load, the node counts as idle and shrinks the WAL. Shorter gaps in the load leave
     /// the WAL at full size.

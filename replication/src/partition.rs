@@ -199,8 +199,8 @@ struct Marks {
     boundary: Option<(Boundary, Members)>,
     /// The index up to which `Partition::release` last asked openraft to purge.
     purge_target: u64,
-    /// The previous purge target, if a lagging follower still blocks it, otherwise 0. openraft does not purge entries
-    /// that it may need to send.
+    /// The previously requested purge index, if a lagging follower still blocks that purge; otherwise 0. openraft does
+    /// not purge entries that it may need to send.
     blocked_purge_target: u64,
     snapshot: Option<SnapshotContents>,
     /// The index at which the producer state was last saved with a checkpoint.
@@ -223,7 +223,7 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) state: &'a GroupState,
     /// Whether this is an internal topic, written only by the broker.
     pub(crate) internal: bool,
-    /// The flush lane of the partition's runtime.
+    /// The flush queue shared by all partitions on the same Tokio runtime.
     pub(crate) lane: Arc<Lane>,
     /// Free space of the data disk.
     pub(crate) space: Arc<Space>,
@@ -256,8 +256,8 @@ pub struct Partition {
     /// Requests a restart of this replica after it was stopped, for example by a full disk.
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
     restart: Restart,
-    /// The Raft handle, set only while serving as leader. Locked across validating and submitting an append, so that
-    /// batches reach Raft in validation order.
+    /// The Raft handle, set only while serving as leader. This mutex is held across validating and submitting an
+    /// append, so that batches reach Raft in validation order.
     submit: Mutex<Option<RaftHandle>>,
     /// The Raft handle in any role; `None` while no Raft task is running.
     raft_handle: Mutex<Option<RaftHandle>>,
@@ -274,17 +274,17 @@ pub struct Partition {
     /// written to a file.
     segment_starts: Mutex<VecDeque<i64>>,
     files: Arc<Files>,
-    /// Whether the directory still belongs to this replica. Locked while writing index files, because two threads write
-    /// them, and a later replica of the partition reuses the same paths.
+    /// Whether the directory still belongs to this replica. This mutex is held while writing index files, because two
+    /// threads write them, and a later replica of the partition reuses the same paths.
     owns_directory: Mutex<bool>,
-    /// Batches below this offset are covered by a checkpoint and are never replayed from the WAL.
+    /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.
     covered: AtomicI64,
     /// Set after a segment write failed. The flusher then drops all of this replica's queued appends.
     broken: AtomicBool,
     /// Files that failed to read, with their errors.
     unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
     repeated_reads: Mutex<corruption::RepeatedReads>,
-    /// See [`PartitionSetup::changes`].
+    /// The node's counter of leadership and ISR changes, which tells peers to refresh their view.
     changes: Arc<AtomicU64>,
     /// On the leader: the ISR as a bitmask, in replica assignment order.
     in_sync: AtomicU32,
@@ -418,7 +418,7 @@ impl Partition {
                     let log_start = lock(&self.marks).log_start;
                     return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
                 }
-                // This is a retry of an in-flight batch and will complete with it.
+                // This batch is a retry of one that is still in flight; it completes when the original does.
                 Ok(Admission::Joined) => return drop(ticket.into_completion()),
                 Err(error) => return self.reject_sequence(ticket, error),
             }
@@ -464,8 +464,8 @@ impl Partition {
             Acks::None | Acks::Leader => (Some(ticket), None),
         };
         // The node's in-flight byte limit keeps the Raft queue far from full, so the first poll completes.
-        // (`unconstrained` disables tokio's cooperative budget, which could force a yield.) If it does not, or the Raft
-        // task has exited, dropping the ticket and responder fails the append.
+        // (`unconstrained` disables tokio's cooperative budget, which could force a yield.) If the poll does not
+        // complete, or the Raft task has exited, dropping the ticket and responder fails the append.
         let submitted = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
         if !matches!(tokio::task::unconstrained(submitted).now_or_never(), Some(Ok(()))) {
             let raft_handle = raft_handle.clone();
@@ -563,7 +563,8 @@ impl Partition {
         }
         let read = match self.log().read(offset, max_bytes, at_least_one, end, waiting) {
             Ok(read) => read,
-            // Prefer the role's error: the files may be missing because the topic was deleted.
+            // If the replica has stopped or been deleted, report that instead of the read error: its files may be
+            // missing because the topic was deleted.
             Err(error) => {
                 let ended = self.applied_offsets().err();
                 return Err(ended.unwrap_or_else(|| self.read_failed(error)));
@@ -660,8 +661,8 @@ impl Partition {
         Ok(end_offset_for(&self.log().terms(), offsets.log_end, epoch))
     }
 
-    /// Moves the log start to `offset` (-1: the high watermark) by a trim entry in the log. Returns the new log start, once
-    /// it is durable. The log start never moves back. Whole segments below it are removed.
+    /// Moves the log start to `offset` (-1: the high watermark) by committing a Raft entry. Returns the new log start,
+    /// once it is durable. The log start never moves back. Whole segments below it are removed.
     ///
     /// # Errors
     /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`].
@@ -725,12 +726,12 @@ impl Partition {
         &self.owns_directory
     }
 
-    /// Records that a checkpoint covers all segments below base offset `segment`.
+    /// Records that a checkpoint has synced all segments below base offset `segment`.
     pub(crate) fn covered(&self, segment: i64) {
         self.covered.store(segment, Ordering::Release);
     }
 
-    /// Batches below this offset are covered by a checkpoint and are never replayed from the WAL.
+    /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.
     pub(crate) fn covered_upto(&self) -> i64 {
         self.covered.load(Ordering::Acquire)
     }
@@ -787,8 +788,8 @@ impl Partition {
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
             Err(ReplicationError::NotLeader) => {
-                // Only the leader applies retention. A follower just removes segments left over from a trim applied
-                // before its restart.
+                // Only the leader applies retention. A follower just removes segments below the log start offset that
+                // were left over from before its restart.
                 self.close_below(self.log().log_start());
                 self.release().await;
                 return Ok(None);
@@ -798,7 +799,7 @@ impl Partition {
         let segments = self.log().segments();
         let start = |config: &LogConfig| retention_start(&segments, config, offsets.high_watermark, now_ms);
         let Some(log_start) = start(config).filter(|start| *start > offsets.log_start) else {
-            // an earlier trim may have left segments that could not be removed yet
+            // Retry removing any segments that are already below the log start offset.
             self.release().await;
             return Ok(None);
         };
@@ -861,8 +862,9 @@ impl Partition {
             marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
             marks.purge_target = boundary.log_id.index;
         }
-        // openraft forgets a purge that was waiting for a follower if leadership is lost. The segments are then freed
-        // by the next purge, or by this retry once hibernation has restarted the Raft task.
+        // Request the purge again: on losing leadership, openraft forgets a purge that was waiting for a follower. This
+        // retry takes effect once the idle Raft task has been stopped and restarted; otherwise the next purge frees the
+        // segments.
         if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
             let _ = raft_handle.trigger().purge_log(boundary.log_id.index).await;
         }

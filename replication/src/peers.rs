@@ -11,8 +11,9 @@
 //! During the handshake, two nodes verify that they belong to the same cluster (`PeerRegistry::check`). After that they trust
 //! each other: without TLS, any program that can connect to the peer port can change the cluster's data.
 //!
-//! `registry` knows the peers and admits their connections. `lost_writes` detects peers that lost acknowledged writes, and
-//! `known_loss` records that this node did. `net` and `resolver` open connections; `probe` identifies the node at an address.
+//! Submodules: `registry` tracks the peers and admits their connections. `lost_writes` detects peers that lost
+//! acknowledged writes, and `known_loss` records such a loss on this node. `net` and `resolver` open connections;
+//! `probe` identifies the node at an address.
 
 mod codec;
 pub(crate) mod frame;
@@ -204,7 +205,7 @@ pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
     Failure::Unreachable(error.to_string())
 }
 
-/// The calls from the peer connections into the components above them, which this module must not import.
+/// Callbacks from the peer transport into higher layers, which this module must not import.
 pub(crate) trait RequestHandler: Send + Sync {
     /// Handles a request that is not addressed to a Raft group.
     fn handle(&self, node_request: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
@@ -218,7 +219,7 @@ pub(crate) trait RequestHandler: Send + Sync {
 /// The transport over TCP.
 pub(crate) struct PeerTransport {
     pub(crate) registry: Arc<PeerRegistry>,
-    /// Identifies this run of the node's process.
+    /// The run ID, which identifies this process incarnation and changes on every restart.
     run: u64,
     net: Arc<dyn Net>,
     links: Mutex<HashMap<Arc<str>, Arc<Links>>>,
@@ -535,12 +536,14 @@ impl PeerTransport {
             }
             kind => Err(Failure::Unreachable(format!("unsupported request kind {kind}"))),
         }?;
-        // Attach the last durable WAL round, which covers everything that this response acknowledges.
+        // Attach the number of the last durable group commit. Everything that this response acknowledges was written in
+        // or before that group commit.
         response.push(self.durable_position(&replicas));
         Ok(response)
     }
 
-    /// Encodes this node's run ID and last durable WAL round, which peers use to detect lost writes.
+    /// Encodes this node's process incarnation ID (`run`) and the number of its last durable group commit, which peers
+    /// use to detect lost writes.
     pub(crate) fn durable_position(&self, replicas: &Replicas) -> Bytes {
         let mut durable_position = BytesMut::with_capacity(16);
         durable_position.put_u64(self.run);

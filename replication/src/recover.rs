@@ -35,8 +35,8 @@ use crate::{
 const SKIPPED_IDS: u32 = 1 << 24;
 /// How many metadata replica IDs to skip. Each joining node uses one.
 const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
-/// A placeholder directory ID for lost nodes that the survivor does not know about. Its `Gone` record fences every
-/// unregistered directory with a lower metadata replica ID.
+/// A placeholder directory ID for lost nodes that the survivor does not know about. The `Gone` record for this ID
+/// fences every unregistered data directory whose metadata replica ID is lower than the record's.
 pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// The options of `alluvium recover`.
@@ -64,7 +64,7 @@ pub enum Outcome {
     KeepsMajority,
     /// Other survivors have replicas, and an unclean election has to choose one.
     NeedsElection,
-    /// No survivor has a replica, so it starts empty.
+    /// No survivor has a replica, so the partition starts empty.
     Empty,
     /// The only surviving replica cannot be opened.
     Corrupt,
@@ -217,7 +217,8 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     } else if is_first && !image.brokers.contains_key(&own) {
         Some(format!("node {own} has no complete metadata: name another survivor first"))
     } else if !is_first && report.voters == [Some(own)] && !is_superseded(&options) {
-        // After a recovery, this node's partitions have terms high enough to override any other replica.
+        // This node seems to have been the first survivor in an earlier recovery, so its partitions have terms high
+        // enough to override any other replica.
         Some(format!(
             "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
              and recover the others without it"
@@ -299,7 +300,8 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     outcomes
 }
 
-/// Durably lists the partitions that start empty, and marks those that an interrupted run has listed.
+/// Records in the recovery marker file which partitions start empty. Partitions that an earlier, interrupted recovery
+/// listed there also get `Outcome::Empty`.
 fn remember_empty(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -320,7 +322,7 @@ fn remember_empty(
     write_file_atomically(disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
-/// Performs the recovery steps of the first survivor.
+/// Performs the recovery steps for the first node in `survivors`, whose metadata the cluster keeps.
 async fn take_over_cluster(
     context: &NodeContext,
     survivors: &[i32],
@@ -376,8 +378,8 @@ fn fence_others(
     let gone = Gone { node: -1, replica: fence };
     let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
     let mut next = ReplicaId(fence.0 + 1);
-    // Clear this node's old address, where the original node may still be running. With several survivors, startup
-    // blocks all old addresses instead.
+    // Clear this node's old address: this data directory may be a copy, with the original still running there. With
+    // several survivors, startup blocks all old addresses instead.
     if let Some(own) =
         image.brokers.get(&context.node_id()).filter(|_| forgets_addresses && survivors.len() < 2)
     {

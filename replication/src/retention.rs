@@ -1,5 +1,5 @@
-//! Applies retention to all of a node's partitions concurrently, because a trim waits for a quorum, which one partition
-//! may lack for days.
+//! Applies retention to all of a node's partitions concurrently, because advancing a log start offset (a trim) waits
+//! for a quorum, which one partition may lack for days.
 
 use std::{
     collections::HashSet,
@@ -20,12 +20,13 @@ use crate::{
 
 /// Retention is suspended while the local clock differs from the cluster's median by more than this.
 const MAX_CLOCK_SKEW_MS: i64 = 3_600_000;
-/// Each run logs at most this many partitions individually, and summarizes the rest in one line.
+/// Each retention pass logs at most this many partitions individually, and summarizes the rest in one line.
 const LOGGED_PARTITIONS: usize = 20;
-/// How long a retention run in a cluster waits for its trims. Unfinished ones continue in the background.
+/// How long a retention pass in a cluster waits for its log start offset changes (trims) to commit. Unfinished ones
+/// continue in the background.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The replicas whose trim has not completed. Later runs skip them.
+/// The replicas that are still advancing their log start offset. Later retention passes skip them.
 type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
 
 /// A guard that removes a replica from `Trimming` when dropped.

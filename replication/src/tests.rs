@@ -176,7 +176,7 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
             bytes
         }
     });
-    // Concatenate the slices, because a batch not yet written to its segment is returned as two.
+    // Concatenate the slices, because a batch not yet written to its segment is returned as two slices.
     let mut bytes = pieces.collect::<Vec<_>>().concat().into();
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
         assert!(batch.is_crc_valid());
@@ -303,7 +303,8 @@ async fn the_storage_suite_passes_with_batches_for_blank_entries() {
     Suite::test_all(Groups { blank_as_batch: true }).await.unwrap();
 }
 
-/// Proves: I7, L8, R1: acknowledged records survive a restart, and the leader epoch increases.
+/// Proves: I7, L8, R1: acknowledged records survive a restart, and the leader epoch increases. `tests/CODES.md` defines
+/// these requirement IDs.
 #[tokio::test]
 async fn records_survive_a_restart_and_the_epoch_rises() {
     let dir = tempfile::tempdir().unwrap();
@@ -349,7 +350,8 @@ async fn next(queue: &CompletionQueue) -> Vec<(u64, AppendResult)> {
     finished
 }
 
-/// Proves: fault K03, P13: acknowledged batches survive a kill, for each `acks` setting.
+/// Proves: fault K03, P13: acknowledged batches survive a kill, for each `acks` setting. `tests/CODES.md` defines these
+/// requirement IDs.
 #[tokio::test]
 async fn acknowledged_batches_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
@@ -384,7 +386,7 @@ async fn acknowledged_batches_survive_a_kill() {
 }
 
 /// Proves: I3, I4, I5, I6: sequence numbers are checked per producer, and duplicates of in-flight and stored batches
-/// are detected.
+/// are detected. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn sequences_are_checked_and_duplicates_are_appended_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -432,7 +434,8 @@ async fn sequences_are_checked_and_duplicates_are_appended_once() {
     node.shutdown().await;
 }
 
-/// Proves: I7, fault T02: duplicates are recognised after a clean restart and after a kill.
+/// Proves: I7, fault T02: duplicates are recognised after a clean restart and after a kill. `tests/CODES.md` defines
+/// these requirement IDs.
 #[tokio::test]
 async fn duplicates_are_recognised_after_a_restart() {
     for killed in [false, true] {
@@ -458,7 +461,8 @@ async fn duplicates_are_recognised_after_a_restart() {
     }
 }
 
-/// Proves: I9: an idle producer's state expires, and it may then restart its sequence.
+/// Proves: I9: an idle producer's state expires, and it may then restart its sequence. `tests/CODES.md` defines this
+/// requirement ID.
 #[tokio::test]
 async fn idle_producers_are_forgotten() {
     let dir = tempfile::tempdir().unwrap();
@@ -474,7 +478,8 @@ async fn idle_producers_are_forgotten() {
     node.shutdown().await;
 }
 
-/// Proves: I2: producer IDs are never reused, even across restarts and kills.
+/// Proves: I2: producer IDs are never reused, even across restarts and kills. `tests/CODES.md` defines this requirement
+/// ID.
 #[tokio::test]
 async fn producer_ids_are_unique() {
     let dir = tempfile::tempdir().unwrap();
@@ -492,7 +497,8 @@ async fn producer_ids_are_unique() {
     }
 }
 
-/// Proves: M17: once topic creation succeeds, every partition accepts produce requests immediately.
+/// Proves: M17: once topic creation succeeds, every partition accepts produce requests immediately. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn a_created_topic_serves_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -529,6 +535,7 @@ async fn a_created_topic_serves_at_once() {
 }
 
 /// Proves: D22: deleting a topic ends its fetches immediately, and a recreated topic starts at offset 0.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_deleted_topic_stops_at_once_and_is_recreated_empty() {
     let dir = tempfile::tempdir().unwrap();
@@ -559,6 +566,7 @@ async fn a_deleted_topic_stops_at_once_and_is_recreated_empty() {
 }
 
 /// Proves: L10 (record deletion is a log entry): the log start offset only advances, and survives restarts.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_trim_advances_the_log_start_durably() {
     let dir = tempfile::tempdir().unwrap();
@@ -617,7 +625,8 @@ fn small_segments(name: &str, configs: &[(&str, &str)]) -> NewTopic {
 }
 
 /// Proves: L11 (the log start offset only advances), fault P03's purge: size-based retention deletes whole segments and
-/// their files, and the Raft group can still elect a leader after its membership entry is purged.
+/// their files, and the Raft group can still elect a leader after its membership entry is purged. `tests/CODES.md`
+/// defines these requirement IDs.
 #[tokio::test]
 async fn retention_by_size_deletes_segments_and_survives_kills() {
     let dir = tempfile::tempdir().unwrap();
@@ -654,8 +663,8 @@ async fn retention_by_size_deletes_segments_and_survives_kills() {
     }
 }
 
-/// A snapshot must end exactly where segment deletion was requested, because openraft takes one snapshot per concurrent
-/// request and purges everything that it covers.
+/// Concurrent requests to delete segments must purge no more than they asked for. openraft takes one snapshot per
+/// request and purges the log up to it, so each snapshot must end exactly at the requested entry.
 #[tokio::test]
 async fn only_what_is_released_is_purged() {
     let dir = tempfile::tempdir().unwrap();
@@ -697,7 +706,7 @@ fn unlinked_but_open(dir: &Path) -> Vec<String> {
 }
 
 /// Proves: fault D04 (deleting topics and lowering retention free space): deleted and purged segments are closed, even
-/// if the partition is still referenced and nothing else is written.
+/// if the partition is still referenced and nothing else is written. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn deleted_and_purged_segments_give_their_space_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -765,7 +774,8 @@ async fn retention_by_time_empties_an_idle_partition() {
     node.shutdown().await;
 }
 
-/// Proves: R2: a new leader returns `NotLeader` until it has applied an entry from its own term.
+/// Proves: R2: a new leader returns `NotLeader` until it has applied an entry from its own term. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     let dir = tempfile::tempdir().unwrap();
@@ -775,7 +785,7 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     let rejected = bare.append_committed(one_record_batch()).await;
     assert!(matches!(rejected, Err(ReplicationError::NotLeader)), "{rejected:?}");
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));
-    // Winning the election is not enough.
+    // Winning the election is not enough to serve: an entry of the new term must be applied first.
     let vote = log_store::Vote { term: 4, node: 0, committed: true };
     bare.before_save_vote(vote).unwrap();
     bare.vote_saved(vote);
@@ -792,7 +802,8 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     node.abandon();
 }
 
-/// Proves: fault R01: an applied control entry must match the one that was appended.
+/// Proves: fault R01: an applied control entry must match the one that was appended. `tests/CODES.md` defines this
+/// requirement ID.
 #[tokio::test]
 async fn a_control_entry_has_one_content() {
     let dir = tempfile::tempdir().unwrap();
@@ -822,7 +833,8 @@ fn corrupt_checkpoint_state(dir: &Path, name: &str) {
 }
 
 /// Proves: fault D25: a partition whose state is corrupt in both checkpoints stays offline and keeps its files across
-/// restarts and kills, while other partitions keep serving. Its topic can be deleted and recreated.
+/// restarts and kills, while other partitions keep serving. Its topic can be deleted and recreated. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
     let dir = tempfile::tempdir().unwrap();
@@ -863,7 +875,7 @@ async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
 }
 
 /// Proves: fault D25: if the metadata Raft group's state is corrupt, startup fails, deletes nothing, and reports how to
-/// recover.
+/// recover. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_node_with_corrupt_metadata_state_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -891,7 +903,8 @@ async fn a_node_with_corrupt_metadata_state_does_not_start() {
     node.shutdown().await;
 }
 
-/// Proves: O11: a topic with the longest legal name (249 characters) can be deleted and recreated.
+/// Proves: O11: a topic with the longest legal name (249 characters) can be deleted and recreated. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn a_topic_with_the_longest_name_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
@@ -923,7 +936,7 @@ fn change_state(dir: &Path, topic: &str, change: impl FnOnce(&mut GroupState)) {
 }
 
 /// Proves: fault D25, fault P05: a replica that cannot be opened goes offline without losing data, and the others keep
-/// serving. If it is the metadata replica, startup fails.
+/// serving. If it is the metadata replica, startup fails. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn a_group_that_cannot_be_opened_is_offline_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -957,7 +970,7 @@ async fn a_group_that_cannot_be_opened_is_offline_alone() {
 }
 
 /// Proves: O11: a checkpoint that started before a topic was deleted must not write the old index into a recreated
-/// topic's directory, which would take the new topic offline.
+/// topic's directory, which would take the new topic offline. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_late_checkpoint_leaves_the_next_topic_alone() {
     let dir = tempfile::tempdir().unwrap();

@@ -144,8 +144,8 @@ fn an_offset_beyond_every_end_is_rejected() {
     assert_eq!(run_ok("consume ahead -o 0 -e -f %v\\n").stdout, "a\n");
 }
 
-/// An offset range returns the existing records of each partition, or none if the partition ends before it. With `-e`,
-/// the command does not wait for more.
+/// An offset range returns the existing records of each partition, or none if the partition ends before the range
+/// starts. With `-e`, the command does not wait for more.
 #[test]
 fn a_range_returns_the_existing_records() {
     run_ok("topic create uneven --partitions 2");
@@ -169,8 +169,8 @@ fn a_range_returns_the_existing_records() {
     assert_eq!(group.stdout, (25..30).map(|n| format!("{n}\n")).collect::<String>());
 }
 
-/// Without `-e`, `consume` reads the partitions that have reached the start offset and waits for the others to reach
-/// it.
+/// Without `-e`, `consume` reads the partitions that have reached the requested offset, and waits for shorter
+/// partitions to grow to that offset.
 #[test]
 fn a_short_partition_does_not_block_the_others() {
     run_ok("topic create partly --partitions 2");
@@ -314,7 +314,7 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     assert!(!data.path().join("halved-0").exists(), "{deleted:?}");
 }
 
-/// The quota delays the second record for longer than the fetch timeout.
+/// `consume` keeps waiting when a quota delays the second record for longer than the fetch timeout.
 #[test]
 fn consume_waits_while_throttled() {
     let broker = Broker::ephemeral();

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Running, rows, run_with};
 use crate::support::wait::eventually;
 
-/// Spawns a demo that keeps its temporary directories in `folder`. `folder/bin` may contain the binary.
+/// Spawns a demo that keeps its temporary directories in `folder`. `folder/bin` may contain the `alluvium` binary.
 fn spawn(folder: &Path, arguments: &[&str]) -> Running {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
     spawn_in(folder, command.arg("demo").args(arguments))
@@ -67,7 +67,8 @@ pub(crate) fn commands(banner: &str, program: &str) -> Vec<String> {
     commands
 }
 
-/// A temporary directory with the binary in `bin`, so that the banner does not depend on the checkout path.
+/// Creates a temporary directory with a `bin/alluvium` symlink, so that the commands in the demo's startup banner do
+/// not depend on the checkout path.
 fn folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a directory");
     let bin = folder.path().join("bin");
@@ -105,7 +106,7 @@ fn assert_http_is_served(urls: &[&str]) {
     }
 }
 
-/// Waits until the worker has finished all existing jobs and at least one new job.
+/// Waits until the demo's queue worker has finished all existing jobs and at least one new job.
 fn queue_advances(bootstrap: &str) {
     let mut end = None;
     eventually("the end of the queue", || {
@@ -184,8 +185,8 @@ fn demo_runs_and_cleans_up() {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// The banner fits 80 columns with five-digit ports, its commands work in a shell, and the queue has a worker and a
-/// dead letter.
+/// The demo's startup banner fits 80 columns with five-digit ports, and its example commands work in a shell. The
+/// demo's job queue has a worker and a dead-lettered record.
 #[test]
 fn demo_banner_and_queue_work() {
     let folder = folder();
@@ -275,7 +276,8 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
 }
 
 /// `demo --chaos` survives a broker kill and restart with no lost or duplicated records. CLI commands wait for the new
-/// leader or group coordinator. The broker keeps its ports, and the queue advances afterwards.
+/// leader or group coordinator. The broker keeps its ports, and the demo's queue worker keeps finishing jobs
+/// afterwards.
 #[test]
 fn demo_survives_its_chaos() {
     let folder = folder();

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Broker, document, records_in, rows, run, run_ok, run_with, shared, topic};
 
-/// Rows without the field that differs between a dry run and the real command.
+/// Removes the `result` field, which differs between a dry run and the real command, from each row.
 fn without_result(mut rows: Vec<Value>) -> Vec<Value> {
     for row in &mut rows {
         row.as_object_mut().expect("a row").remove("result").expect("a result");

@@ -162,7 +162,7 @@ fn topic(name: &str, records: usize) {
     topic_at(shared(), name, records);
 }
 
-/// Like `topic`, but on the given broker.
+/// Creates a two-partition topic on `broker`, with values `value 0`, `value 1`, ... under the keys `k0`, `k1`, ...
 fn topic_at(broker: &str, name: &str, records: usize) {
     let ran = run_with(broker, &format!("topic create {name} --partitions 2"), "");
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -226,7 +226,8 @@ const PRINT_ROWS: [(&str, &str); 36] = [
     ("bench produce --duration 1s --rate 200", "P99-MS"),
 ];
 
-/// Commands whose output is a text or a stream, or that need files, dead letters or a broker with ACLs; each has tests of its own.
+/// Commands that are tested separately from `PRINT_ROWS`, because they print free text or a stream, or need files,
+/// dead-lettered records or a broker with ACLs.
 const PRINT_OTHERWISE: [&str; 34] = [
     "queue redrive",
     "transaction list",
@@ -264,7 +265,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
     "generate man",
 ];
 
-/// Every new command must be in one of the lists above.
+/// Every CLI command must be listed in `PRINT_ROWS` or `PRINT_OTHERWISE`.
 #[test]
 fn no_command_is_left_out() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -508,7 +509,8 @@ fn group_seek_stays_within_the_log() {
     assert_eq!(document(&ran)["data"][0]["then"], 3, "{ran:?}");
 }
 
-/// `ALLUVIUM_CONFIG` names the configuration file of a server; `topic create`, whose --config sets a topic's settings, ignores it.
+/// `ALLUVIUM_CONFIG` names the server's configuration file. `topic create` ignores the variable, although it also has a
+/// `--config` option (for topic settings).
 #[test]
 fn config_variable_applies_only_to_the_server() {
     let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))

@@ -1,8 +1,9 @@
 //! End-to-end tests of offset expressions in `-o` and `--to`. They use these partitions:
 //!
 //! ```text
-//! grammar-0: offsets 5 to 12, record n at minute n              (0 to 4 were deleted)
-//! grammar-1: offsets 0 to  8, record n at minute 2n and a half
+//! partition   log start   log end   timestamp of the record at offset n
+//! grammar-0   5           12        MINUTE_0 + n * 60 s
+//! grammar-1   0           8         MINUTE_0 + n * 120 s + 30 s
 //! ```
 
 use std::{collections::BTreeMap, sync::OnceLock};
@@ -12,10 +13,11 @@ use serde_json::Value;
 use super::{Broker, CliOutput, Running, rows, run_with};
 use crate::support::wait::eventually;
 
-/// The time of minute 0: 2023-11-14T22:13:20Z.
+/// The base timestamp of the test records, in milliseconds: 2023-11-14T22:13:20Z.
 const MINUTE_0: i64 = 1_700_000_000_000;
 
-/// A broker with the topic `grammar`, of which retention has deleted the first segment of partition 0.
+/// The address of a broker with the test topic `grammar`. Retention has deleted the first segment (offsets 0 to 4) of
+/// its partition 0.
 fn broker() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
     &BROKER
@@ -181,8 +183,8 @@ fn a_time_range_filters_by_timestamp() {
     }
 }
 
-/// `end` is the log end offset when the command starts. `-o end` reads later records, but a range ending at `end` does
-/// not.
+/// The offset expression `end` means the log end offset when the command starts. `-o end` reads records produced later,
+/// but a range that stops at `end` does not.
 #[test]
 fn end_is_resolved_at_startup() {
     run_ok("topic create tail --partitions 1");

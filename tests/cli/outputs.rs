@@ -95,7 +95,7 @@ fn api_versions_names_each_api() {
     assert_eq!(printed, apis.iter().map(cells).collect::<Vec<_>>());
 }
 
-/// Scripts depend on CSV headers and values, so these do not follow the wording of tables.
+/// Scripts depend on CSV headers and values, so they stay the same when the table output is reworded.
 #[test]
 fn csv_is_independent_of_table_wording() {
     let broker = Broker::ephemeral();

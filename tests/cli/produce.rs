@@ -131,7 +131,7 @@ fn produce_fails_if_the_broker_stays_down() {
     broker.kill();
     // Queue dozens of batches. If they timed out one after another, the test would time out.
     if let Err(error) = input.write_all("0123456789\n".repeat(200_000).as_bytes()) {
-        // on a busy machine the first timeout ends the command before it has read all lines
+        // On a busy machine, `produce` may hit its first delivery timeout and exit before it has read all the input.
         assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
     }
     drop(input);
@@ -155,8 +155,9 @@ fn topic_deletion_is_reported() {
     assert!(ran.stderr.contains("1 of 2 records were not written"), "{ran:?}");
 }
 
-/// When a batch is rejected, all other records are written exactly once and the reported count matches the log. This
-/// holds with further batches in flight behind the producer's first, and without idempotence.
+/// When the broker rejects a batch, all other records are written exactly once and the reported count matches the log.
+/// This holds even if the producer's first batch is rejected while later ones are in flight, and also without
+/// idempotence.
 #[test]
 fn a_rejected_record_causes_no_duplicates() {
     for acks in ["all", "1"] {

@@ -13,7 +13,8 @@ use crate::support::{toolchain, wait::eventually};
 
 const README: &str = include_str!("../../README.md");
 
-/// The README text that precedes the client examples and the real-data examples.
+/// Text that locates two README code blocks: `CLIENTS` precedes the client examples, and `REAL_DATA` the examples that
+/// use the flights data set.
 const CLIENTS: &str = "Against the demo:\n";
 const REAL_DATA: &str = "in another terminal:\n";
 
@@ -98,7 +99,7 @@ fn the_client_lines_work_against_the_demo() {
     let of_readme = block(CLIENTS);
     let of_readme =
         of_readme.iter().map(|line| (line.replace("127.0.0.1:9092", &bootstrap), Some(bootstrap.as_str())));
-    // The banner's commands already include the broker address.
+    // The commands that the demo prints at startup already include the broker address.
     let of_banner = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&banner, program));
     let of_banner = of_banner.into_iter().flatten().map(|line| (line, None));
     let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_banner).collect();
@@ -185,7 +186,8 @@ fn the_lines_for_real_data_work() {
     assert_eq!((records.len(), records.iter().sum::<i64>()), (12, 300), "{ran:?}");
 }
 
-/// Every README line that invokes one of these programs is in a code block that the tests run.
+/// Every README line that starts with a program in `programs` is in one of the code blocks that the tests above
+/// execute.
 #[test]
 fn no_line_of_readme_is_left_out() {
     let run: Vec<&str> = [block(CLIENTS), block(REAL_DATA)].concat();

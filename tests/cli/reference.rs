@@ -18,7 +18,7 @@ fn every_command_and_flag_is_documented() {
 
     let mut documented = Names::new();
     for row in table_rows(COMMANDS, "Commands") {
-        // Arguments are in upper case or in brackets.
+        // The command name is the leading lowercase words. Its arguments are in upper case or in brackets.
         let is_name = |word: &&str| word.starts_with(char::is_lowercase);
         let command = row[0].trim_matches('`').split(' ').take_while(is_name).collect::<Vec<_>>().join(" ");
         documented.extend(long_flags(row[2]).iter().map(|flag| format!("{command} {flag}")));
@@ -36,8 +36,8 @@ fn every_exit_code_is_documented() {
     assert_same(&first_column(COMMANDS, "Exit codes"), &codes.map(str::to_owned).collect());
 }
 
-/// A scrape lacks the metrics that have no samples yet, and the source lacks those of the `prometheus` crate, so this
-/// test combines both.
+/// Collects metric names from both a `/metrics` scrape and the source code: a scrape omits metrics without samples, and
+/// the source omits metrics that the `prometheus` crate defines.
 #[test]
 fn every_metric_is_documented() {
     let broker = Broker::ephemeral();

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{document, records_in, rows, run, run_ok, run_with, shared, topic};
 use crate::support::broker::program;
 
-/// The names in the first column.
+/// Runs the CLI command `line` with `-O name` and returns the names that it prints.
 fn names(line: &str) -> Vec<String> {
     run_ok(&format!("{line} -O name")).stdout.lines().map(str::to_owned).collect()
 }

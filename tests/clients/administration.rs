@@ -31,7 +31,7 @@ const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 /// kafka-configs sets, shows and deletes topic, per-broker and cluster-wide configs, and can describe every entity
 /// type.
 ///
-/// Proves: A9, A15, A17.
+/// Proves: A9, A15, A17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_configs() {
@@ -77,7 +77,7 @@ fn kafka_configs() {
 
 /// kafka-topics adds partitions, which are usable immediately, but cannot remove any.
 ///
-/// Proves: A6, A16, M17.
+/// Proves: A6, A16, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_topics_adds_partitions() {
@@ -99,7 +99,7 @@ fn kafka_topics_adds_partitions() {
 
 /// kafka-delete-records advances the log start offset, and kafka-log-dirs shows the partition size.
 ///
-/// Proves: A10, D16, L10.
+/// Proves: A10, D16, L10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_delete_records_and_log_dirs() {
@@ -129,7 +129,7 @@ fn kafka_delete_records_and_log_dirs() {
 
 /// confluent-kafka: adding partitions, topic and broker configs (incremental and legacy), and deleting records.
 ///
-/// Proves: A6, A9, A15, D16.
+/// Proves: A6, A9, A15, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn confluent_kafka() {
@@ -141,7 +141,7 @@ fn confluent_kafka() {
 /// kafka-python: adding partitions, configs, deleting records, disk usage, paginated partition listings, producers and
 /// reassignments.
 ///
-/// Proves: A6, A9, A10, A12 (the list), A16, A17, D16.
+/// Proves: A6, A9, A10, A12 (the list), A16, A17, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_python() {
@@ -153,7 +153,7 @@ fn kafka_python() {
 
 /// KafkaJS: adding partitions, legacy AlterConfigs, and deleting records.
 ///
-/// Proves: A6, A9, D16.
+/// Proves: A6, A9, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkajs() {
@@ -171,7 +171,7 @@ fn kafkajs() {
 
 /// franz-go: adding partitions, topic and cluster-wide configs, deleting records, disk usage, producers and quotas.
 ///
-/// Proves: A6, A9, A10, A12 (the list), A15, D16.
+/// Proves: A6, A9, A10, A12 (the list), A15, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn franz_go() {
@@ -185,7 +185,7 @@ fn franz_go() {
 
 /// Kafka's tools move replicas, elect preferred leaders and show the quorum of three brokers.
 ///
-/// Proves: A12, A13.
+/// Proves: A12, A13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkas_tools_move_replicas() {

@@ -17,7 +17,7 @@ pub(crate) struct BackgroundProgram {
 }
 
 impl BackgroundProgram {
-    /// Spawns the program and waits until it prints the line `works`.
+    /// Spawns the program and waits until it signals readiness by printing the line `works`.
     pub(crate) fn start(name: &'static str, command: Command) -> Self {
         let mut program = Self::spawn(name, command);
         let mut line = String::new();

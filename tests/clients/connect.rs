@@ -39,10 +39,10 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
     worker
 }
 
-/// A worker, with its three compacted internal topics, copies a file to a topic exactly once, and the topic to another
-/// file. After kill -9, a new worker resumes where it stopped.
+/// A Kafka Connect worker, which keeps its state in three compacted topics, copies a file to a topic exactly once and
+/// copies that topic to another file. After kill -9, a new worker resumes where the old one stopped.
 ///
-/// Proves: T15, fault T06, fault T07.
+/// Proves: T15, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn file_connectors_survive_a_worker_kill() {
@@ -98,7 +98,8 @@ fn file_connectors_survive_a_worker_kill() {
     more.write_all(lines(50_000..51_000).as_bytes()).expect("writing more lines");
     let _worker = start(&address, &settings);
     eventually("the last line arrives", || written().ends_with("line 50999\n"));
-    // The sink's offsets are committed after its lines are written, so lines may be there twice.
+    // The sink connector commits offsets after writing the lines, so the kill may have left duplicates in the output
+    // file.
     let (written, mut seen) = (written(), HashSet::new());
     let once: Vec<&str> = written.lines().filter(|line| seen.insert(*line)).collect();
     let wanted = lines(0..51_000);

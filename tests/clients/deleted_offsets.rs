@@ -24,7 +24,7 @@ impl Drop for Consumer {
 /// An active group's offsets can be deleted only for topics that no member subscribes to. The tool does not retry, so
 /// its first request must succeed even though this is the broker's first group.
 ///
-/// Proves: O10, G15.
+/// Proves: O10, G15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_consumer_groups_deletes_offsets() {

@@ -1,4 +1,4 @@
-//! KafkaJS: no longer maintained, still common, and strict about old versions.
+//! Tests with the KafkaJS client, which is unmaintained but still common, and strict about old API versions.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use crate::support::toolchain::{self, run_checked};
 
 /// Produce with gzip and headers, read in a group, seek, admin offsets and group deletion.
 ///
-/// Proves: G1, O6, L2.
+/// Proves: G1, O6, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn round_trip() {

@@ -18,9 +18,9 @@ fn lines(count: usize) -> String {
         .collect()
 }
 
-/// `-P -z` with each codec, read back by `-C`: keys, values and order are what was sent.
+/// For each compression codec, kcat consumes the same keys and values that it produced, in the same order.
 ///
-/// Proves: P11, P19.
+/// Proves: P11, P19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn produces_and_consumes_with_every_codec() {
@@ -37,7 +37,7 @@ fn produces_and_consumes_with_every_codec() {
 
 /// Headers with null values, empty values and duplicate keys are returned in order.
 ///
-/// Proves: P19.
+/// Proves: P19. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn headers_survive() {
@@ -52,7 +52,7 @@ fn headers_survive() {
 
 /// `kcat -L` lists the broker and the topic's partition.
 ///
-/// Proves: M1.
+/// Proves: M1. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn lists_metadata() {
@@ -70,7 +70,7 @@ fn lists_metadata() {
 
 /// `kcat -Q` returns the start offset, the end offset and the offset for a timestamp.
 ///
-/// Proves: L1, L2.
+/// Proves: L1, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn queries_offsets() {
@@ -88,7 +88,7 @@ fn queries_offsets() {
 /// `kcat -G` joins a group, consumes and commits. A second run resumes there and reads to the end; a third reads
 /// nothing.
 ///
-/// Proves: G1, O6.
+/// Proves: G1, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn consumes_in_a_group() {

@@ -1,6 +1,7 @@
 //! Tests each client's transactions on three nodes, with five concurrent producers, one per codec.
 //!
-//! The topic `all` keeps every record and the topic `last` is compacted. A client does two steps, and [`case`] checks them:
+//! The topic named `all` keeps every record, and the topic named `last` is compacted. Each client program implements
+//! two subcommands, which `case` runs and verifies:
 //!
 //! - `write TRANSACTIONS`: each producer runs that many transactions back to back, and aborts the third of every four.
 //!   In each it sends `CODEC ROUND NUMBER` for every partition number to both topics, always with the key `key`. A
@@ -38,7 +39,7 @@ fn commits(round: u32) -> bool {
     round % 4 != 2
 }
 
-/// A record with the producers' key and 3,000 bytes of padding.
+/// Builds a record with 3,000 bytes of padding and the same key that the clients under test use.
 fn record(value: &str) -> Record {
     let now = UNIX_EPOCH.elapsed().expect("a time").as_millis().try_into().expect("a timestamp");
     let mut record = RecordBatchDecoder::decode(&mut peer::batch_at(&[value.to_owned()], now))
@@ -77,12 +78,13 @@ impl Topic {
         Self { name, leaders: (0..PARTITIONS).map(leader).collect() }
     }
 
-    /// Appends a record to every partition. Two such records do not fit into a segment of `last`.
+    /// Appends a padded record to every partition. A segment of the compacted topic holds only one such record, so
+    /// repeated calls roll its segments.
     fn append(&mut self, value: &str) {
         self.produce(record(value), Compression::None);
     }
 
-    /// Appends the only batch of a new idempotent producer to every partition.
+    /// Registers a new idempotent producer and appends one batch from it to every partition.
     fn append_idempotently(&mut self, value: &str, compression: Compression) {
         let request = InitProducerIdRequest::default().with_transactional_id(None);
         let producer = wait_for(|| {
@@ -138,10 +140,10 @@ impl Topic {
     }
 }
 
-/// Runs and verifies a client's steps. `write` takes the bootstrap address. `read` takes the address, a topic and the
-/// last value, and returns the client's output.
+/// Runs a client's transactional producers (`write`) and its consumer (`read`), and verifies the results. `write` takes
+/// the bootstrap address. `read` takes the address, a topic and the value to stop at, and returns the client's output.
 fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str) -> String) {
-    // KafkaJS can read only in a group.
+    // Disable the initial rebalance delay, because KafkaJS can consume only as a member of a consumer group.
     let cluster =
         Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
     cluster.set_for_all("log.cleaner.backoff.ms", "100");
@@ -191,7 +193,8 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     }
     assert_eq!(values(&mut all, "end of all"), committed);
 
-    // Wait for the last markers, because kcat stops at the last stable offset.
+    // `batches` waits until all transaction markers are written. This is needed because kcat stops reading at the last
+    // stable offset.
     last.batches();
     let left = values(&mut last, "end during compaction");
     assert!(
@@ -199,14 +202,15 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         "{left:?}"
     );
 
-    // Compaction retains a producer's last batch as an empty batch, unless a marker has since bumped the epoch, which
-    // always happens with franz-go and the Java client. These extra batches ensure that those clients also consume
-    // empty batches.
+    // Make sure that every client has to consume empty batches. Compaction keeps a producer's last batch as an empty
+    // batch, but not if a transaction marker has since bumped the producer epoch, as it always does for franz-go and
+    // the Java client. So add batches from non-transactional producers.
     let compressing = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     for compression in compressing {
         last.append_idempotently("end of a producer", compression);
     }
-    // The cleaner picks the dirtiest log first, so appending while it runs could starve a mostly clean log.
+    // Roll the segments now and append nothing while waiting. The cleaner picks the dirtiest log first, so continued
+    // appends could starve a mostly clean log.
     (0..2).for_each(|_| last.append("end of a segment"));
     eventually("compaction removes the producers' records", || {
         last.batches().iter().all(|batch| batch.records == 0)
@@ -215,7 +219,7 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     assert_eq!(values(&mut last, "end after compaction"), [""; 0]);
 }
 
-/// Runs `case` with an external program whose arguments are the bootstrap address and the step.
+/// Runs `case` with an external client program, passing it the bootstrap address and the `write` or `read` subcommand.
 fn case_of_program(transactions: u32, program: impl Fn() -> Command) {
     case(
         transactions,
@@ -307,14 +311,16 @@ fn kcat() {
     });
 }
 
-/// kcat commits at the end of its input, and aborts if it was told to terminate before that.
+/// Runs one transaction in a kcat process. kcat commits at the end of its input, or aborts if it received SIGTERM
+/// before then.
 fn kcat_transaction(bootstrap: &str, topic: &str, codec: &str, round: u32) {
     let mut command = Command::new(toolchain::kcat());
     command.args(["-b", bootstrap, "-P", "-t", topic, "-k", "key", "-z", codec, "-m", "60", "-d", "msg"]);
     command.args(["-H", &format!("padding={}", "0".repeat(300)), "-X", &format!("transactional.id={codec}")]);
-    // kcat cannot choose a partition for each record.
+    // kcat cannot set the partition of each record, so spread the records with the random partitioner.
     command.args(["-X", "partitioner=random", "-X", "sticky.partitioning.linger.ms=0"]);
-    // kcat reads its input in blocks of 1 KiB, and skips empty lines.
+    // kcat reads its input in 1 KiB blocks. Pad the input with empty lines, which kcat skips, so that it sends every
+    // record while stdin is still open.
     let lines: Vec<_> = (0..PARTITIONS).map(|number| format!("{codec} {round} {number}")).collect();
     let input = lines.join("\n") + &"\n".repeat(2048);
     if commits(round) {
@@ -341,7 +347,7 @@ fn kcat_transaction(bootstrap: &str, topic: &str, codec: &str, round: u32) {
         poll(|| (log().lines().filter_map(count).sum::<i32>() == PARTITIONS).then_some(())).is_some();
     kill_process(Pid::from_child(&child), if delivered { Signal::TERM } else { Signal::KILL })
         .expect("signalling kcat");
-    // `wait` closes the input.
+    // `Child::wait` first closes kcat's stdin, which lets kcat exit.
     let status = child.wait().expect("waiting for kcat");
     assert!(status.success() && log().contains("Aborting transaction"), "{status}\n{}", log());
 }

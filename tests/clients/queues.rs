@@ -16,7 +16,7 @@ fn java(mode: &str) -> String {
 /// A group migrates to the KIP-848 protocol and back, one member at a time. Each record is read once, and no partition
 /// has two owners.
 ///
-/// Proves: N7.
+/// Proves: N7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java_migrates_the_group_protocol_online() {
@@ -24,10 +24,10 @@ fn java_migrates_the_group_protocol_online() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// Two `KafkaShareConsumer`s accept, release, reject and renew; `kafka-share-groups` describes, resets and deletes
-/// their group.
+/// Two `KafkaShareConsumer`s use every acknowledgement type (accept, release, reject and renew). The
+/// `kafka-share-groups` tool then describes, resets and deletes their group.
 ///
-/// Proves: S9, S15, S29.
+/// Proves: S9, S15, S29. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java_shares_a_partition() {

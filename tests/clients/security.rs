@@ -13,8 +13,8 @@ use crate::support::{
     toolchain::{self, run, run_checked},
 };
 
-/// A broker with an open super-user listener and a SASL_SSL listener. The user ann has the password `secret`, a token,
-/// and full access to topics and groups with the prefix `ann`.
+/// A broker with a SASL_SSL listener, and an unauthenticated listener whose clients are super users. The user `ann` has
+/// the password `secret`, a token, and full access to topics and groups with the prefix `ann`.
 struct Secured {
     broker: Broker,
     address: String,
@@ -63,7 +63,7 @@ impl Secured {
 /// Kafka's tools create a user, an ACL and a quota. The Java producer authenticates as that user and re-authenticates
 /// repeatedly while producing.
 ///
-/// Proves: Q5, Q6.
+/// Proves: Q5, Q6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java() {
@@ -154,7 +154,8 @@ fn kcat() {
     );
 }
 
-/// Runs both clients' round-trip programs, which authenticate when `CERTIFICATES` is set to a directory.
+/// Runs the franz-go and KafkaJS round-trip programs, which authenticate when the environment variable `CERTIFICATES`
+/// names a directory.
 #[test]
 #[ignore = ".ci/run interop"]
 fn franz_go_and_kafkajs() {

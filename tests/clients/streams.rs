@@ -9,8 +9,8 @@ use super::{
 };
 use crate::support::toolchain::run_checked;
 
-/// A word count uses a plain and a windowed store. After losing its state directory, it restores both from their
-/// changelogs and continues.
+/// A Kafka Streams word count uses a plain and a windowed state store. After losing its state directory, it restores
+/// both stores from their changelog topics and continues.
 #[test]
 #[ignore = ".ci/run interop"]
 fn word_count_restores_its_state_from_changelogs() {
@@ -24,7 +24,7 @@ fn word_count_restores_its_state_from_changelogs() {
 /// A program that adds up numbers with `exactly_once_v2` is killed with -9 and started again: each number is counted once, and each sum is
 /// written once.
 ///
-/// Proves: T15, fault T06, fault T07.
+/// Proves: T15, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_number_is_counted_once_across_a_kill() {

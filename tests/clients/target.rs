@@ -25,8 +25,9 @@ impl Target {
 }
 
 impl Target {
-    /// The expected tool output for a partition's replica placement: `alone` for the test's single broker, or just the
-    /// prefix `beginning` for an external cluster.
+    /// Chooses the text to expect where a tool prints a partition's leader and replicas. Returns the full text
+    /// (`alone`) if the test started its own single broker, or only a prefix (`beginning`) for an external cluster,
+    /// whose assignment is unknown.
     pub(crate) fn placed<'a>(&self, alone: &'a str, beginning: &'a str) -> &'a str {
         if self.ours { alone } else { beginning }
     }

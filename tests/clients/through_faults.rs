@@ -10,7 +10,8 @@ use crate::support::{
     peer, toolchain,
 };
 
-/// Injects each kind of fault in turn into the leader of partition 0 of one of `topics`.
+/// Injects six faults in sequence (kills, a shutdown, a pause and network partitions). Each targets the current leader
+/// of partition 0 of the next topic in `topics`.
 fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
     let brokers = cluster.brokers();
     for fault in 0..6 {
@@ -41,7 +42,7 @@ fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
 /// Workers copy records transactionally during broker faults, and one worker is killed with -9 and restarted. Each
 /// record is copied exactly once.
 ///
-/// Proves: T15, fault T04, fault T06, fault T07.
+/// Proves: T15, fault T04, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_record_is_copied_once_through_faults() {
@@ -68,7 +69,7 @@ fn each_record_is_copied_once_through_faults() {
 /// The current leader is in turn killed, powered off, shut down gracefully, paused and isolated. The clients see no
 /// errors, every record is stored once and in order, and committed offsets never decrease.
 ///
-/// Proves: fault T01, fault T11.
+/// Proves: fault T01, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn clients_survive_broker_faults() {

@@ -9,9 +9,9 @@ use super::{
 use crate::support::{broker::Broker, toolchain::run_checked};
 
 /// kafka-transactions lists and describes an open transaction. After `__transaction_state` is deleted, the tool detects
-/// it as hanging and aborts it.
+/// the transaction as hanging and aborts it.
 ///
-/// Proves: T14, U16.
+/// Proves: T14, U16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_transactions() {
@@ -51,7 +51,7 @@ fn kafka_transactions() {
 
 /// Kafka's formatter reads the states of a transaction in `__transaction_state`, up to its commit.
 ///
-/// Proves: U6, U16.
+/// Proves: U6, U16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkas_formatter_reads_the_states_of_transactions() {
@@ -72,7 +72,7 @@ fn kafkas_formatter_reads_the_states_of_transactions() {
     let of_ours = records.filter(|record: &Value| record["key"]["data"]["transactionalId"] == name);
     let states: Vec<Value> = of_ours.map(|record| record["value"]["data"].clone()).collect();
     let all = |field: &str| states.iter().map(|state| &state[field]).collect::<Vec<_>>();
-    // Empty, Ongoing, PrepareCommit, CompleteCommit
+    // The status codes stand for Empty, Ongoing, PrepareCommit and CompleteCommit.
     assert_eq!(all("transactionStatus"), [0, 1, 2, 4]);
     assert_eq!(all("producerEpoch"), [0, 0, 1, 1]);
     assert_eq!(states[1]["transactionPartitions"], json!([{ "topic": name, "partitionIds": [0] }]));

@@ -1,4 +1,5 @@
-//! Python's requests and a real Chromium against the demo: the examples of `broker/HTTP.md`, and the console.
+//! Tests the examples in `broker/HTTP.md` and the web console against `alluvium demo`, using the Python `requests`
+//! library and a real Chromium.
 
 use std::{
     io::{BufRead, BufReader},

@@ -34,9 +34,9 @@ fn create_one(wire: &mut Wire, topic: CreatableTopic) -> CreatableTopicResult {
     wire.call(&creating(vec![topic], false), 7).topics.remove(0)
 }
 
-/// Invalid counts and names are rejected with Kafka's error codes and a message.
+/// CreateTopics rejects invalid partition counts, replication factors and names with Kafka's error codes and a message.
 ///
-/// Proves: A1, A3.
+/// Proves: A1, A3. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn create_topics_validates_its_input() {
     let mut wire = Wire::open(shared());
@@ -69,10 +69,10 @@ fn create_topics_validates_its_input() {
     assert!(ours.error_message.is_some_and(|message| message.contains("retention.ms")), "did you mean");
 }
 
-/// -1 selects the broker default. The response includes the partition count, replication factor and configs from v5,
-/// and the topic ID from v7.
+/// In CreateTopics, a partition count or replication factor of -1 selects the broker default. The response includes
+/// both values and the configs from v5, and the topic ID from v7.
 ///
-/// Proves: A1.
+/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn create_topics_describes_the_new_topic() {
     let mut wire = Wire::open(shared());
@@ -92,7 +92,7 @@ fn create_topics_describes_the_new_topic() {
 
 /// If the topic is not ready in time, the request fails with REQUEST_TIMED_OUT, but creation still completes.
 ///
-/// Proves: A2.
+/// Proves: A2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_creation_that_takes_too_long_is_a_timeout() {
     let mut wire = Wire::open(shared());
@@ -125,7 +125,7 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
 
 /// `validate_only` returns what would be created, and changes nothing.
 ///
-/// Proves: A1.
+/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn validate_only_changes_nothing() {
     let mut wire = Wire::open(shared());
@@ -135,10 +135,10 @@ fn validate_only_changes_nothing() {
     assert_eq!(describe(&mut wire, &name).error_code, 3);
 }
 
-/// Explicit assignments cannot be combined with counts, must number partitions consecutively, and must use existing
-/// brokers.
+/// In CreateTopics, explicit replica assignments cannot be combined with a partition count or replication factor, must
+/// number partitions consecutively, and must use existing brokers.
 ///
-/// Proves: A1.
+/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn assignments_are_checked() {
     let mut wire = Wire::open(shared());
@@ -170,7 +170,7 @@ fn assignments_are_checked() {
 
 /// An invalid or duplicate topic fails without affecting the others. Too many partitions fail the whole request.
 ///
-/// Proves: A1, A14.
+/// Proves: A1, A14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topics_in_a_request_fail_independently() {
     let mut wire = Wire::open(shared());
@@ -203,7 +203,7 @@ fn topics_in_a_request_fail_independently() {
 /// Topics are deleted by name or by ID (the zero UUID means unset). Giving both, neither or a duplicate is rejected.
 /// Fetches fail immediately after deletion, including pending ones.
 ///
-/// Proves: A5, D22, W18.
+/// Proves: A5, D22, W18. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn delete_topics_by_name_and_id() {
     let mut wire = Wire::open(shared());
@@ -257,7 +257,7 @@ fn delete_topics_by_name_and_id() {
 
 /// A deletion that exceeds the request timeout returns REQUEST_TIMED_OUT but continues in the background.
 ///
-/// Proves: A5.
+/// Proves: A5. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_deletion_outlives_its_request() {
@@ -287,8 +287,8 @@ fn a_deletion_outlives_its_request() {
     panic!("no sync was slow");
 }
 
-/// As in Kafka, names that differ in case are different topics. Where their directories could be the same, the second is rejected with
-/// INVALID_TOPIC_EXCEPTION until the first is deleted.
+/// As in Kafka, names that differ only in case are different topics. If the file system may be case-insensitive,
+/// creating the second topic fails with INVALID_TOPIC_EXCEPTION until the first is deleted.
 #[test]
 fn names_that_differ_in_case_share_no_records() {
     let mut wire = Wire::open(shared());
@@ -311,7 +311,7 @@ fn names_that_differ_in_case_share_no_records() {
 /// At the partition limit, creating an existing topic still returns TOPIC_ALREADY_EXISTS, so that clients that create
 /// topics on demand can continue.
 ///
-/// Proves: A3.
+/// Proves: A3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn existence_is_checked_before_the_partition_limit() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &[]);
@@ -335,7 +335,7 @@ fn existence_is_checked_before_the_partition_limit() {
     assert_eq!(codes, [("a/b".to_owned(), 17), ("large".to_owned(), 44), ("there".to_owned(), 36)]);
 }
 
-/// Proves: A5.
+/// Proves: A5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn deletion_can_be_disabled() {
     let broker = Broker::ephemeral_with(&["--set", "delete.topic.enable=false"]);
@@ -370,7 +370,7 @@ pub(crate) fn configs_of(
 /// DescribeConfigs returns the value, source and synonyms of all topic configs, or only of the requested keys that
 /// exist. Unknown topics get an error.
 ///
-/// Proves: A7, A8.
+/// Proves: A7, A8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn describe_configs_of_topics() {
     let broker = Broker::ephemeral_with(&["--set", "log.retention.hours=2", "--set", "log.roll.hours=3"]);
@@ -431,7 +431,7 @@ fn describe_configs_of_topics() {
 /// A broker describes its own configs and rejects requests for another broker's. The cluster-wide default resource is
 /// empty.
 ///
-/// Proves: A7, A15.
+/// Proves: A7, A15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn describe_configs_of_brokers() {
     let mut wire = Wire::open(shared());
@@ -448,9 +448,9 @@ fn describe_configs_of_brokers() {
 
 /// Every DescribeCluster version agrees with Metadata, and any broker accepts admin requests. As in Kafka, the
 /// controller endpoint type gets MISMATCHED_ENDPOINT_TYPE and an unknown one UNSUPPORTED_ENDPOINT_TYPE. (The
-/// conformance checklist swaps the two.)
+/// conformance checklist swaps these two error codes.)
 ///
-/// Proves: A4, A11.
+/// Proves: A4, A11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn describe_cluster_agrees_with_metadata() {
     let mut wire = Wire::open(shared());

@@ -49,7 +49,7 @@ pub(crate) fn alter(wire: &mut Wire, kind: i8, name: &str, changes: &[Change<'_>
     response.error_code
 }
 
-/// Value and source of a setting.
+/// The value and `config_source` that DescribeConfigs reports for `key`.
 fn setting(wire: &mut Wire, kind: i8, name: &str, key: &str) -> Option<(String, i8)> {
     let entry = configs_of(wire, kind, name, Some(&[key]), 4).configs.pop()?;
     Some((entry.value.as_deref().unwrap_or("null").to_owned(), entry.config_source))
@@ -61,7 +61,7 @@ fn is(value: &str, source: i8) -> Option<(String, i8)> {
 
 /// IncrementalAlterConfigs supports SET, DELETE, APPEND and SUBTRACT. If one change is invalid, none is applied.
 ///
-/// Proves: A9, A14.
+/// Proves: A9, A14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topic_configs_change_incrementally() {
     let mut wire = Wire::open(shared());
@@ -118,7 +118,7 @@ fn topic_configs_change_incrementally() {
 
 /// Legacy AlterConfigs replaces all existing overrides.
 ///
-/// Proves: A9.
+/// Proves: A9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn all_settings_of_a_topic_are_replaced() {
     let mut wire = Wire::open(shared());
@@ -145,7 +145,7 @@ fn all_settings_of_a_topic_are_replaced() {
 /// A change to the batch size limit applies immediately and survives a kill. Topic, per-broker and cluster-wide values
 /// have Kafka's precedence.
 ///
-/// Proves: A7, A9, A15, P5.
+/// Proves: A7, A9, A15, P5. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn settings_work_at_once_and_survive_a_kill() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -188,7 +188,7 @@ fn settings_work_at_once_and_survive_a_kill() {
 /// Shortening retention deletes old segments at the next check, but a fetch response that is already being sent from
 /// them still completes.
 ///
-/// Proves: D11, D14.
+/// Proves: D11, D14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_running_read_outlives_its_segments() {
     const BATCHES: i64 = 24;
@@ -222,9 +222,9 @@ fn a_running_read_outlives_its_segments() {
     assert_eq!(late.error_code, 1);
 }
 
-/// Each batch keeps the type of timestamp that it was written with.
+/// Each batch keeps its timestamp type (CreateTime or LogAppendTime) when the topic's config changes later.
 ///
-/// Proves: D20.
+/// Proves: D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn timestamp_type_is_stored_per_batch() {
     let mut wire = Wire::open(shared());
@@ -244,7 +244,7 @@ fn timestamp_type_is_stored_per_batch() {
 /// New partitions are usable as soon as CreatePartitions returns. Existing ones keep their records, and the count
 /// cannot decrease.
 ///
-/// Proves: A6, M17.
+/// Proves: A6, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topics_get_more_partitions() {
     let data = tempfile::tempdir().expect("a data directory");

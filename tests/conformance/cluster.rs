@@ -55,7 +55,7 @@ fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> 
 
 /// Any broker accepts metadata changes, and all brokers return the same metadata afterwards.
 ///
-/// Proves: M8, M11, I2, A4.
+/// Proves: M8, M11, I2, A4. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn any_broker_accepts_metadata_changes() {
@@ -116,7 +116,7 @@ fn any_broker_accepts_metadata_changes() {
 /// A write needs both `min.insync.replicas` and a majority. A consumer that gives its rack is redirected to the replica
 /// in that rack, which serves committed records.
 ///
-/// Proves: M14, F19, R5, R6.
+/// Proves: M14, F19, R5, R6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn min_isr_and_follower_fetching() {
@@ -164,7 +164,7 @@ fn min_isr_and_follower_fetching() {
 /// All brokers agree on a group's coordinator, other brokers reject the group's requests, and committed offsets survive
 /// a coordinator crash.
 ///
-/// Proves: G15, O6, fault T11.
+/// Proves: G15, O6, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn commits_outlive_their_coordinator() {
@@ -186,7 +186,8 @@ fn commits_outlive_their_coordinator() {
     };
     eventually("a commit succeeds", || commit(first, 7) == 0);
     assert_eq!(commit(first % 3 + 1, 8), ErrorCode::NotCoordinator.number());
-    // The coordinator leads one of these topics and hosts no replica of the others.
+    // Create one single-replica topic per broker, so that the group coordinator leads one topic and has no replica of
+    // the other two.
     for at in 0..3 {
         let name = format!("on-{at}");
         create_on(&cluster, &name, &[at]);
@@ -208,10 +209,10 @@ fn commits_outlive_their_coordinator() {
     assert_eq!(commit(next, 9), 0);
 }
 
-/// A fourth broker joins. The first enters maintenance mode, where it leads nothing, and is then decommissioned with
-/// one command: its replicas move to the new broker under load, and its process exits.
+/// A fourth broker joins. Broker 1 enters maintenance mode, where it leads no partitions, and is then decommissioned
+/// with one command: its replicas move to the new broker under load, and its process exits.
 ///
-/// Proves: A12.
+/// Proves: A12. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_broker_is_replaced() {
@@ -255,7 +256,8 @@ fn a_broker_is_replaced() {
     create_on(&cluster, "single", &[0]);
     assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
-    // The moves are blocked, so the broker keeps its replicas and the decommission can still be cancelled.
+    // The 0% disk limit blocks replica moves, so broker 1 keeps its replicas and its decommission can still be
+    // cancelled.
     run("cluster decommission 1");
     eventually("the reason is reported", || {
         let mut nodes = cluster.nodes.iter().flatten();

@@ -90,7 +90,7 @@ fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Reta
     }
 }
 
-/// Proves: D1, D2, D4, D10, D11.
+/// Proves: D1, D2, D4, D10, D11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_newest_record_of_each_key_stays() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -131,7 +131,7 @@ fn the_newest_record_of_each_key_stays() {
         (response.offset, response.timestamp)
     };
     assert_eq!(offset_at(&mut wire, -2).0, 0, "the log start offset is unchanged");
-    // A compaction may still be running, and it is counted only when it finishes.
+    // Poll, because a compaction may still be running and the metrics are updated only when it finishes.
     eventually("a search by time finds the first record that is left", || {
         let oldest = records(&mut wire, id).0.into_values().flatten().min().expect("records");
         offset_at(&mut wire, 0) == (oldest.0, oldest.1)
@@ -159,7 +159,7 @@ fn the_newest_record_of_each_key_stays() {
 /// A log is compacted once its dirty ratio is high enough or its dirty part is old enough. Only an append rolls the
 /// active segment.
 ///
-/// Proves: D3.
+/// Proves: D3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_log_is_compacted_when_it_is_due() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -181,7 +181,8 @@ fn a_log_is_compacted_when_it_is_due() {
     eventually("ten segments are compacted to half their size", || is_compacted(wire, by_ratio, 9));
     assert_eq!(alter(wire, TOPIC, "by-ratio", &[(ratio, SET, Some("0.5"))]), 0);
     (11..=14).for_each(|key| write(wire, by_ratio, key));
-    // Compactions of a third topic prove that the cleaner has checked the other two.
+    // Wait until the topic `eager` has been compacted twice. By then the cleaner must also have considered `by_ratio`
+    // and `by_age`.
     write(wire, eager, 0);
     for key in 0..2 {
         write(wire, eager, key + 1);
@@ -237,7 +238,7 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
     (records, count)
 }
 
-/// Proves: D18, T13.
+/// Proves: D18, T13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn aborted_records_are_never_seen() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -287,7 +288,7 @@ fn aborted_records_are_never_seen() {
 /// Every replica removes tombstones, but only after all replicas have compacted their logs. No replica ever exposes an
 /// aborted record.
 ///
-/// Proves: D26, fault T07.
+/// Proves: D26, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn followers_compact_as_their_leader_does() {

@@ -138,7 +138,8 @@ const CALLS: &[Calls] = &[
     }),
 ];
 
-/// Some responses describe the whole broker, so no other test may use it.
+/// The address of a broker dedicated to this module. Some responses describe the whole broker, so other tests would
+/// interfere with them.
 fn own_broker() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
     &BROKER.get_or_init(start_for_groups).bootstrap
@@ -146,7 +147,7 @@ fn own_broker() -> &'static str {
 
 /// Fails if an API or version is added to the dispatch table without an entry in `CALLS`.
 ///
-/// Proves: V7.
+/// Proves: V7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn every_advertised_version_is_served() {
     let mut wire = Wire::open(own_broker());
@@ -250,8 +251,8 @@ impl Live {
     }
 }
 
-/// The expected error when another member ID uses the static instance ID. Versions without static membership return
-/// UNKNOWN_MEMBER_ID.
+/// The expected error when a different member ID uses the static member's `group.instance.id`. `static_from` is the
+/// API's first version with static membership; earlier versions return UNKNOWN_MEMBER_ID.
 fn impostor(version: i16, static_from: i16) -> i16 {
     if version < static_from { UNKNOWN_MEMBER } else { FENCED_INSTANCE }
 }
@@ -441,7 +442,7 @@ fn finds_coordinators(wire: &mut Wire, version: i16) {
             .map(|one| (&*one.key, one.error_code, one.node_id, (&*one.host, one.port)));
         assert_eq!(reported.collect::<Vec<_>>(), [("one", 0, 1, here), ("two", 0, 1, here)]);
     }
-    // `key_type` was added in v1.
+    // `key_type` was added in FindCoordinator v1.
     for (key_type, code) in [(1, 0), (9, 42)] {
         let found = wire.call(&FindCoordinatorRequest { key_type, ..request.clone() }, version);
         let found = if version < 4 { found.error_code } else { found.coordinators[1].error_code };
@@ -699,7 +700,7 @@ fn allocates_producer_ids(wire: &mut Wire, version: i16) {
     let (first, second) = (query(-1, -1), query(-1, -1));
     assert_eq!([(first.0, first.2), (second.0, second.2)], [(0, 0); 2]);
     assert!(first.1 >= 0 && second.1 > first.1, "{first:?} {second:?}");
-    // An epoch without a producer ID is invalid. Both fields were added in v3.
+    // An epoch without a producer ID is invalid. Both fields were added in InitProducerId v3.
     assert_eq!(query(-1, 0).0, if version < 3 { 0 } else { 42 });
 }
 
@@ -769,7 +770,7 @@ fn describes_the_cluster(wire: &mut Wire, version: i16) {
         assert_eq!((broker.broker_id, (&*broker.host, broker.port)), (1, endpoint()));
         assert!(!broker.is_fenced);
     }
-    // `endpoint_type` was added in v1. Type 2 is the controller endpoint.
+    // `endpoint_type` was added in DescribeCluster v1. Type 2 is the controller endpoint.
     let request = DescribeClusterRequest { endpoint_type: 2, ..DescribeClusterRequest::default() };
     assert_eq!(wire.call(&request, version).error_code, if version < 1 { 0 } else { 114 });
 }
@@ -909,7 +910,7 @@ fn describes_producers(wire: &mut Wire, version: i16) {
 }
 
 fn lists_resources(wire: &mut Wire, version: i16) {
-    // v1 added `resource_types`. v0 lists only client metrics resources, of which there are none.
+    // ListConfigResources v1 added `resource_types`. v0 lists only client metrics resources, of which there are none.
     let request = ListConfigResourcesRequest { resource_types: vec![4] };
     let response = wire.call(&request, version);
     let found: Vec<_> =
@@ -942,7 +943,7 @@ fn lists_api_versions(wire: &mut Wire, version: i16) {
     reported.sort();
     expected.sort();
     assert_eq!(reported, expected);
-    // The client software name was added in v3 and is validated from then on.
+    // The client software name was added in ApiVersions v3 and is validated from then on.
     let nameless = ApiVersionsRequest { client_software_name: Str::default(), ..request };
     assert_eq!(wire.call(&nameless, version).error_code, if version < 3 { 0 } else { 42 });
 }

@@ -65,10 +65,10 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
     created.topic_id
 }
 
-/// The leader is paused and a new one is elected, whose end offset always covers all acknowledged records. When the old
-/// leader resumes, it fails its pending fetch and rejects the produce request queued in its socket.
+/// The leader is paused and a new one is elected, whose end offset is always past all acknowledged records. When the
+/// old leader resumes, it fails its pending fetch and rejects the produce request queued in its socket.
 ///
-/// Proves: R3, L3.
+/// Proves: R3, L3. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_deposed_leader_rejects_pending_requests() {
@@ -99,7 +99,7 @@ fn a_deposed_leader_rejects_pending_requests() {
 /// On graceful shutdown, a leader fails pending fetches with NOT_LEADER_OR_FOLLOWER and reports the new leader before
 /// closing connections.
 ///
-/// Proves: R7.
+/// Proves: R7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_stopping_leader_reports_its_successor() {
@@ -128,7 +128,7 @@ fn a_stopping_leader_reports_its_successor() {
 /// On graceful shutdown, the controller reports its successor before closing connections, so clients do not wait for an
 /// election.
 ///
-/// Proves: R7.
+/// Proves: R7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_stopping_controller_reports_its_successor() {
@@ -153,7 +153,7 @@ fn a_stopping_controller_reports_its_successor() {
 /// Clients can reach the followers but not the leader. Followers report the leader, reject writes, and serve consumers
 /// that give a rack. A write to the leader is stored exactly once when it becomes reachable again.
 ///
-/// Proves: fault N07.
+/// Proves: fault N07. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn followers_redirect_clients_to_an_unreachable_leader() {
@@ -194,7 +194,8 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let mut named = [-1; 3];
     eventually("all brokers report one coordinator", || {
         named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
-        // Wait for the preferred replica, because any other would transfer leadership within seconds.
+        // Wait until the internal topic's preferred replica is the coordinator, because any other leader would hand
+        // over to it within seconds.
         let topic = describe(
             &mut Wire::open(&cluster.bootstrap[0]),
             ["__consumer_offsets", "__transaction_state"][key_type as usize],
@@ -207,7 +208,7 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
 /// Every replica reports an open transaction. The commit waits for a partition whose leader is down; meanwhile the
 /// producer gets the retriable error CONCURRENT_TRANSACTIONS.
 ///
-/// Proves: T12, T16, U11, U13.
+/// Proves: T12, T16, U11, U13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_transaction_waits_for_a_leader_that_is_down() {
@@ -248,7 +249,7 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
 /// Kills the coordinator while a transaction is Ongoing, and while it is in PrepareCommit or PrepareAbort with a marker
 /// still unwritten.
 ///
-/// Proves: T15, fault T04.
+/// Proves: T15, fault T04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_is_killed_in_each_state() {
@@ -284,9 +285,10 @@ fn a_coordinator_is_killed_in_each_state() {
     );
 }
 
-/// An isolated coordinator cannot write its log. It returns coordinator error codes, not partition error codes.
+/// A coordinator that is cut off from the other brokers cannot write to its internal topic. It returns a coordinator
+/// error such as NOT_COORDINATOR, not the partition error of the failed write.
 ///
-/// Proves: T20.
+/// Proves: T20. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn isolated_coordinators_return_coordinator_errors() {
@@ -317,9 +319,9 @@ fn isolated_coordinators_return_coordinator_errors() {
 }
 
 /// A group's `__consumer_offsets` partition moves to another node and back, with no request to the original node in
-/// between. That node must then act as coordinator again.
+/// between. The original node must then act as coordinator again.
 ///
-/// Proves: fault R06.
+/// Proves: fault R06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_serves_again_when_its_partition_comes_back() {
@@ -388,7 +390,8 @@ fn leaders_are_elected_and_brokers_unregistered() {
     assert!(third.wait().success(), "{}", third.log());
 }
 
-/// Two successive controllers leave the cluster. No concurrent metadata change is rejected.
+/// The active controller leaves the cluster, and then its successor does too. Metadata changes sent meanwhile all
+/// succeed.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn changes_wait_for_the_next_controller() {
@@ -429,7 +432,7 @@ fn changes_wait_for_the_next_controller() {
 /// A new producer's first batch is rejected while a replica is down, and its second arrives after the replica returns.
 /// The second must not be accepted first, or retries of the first would always fail with OUT_OF_ORDER_SEQUENCE_NUMBER.
 ///
-/// Proves: M17.
+/// Proves: M17. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_a_rejected_first_batch() {
@@ -448,10 +451,10 @@ fn no_batch_overtakes_a_rejected_first_batch() {
     }
 }
 
-/// A transaction's first batch is rejected because the coordinator cannot verify it yet. Later batches must not be
-/// accepted before it.
+/// A transaction's first batch is rejected because the transaction coordinator cannot verify it yet. Later batches must
+/// not be accepted until the first has been.
 ///
-/// Proves: M17.
+/// Proves: M17. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_one_that_waits_for_its_coordinator() {

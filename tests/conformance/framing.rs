@@ -42,7 +42,7 @@ fn still_serves(bootstrap: &str) {
 
 /// An invalid frame length closes the connection without a response or a large allocation.
 ///
-/// Proves: W1, fault I01.
+/// Proves: W1, fault I01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn impossible_lengths_close_the_connection() {
     let broker = Broker::ephemeral();
@@ -53,7 +53,8 @@ fn impossible_lengths_close_the_connection() {
         wire.raw(&length.to_be_bytes());
         wire.assert_closed();
     }
-    // A valid length whose body never arrives reserves space but does not increase resident memory.
+    // For a valid frame length whose body never arrives, the broker reserves buffer space but its resident memory does
+    // not grow.
     let mut waiting: Vec<Wire> = (0..10).map(|_| Wire::open(&broker.bootstrap)).collect();
     for wire in &mut waiting {
         wire.raw(&(20_i32 << 20).to_be_bytes());
@@ -66,7 +67,7 @@ fn impossible_lengths_close_the_connection() {
 
 /// Array lengths are checked against the remaining bytes before allocating.
 ///
-/// Proves: W2, fault I02.
+/// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn array_lengths_are_validated() {
     let broker = Broker::ephemeral();
@@ -94,10 +95,10 @@ fn array_lengths_are_validated() {
     assert!(grown < 4 << 20, "{grown} bytes for forged counts");
 }
 
-/// Sends every API version a forged array length, equal to the body size, at each of the first few positions. Memory
-/// use must stay bounded, whatever the response.
+/// For every API version, sends requests with a forged array length, equal to the body size, at various byte offsets
+/// near the start of the body. The broker's memory use must stay bounded, whatever it responds.
 ///
-/// Proves: W2, W12, fault I02.
+/// Proves: W2, W12, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn forged_array_lengths_use_bounded_memory() {
     let broker = Broker::ephemeral();
@@ -140,7 +141,7 @@ fn forged_array_lengths_use_bounded_memory() {
 /// Flexible versions use request header v2, whose client ID keeps its 16-bit length; older ones use v1. The client ID
 /// may be null. The response header also depends on the version, and echoes the correlation ID exactly.
 ///
-/// Proves: W3, W4, W5, W6, W9.
+/// Proves: W3, W4, W5, W6, W9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn headers_follow_the_version() {
     let mut wire = Wire::open(shared());
@@ -155,7 +156,7 @@ fn headers_follow_the_version() {
 
 /// Responses are sent in request order, even behind a long poll.
 ///
-/// Proves: W10.
+/// Proves: W10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn responses_keep_request_order() {
     let mut wire = Wire::open(shared());
@@ -175,7 +176,7 @@ fn responses_keep_request_order() {
 /// An unknown API, removed API or unsupported version closes the connection. The log identifies the request and the
 /// client, including its software name if known.
 ///
-/// Proves: W11.
+/// Proves: W11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_requests_close_the_connection() {
     let broker = Broker::ephemeral();
@@ -200,7 +201,7 @@ fn unknown_requests_close_the_connection() {
 /// SaslHandshake always uses the non-flexible header, even at an unsupported version. A newline in the client ID is
 /// escaped in the log.
 ///
-/// Proves: W8.
+/// Proves: W8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn sasl_handshake_header_is_never_flexible() {
     let broker = Broker::ephemeral();
@@ -213,7 +214,7 @@ fn sasl_handshake_header_is_never_flexible() {
 /// A truncated or garbled body closes the connection without affecting other clients. As in Kafka, trailing bytes are
 /// ignored.
 ///
-/// Proves: W12, W15, fault I05.
+/// Proves: W12, W15, fault I05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn malformed_bodies_close_the_connection() {
     let whole = [header(3, 9, 1, Some("me")), vec![0, 1, 0, 0, 0, 0]].concat();
@@ -241,7 +242,7 @@ fn malformed_bodies_close_the_connection() {
 
 /// Unknown tagged fields are skipped at every nesting level and are not echoed.
 ///
-/// Proves: W13.
+/// Proves: W13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_tags_are_skipped() {
     let mut wire = Wire::open(shared());
@@ -259,7 +260,7 @@ fn unknown_tags_are_skipped() {
 
 /// A five-byte varint is accepted even if it is not minimal. Six bytes, or more than 32 bits, is malformed.
 ///
-/// Proves: W17.
+/// Proves: W17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn varints_end_within_five_bytes() {
     // Metadata v9: the varint under test is the header's tag count, which follows the client ID.
@@ -277,7 +278,7 @@ fn varints_end_within_five_bytes() {
 /// In Metadata, a null topic list means all topics and an empty list means none. In v0, which has no null, empty means
 /// all.
 ///
-/// Proves: W19.
+/// Proves: W19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn null_is_all_and_empty_is_none() {
     let mut wire = Wire::open(shared());
@@ -296,7 +297,7 @@ fn null_is_all_and_empty_is_none() {
 
 /// A frame sent one byte at a time is reassembled.
 ///
-/// Proves: fault I06.
+/// Proves: fault I06. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn frames_may_come_in_pieces() {
     let mut wire = Wire::open(shared());
@@ -310,7 +311,7 @@ fn frames_may_come_in_pieces() {
 
 /// A large frame sent one byte at a time is reassembled, and the broker does not spin while it waits for the rest.
 ///
-/// Proves: fault I06.
+/// Proves: fault I06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_large_frame_may_come_in_pieces() {
@@ -337,7 +338,7 @@ fn a_large_frame_may_come_in_pieces() {
 /// Non-Kafka traffic on the plaintext port is disconnected quickly, and the likely protocol is logged. These log lines
 /// are rate-limited and report how many were suppressed.
 ///
-/// Proves: W21, fault I07.
+/// Proves: W21, fault I07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn other_protocols_are_named_in_the_log() {
     let broker = Broker::ephemeral();
@@ -362,7 +363,8 @@ fn other_protocols_are_named_in_the_log() {
     };
     let began = Instant::now();
     (0..200).for_each(|_| stranger());
-    // Allow five lines for each wall-clock second that the loop overlapped.
+    // The rate limit allows five log lines per wall-clock second. Add two seconds for the partial ones at the start and
+    // the end.
     let max = 5 * (began.elapsed().as_secs() as usize + 2);
     let counted = || broker.log().lines().filter(|line| line.contains("looks like SSH")).count();
     assert!(counted() <= max, "{} lines in {:?}", counted(), began.elapsed());
@@ -377,7 +379,7 @@ fn other_protocols_are_named_in_the_log() {
 
 /// The admin port closes non-HTTP connections immediately and keeps serving.
 ///
-/// Proves: fault I07.
+/// Proves: fault I07. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_admin_port_closes_on_other_protocols() {
     let broker = Broker::ephemeral();
@@ -409,7 +411,7 @@ fn is_timeout(read: &std::io::Result<usize>) -> bool {
 
 /// An idle connection is closed after `connections.max.idle.ms`; one that waits in a long poll is not idle.
 ///
-/// Proves: W20.
+/// Proves: W20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn idle_connections_are_closed() {
     let broker = Broker::ephemeral_with(&["--set", "connections.max.idle.ms=500"]);
@@ -425,7 +427,7 @@ fn idle_connections_are_closed() {
 /// Records have a 32-bit length in non-flexible versions and a compact length in flexible ones. Records produced with
 /// either encoding can be fetched with either.
 ///
-/// Proves: W16.
+/// Proves: W16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn records_travel_in_both_encodings() {
     let mut wire = Wire::open(shared());
@@ -443,14 +445,14 @@ fn records_travel_in_both_encodings() {
         assert_eq!(response.responses[0].partitions[0].high_watermark, 11, "v{version}");
         assert!(!response.responses[0].partitions[0].records.is_empty(), "v{version}");
     }
-    // Only ApiVersions has a special header. For other APIs, the first flexible version determines it.
+    // For every API except ApiVersions, the header format follows from the API's first flexible version.
     assert_eq!(ProduceRequest::FLEXIBLE, 9);
 }
 
 /// Before closing a connection for a bad frame, the broker responds to the earlier requests. Otherwise the client would
 /// resend them.
 ///
-/// Proves: W1, W3, fault I02.
+/// Proves: W1, W3, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn requests_before_a_bad_frame_get_responses() {
     let mut wire = Wire::open(shared());

@@ -138,7 +138,8 @@ fn send_heartbeat(
     wire.call(&request, 4).error_code
 }
 
-/// Sends heartbeats until the error code is `expected`, because a member learns of a rebalance shortly after it starts.
+/// Sends heartbeats until the error code is `expected`. Polling is needed because the request that triggers the
+/// rebalance may not have been processed yet.
 fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, expected: i16) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
@@ -155,7 +156,7 @@ fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, 
 /// most votes wins, and an unassigned member gets empty bytes. A rejoin triggers a rebalance only if it comes from the
 /// leader.
 ///
-/// Proves: G1, G4, G5, G6, G7, G8, G9, G10, G20.
+/// Proves: G1, G4, G5, G6, G7, G8, G9, G10, G20. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn three_members_agree() {
     let group = &fresh("three");
@@ -168,7 +169,7 @@ fn three_members_agree() {
     let joins = b.send(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
     heartbeat_until(&mut a, group, &id_a, 1, 27);
     let pending_join = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
-    // Wait for both other members to join before the first rejoins and completes the join phase.
+    // Wait until members `b` and `c` have both joined, because the rejoin of member `a` below completes the join phase.
     let deadline = Instant::now() + Duration::from_secs(30);
     let describe = DescribeGroupsRequest { groups: vec![group.as_str().into()], ..Default::default() };
     while a.call(&describe, 5).groups[0].members.len() < 3 {
@@ -215,7 +216,7 @@ fn three_members_agree() {
 /// JoinGroup v0 has no rebalance timeout, so the session timeout limits how long the group waits for a live member to
 /// rejoin.
 ///
-/// Proves: G3, G9.
+/// Proves: G3, G9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn version_0_waits_for_the_session_time() {
     let group = &fresh("old");
@@ -232,11 +233,11 @@ fn version_0_waits_for_the_session_time() {
     assert_eq!((second.error_code, second.generation_id, second.members.len()), (0, 2, 1));
 }
 
-/// A restarted static member gets a new member ID without a rebalance, and the old ID is fenced. To keep it from
-/// computing an assignment, v9 sets `skip_assignment` and older versions return the old leader ID. LeaveGroup removes
-/// it by instance ID.
+/// A restarted static member gets a new member ID without a rebalance, and its old ID is fenced. The member is the
+/// group leader but must not compute a new assignment, so JoinGroup v9 sets `skip_assignment`, and older versions name
+/// the old member ID as leader. LeaveGroup can remove the member by its instance ID.
 ///
-/// Proves: G11, G12, G13.
+/// Proves: G11, G12, G13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn static_members_are_replaced() {
     let group = &fresh("static");
@@ -280,7 +281,7 @@ fn static_members_are_replaced() {
 
 /// Every kind of join beyond `group.max.size` is rejected until the group has room again.
 ///
-/// Proves: G2.
+/// Proves: G2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_full_group_rejects_new_members() {
     let broker = Broker::ephemeral_with(&["--set", "group.max.size=2"]);
@@ -321,7 +322,7 @@ fn a_full_group_rejects_new_members() {
 /// If the offsets topic cannot be created, FindCoordinator returns no broker and the failure is logged once.
 /// Unsupported key types get INVALID_REQUEST.
 ///
-/// Proves: G15, G16.
+/// Proves: G15, G16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn without_the_offsets_topic_there_is_no_coordinator() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &["--set", "offsets.topic.num.partitions=5000"]);
@@ -347,9 +348,9 @@ fn without_the_offsets_topic_there_is_no_coordinator() {
     assert_eq!(codes, [42, 42]);
 }
 
-/// DescribeGroups reports an unknown group as Dead, and from v6 also returns an error.
+/// DescribeGroups reports an unknown group as Dead, and from v6 also returns GROUP_ID_NOT_FOUND.
 ///
-/// Proves: G17.
+/// Proves: G17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_groups_are_dead() {
     let mut wire = Wire::open(groups());
@@ -364,7 +365,7 @@ fn unknown_groups_are_dead() {
 /// Tests OffsetCommit in every group state, with per-partition results. A partition without a commit has offset -1 and
 /// no error.
 ///
-/// Proves: O1, O3, O4, O5, fault T12.
+/// Proves: O1, O3, O4, O5, fault T12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn commits_follow_the_state_of_the_group() {
     let (group, topic) = (&fresh("commits"), fresh("commits"));
@@ -439,7 +440,7 @@ fn commits_follow_the_state_of_the_group() {
 
 /// On a new broker, the first group request after FindCoordinator succeeds without a retry.
 ///
-/// Proves: G15, G16.
+/// Proves: G15, G16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_first_group_is_served_at_once() {
     for _ in 0..3 {
@@ -522,7 +523,7 @@ fn reading(wire: &mut Wire, group: &str, topic: &str) -> (Str, i32) {
 /// Offsets can be deleted, per partition, for topics that no member subscribes to. A partition without a commit is not
 /// an error.
 ///
-/// Proves: O10.
+/// Proves: O10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn offsets_of_unsubscribed_topics_can_be_deleted() {
     let (group, read, other) = (&fresh("forgets"), &fresh("read"), &fresh("other"));
@@ -563,7 +564,8 @@ fn offsets_of_unsubscribed_topics_can_be_deleted() {
         |wire: &mut Wire, group: &str| deleted_offsets(wire, &deleting_offsets(group, &[(read, &[0])]));
     assert_eq!(whole(&mut wire, &fresh("unknown")), (69, vec![]));
     assert_eq!(whole(&mut wire, ""), (24, vec![]));
-    // Subscriptions are unknown for other protocol types, so the request fails with NON_EMPTY_GROUP.
+    // The coordinator can parse subscriptions only for the `consumer` protocol type, so OffsetDelete on any other
+    // active group fails with NON_EMPTY_GROUP.
     let connect = &fresh("connect");
     let id = member_id(&mut wire, connect);
     assert_eq!(wire.call(&join(connect, &id, &["p"]), 9).error_code, 0);
@@ -571,7 +573,7 @@ fn offsets_of_unsubscribed_topics_can_be_deleted() {
 }
 
 impl Prober {
-    /// OffsetDelete in every state of a group.
+    /// Records the OffsetDelete response in every group state, for comparison with Kafka.
     pub(crate) fn deleted_offsets(&mut self) {
         let name = |what: &str| self.name(what);
         let (read, other) = (name("records"), name("deleted-offsets"));
@@ -583,7 +585,7 @@ impl Prober {
         let both: &[(&str, &[i32])] = &[(&read, &[0, 999]), (&other, &[0, 0]), ("no-such-topic", &[0, 1])];
         let mut query = |wire: &mut Wire, what: &str, request: OffsetDeleteRequest| {
             let (code, partitions) = deleted_offsets(wire, &request);
-            // Compare name lengths, because topic names differ by a fixed-length prefix.
+            // Identify each topic by the length of its name, because the names have a generated prefix of fixed length.
             let partitions: Vec<_> = partitions
                 .into_iter()
                 .map(|(topic, partition, code)| (topic.len(), partition, code))
@@ -615,7 +617,7 @@ impl Prober {
 /// A killed coordinator restores its groups: the member keeps its generation, assignment and offsets. While loading,
 /// the coordinator returns COORDINATOR_LOAD_IN_PROGRESS.
 ///
-/// Proves: G15, O6.
+/// Proves: G15, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn groups_survive_their_coordinator() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -676,7 +678,7 @@ fn groups_survive_their_coordinator() {
 /// During a slow fsync, no response exposes state that is not yet durable. OffsetCommit, OffsetFetch, SyncGroup and a
 /// static member's rejoin all wait. A group with no pending writes is still served.
 ///
-/// Proves: O6.
+/// Proves: O6. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn responses_wait_for_their_entries_to_commit() {
     // An attempt is valid only if it finished before the fsync did. Retry if the machine was too slow.
@@ -718,7 +720,7 @@ fn checked_before_commit() -> bool {
 
     let [produces, commits, reads, assigns, replaces] = &mut requesters;
     begin_slow_sync(&mut wire, "slow", id);
-    // This batch is written first, so none of the later writes can be acknowledged before it.
+    // This batch is written before the group requests below, so none of them can be durable while it is unacknowledged.
     let produced = produces.send(&produce_to("slow", id, 0, batch(&["x"])), 9);
     assert_eq!(committed_offset(&mut wire, idle, "slow"), 3);
     let committed = commits.send(&committing_offset(committing, "slow", 4), 8);
@@ -730,7 +732,8 @@ fn checked_before_commit() -> bool {
     let read = reads.send(&fetching_offset(committing, "slow"), 7);
     let assigned = assigns.send(&sync(assigning, &unassigned, &[(&member, b"plan")]), 5);
     let joined = replaces.send(&instance(&Str::default()), 9);
-    // Wait for this produce to time out. Any premature response has arrived by then.
+    // Use a produce request that times out after 200 ms as a delay. Any response sent without waiting for the fsync has
+    // arrived by then.
     produce_with_short_timeout(&mut wire, "slow", id);
     let reported = [&*commits, reads, assigns, replaces].map(|wire| wire.is_readable());
     let in_between = !produces.is_readable();
@@ -747,10 +750,10 @@ fn checked_before_commit() -> bool {
     in_between
 }
 
-/// A `__consumer_offsets` partition stays bounded: live offsets are rewritten and superseded ones trimmed, so loading
-/// replays little. The latest offsets survive a kill.
+/// The size of a `__consumer_offsets` partition stays bounded: the coordinator appends the current offsets again and
+/// deletes the older records, so there is little to replay on load. The latest offsets survive a kill.
 ///
-/// Proves: O6, fault T11.
+/// Proves: O6, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_offsets_log_is_rewritten_and_trimmed() {
     const PARTITIONS: i32 = 200;
@@ -784,7 +787,8 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     for round in 1..=rounds {
         assert!(committed(wire.call(&commit(round), 8)), "round {round}");
     }
-    // Only 0.8 MB of the 64 MB committed is live, so the log start offset advances with each rewrite.
+    // Only 0.8 MB of the 64 MB of commits is still current. The log start offset advances each time the coordinator
+    // rewrites that part at the end of the log.
     let offsets = ListOffsetsRequest {
         topics: vec![ListOffsetsTopic {
             name: "__consumer_offsets".into(),
@@ -889,7 +893,7 @@ fn delete_topic(wire: &mut Wire, topic: &str) {
 /// A recreated topic has no committed offsets, even if the broker is killed right after the deletion. Other topics keep
 /// theirs.
 ///
-/// Proves: O11.
+/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topic_deletion_removes_committed_offsets() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -919,7 +923,7 @@ fn topic_deletion_removes_committed_offsets() {
 
 /// A group or partition that is repeated in a request appears once in the response.
 ///
-/// Proves: fault I02.
+/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn duplicate_entries_get_one_result() {
     let mut wire = Wire::open(groups());
@@ -941,7 +945,7 @@ fn duplicate_entries_get_one_result() {
     let responses: Vec<_> = responses.map(|one| (one.partition_index, one.committed_offset)).collect();
     assert_eq!(responses, [(0, 4), (1, -1)]);
 
-    // This also holds when each repetition requests a different set of partitions.
+    // OffsetFetch also removes duplicates when a group is listed several times with different sets of partitions.
     let requested = |topics: Option<Vec<i32>>| OffsetFetchRequestGroup {
         group_id: group.as_str().into(),
         topics: topics.map(|partition_indexes| {
@@ -964,7 +968,7 @@ fn duplicate_entries_get_one_result() {
 
 /// No acknowledged offset commit is lost while other topics are created and deleted.
 ///
-/// Proves: O11.
+/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn commits_survive_the_deletion_of_other_topics() {
     let mut wire = Wire::open(groups());
@@ -992,7 +996,7 @@ fn commits_survive_the_deletion_of_other_topics() {
 
 /// Repeatedly creating, consuming and deleting topics leaks no offsets, metric series or memory.
 ///
-/// Proves: O11, fault M04.
+/// Proves: O11, fault M04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topic_churn_leaks_nothing() {
     const TOPICS: usize = 150;
@@ -1031,9 +1035,9 @@ fn topic_churn_leaks_nothing() {
 }
 
 /// Deleting the offsets topic stops its coordinators and fails pending requests immediately. After the topic is
-/// recreated, they start with empty state.
+/// recreated, the coordinators start with empty state.
 ///
-/// Proves: D22.
+/// Proves: D22. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn coordinators_end_with_their_topic() {
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=1"]);

@@ -1,4 +1,4 @@
-//! Misbehaving clients (fault codes I and K) may lose their own connection, but must not affect other clients.
+//! Misbehaving clients (faults I and K in `CODES.md`) may lose their own connection, but must not affect other clients.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -42,7 +42,7 @@ fn assert_still_serving(broker: &Broker) {
 
 /// The broker stops reading from a client that sends and never reads, so that its responses do not pile up.
 ///
-/// Proves: fault I10.
+/// Proves: fault I10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_client_that_never_reads_is_not_read_from() {
     let broker = Broker::ephemeral();
@@ -77,7 +77,7 @@ fn a_client_that_never_reads_is_not_read_from() {
 /// A 1 MB request lists many partitions of an unknown topic with a long name. Neither the response nor a fetch session
 /// may copy the name per partition.
 ///
-/// Proves: fault I02, F16.
+/// Proves: fault I02, F16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_long_name_of_many_partitions_costs_little_memory() {
     let broker = Broker::ephemeral();
@@ -94,7 +94,8 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
         assert!(response.partitions.iter().all(|partition| partition.error_code == 3));
     }
     for version in [4, 7, 11, 12] {
-        // Use a new connection each time. Any fetch session would outlive it.
+        // Use a new connection for each request. Fetch sessions outlive their connections, so any that the broker
+        // created would accumulate.
         for _ in 0..4 {
             let mut request = fetch_from(Uuid::nil(), 0, 0, 0);
             request.session_epoch = 0;
@@ -112,10 +113,10 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
     assert_still_serving(&broker);
 }
 
-/// An OffsetCommit has a long group ID and lists one partition many times. Writing a record per entry would copy the ID
-/// each time.
+/// Memory use stays low when an OffsetCommit has a long group ID and lists one partition many times. Writing one record
+/// per entry would copy the ID each time.
 ///
-/// Proves: fault I02.
+/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_long_group_id_of_many_commits_costs_little_memory() {
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=1"]);
@@ -142,7 +143,7 @@ fn a_long_group_id_of_many_commits_costs_little_memory() {
 
 /// A string over Kafka's limit of 32,767 bytes closes the connection, even though a compact length can encode more.
 ///
-/// Proves: W2 (string sizes), W12.
+/// Proves: W2 (string sizes), W12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_string_of_a_megabyte_is_malformed() {
     let broker = Broker::ephemeral();
@@ -161,7 +162,7 @@ fn a_string_of_a_megabyte_is_malformed() {
 /// A length prefix reserves request memory before the body arrives, but cannot exhaust the budget: other clients' small
 /// requests still succeed. A client that never sends the body is disconnected.
 ///
-/// Proves: fault I01.
+/// Proves: fault I01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn incomplete_frames_time_out_without_blocking_others() {
     let broker = Broker::ephemeral();
@@ -171,7 +172,8 @@ fn incomplete_frames_time_out_without_blocking_others() {
     for wire in &mut greedy {
         wire.raw(&(100_i32 << 20).to_be_bytes());
         wire.raw(&[0; 1_000]);
-        // Another request in between, so that the broker sees the frames in this order.
+        // Complete a round trip before the next partial frame, so that the broker sees the partial frames in the order
+        // sent.
         assert_still_serving(&broker);
     }
     for _ in 0..12 {
@@ -179,14 +181,15 @@ fn incomplete_frames_time_out_without_blocking_others() {
     }
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for frames that never came", grown / MIB);
-    // The first connection holds a reservation, and is closed because its frame has stalled.
+    // The first connection has reserved request memory, so the broker closes it when the rest of its frame does not
+    // arrive.
     greedy[0].assert_closed();
     assert_still_serving(&broker);
 }
 
 /// Closing a connection at any byte of a request leaks nothing.
 ///
-/// Proves: fault I05.
+/// Proves: fault I05. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn connections_cut_anywhere_leave_nothing_behind() {
     let broker = Broker::ephemeral();
@@ -210,7 +213,7 @@ fn connections_cut_anywhere_leave_nothing_behind() {
 
 /// A panic in a request handler closes only that connection.
 ///
-/// Proves: fault K09.
+/// Proves: fault K09. `tests/CODES.md` defines this requirement ID.
 #[cfg(debug_assertions)]
 #[test]
 fn a_panic_is_contained_to_its_connection() {
@@ -246,7 +249,7 @@ fn await_open_connections(broker: &Broker, expected: u64) {
 /// If the client closes its side right after sending a fetch, the broker closes the connection without waiting for
 /// `max_wait_ms`.
 ///
-/// Proves: fault I02.
+/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn eof_cancels_a_pending_fetch() {
     let broker = Broker::ephemeral();
@@ -266,7 +269,7 @@ fn eof_cancels_a_pending_fetch() {
 
 /// A large frame's buffer is freed even if the first bytes of the next frame follow immediately.
 ///
-/// Proves: fault I02.
+/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_large_frame_buffer_is_freed() {
     const FRAME: usize = 24 << 20;
@@ -306,13 +309,13 @@ fn longest_produce(broker: &Broker) -> Duration {
 
 /// Consumers that read large responses a few bytes at a time use little broker memory.
 ///
-/// Proves: fault M01.
+/// Proves: fault M01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn slow_consumers_cost_little_memory() {
     beside_slow_consumers();
 }
 
-/// Proves: fault M01.
+/// Proves: fault M01. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn slow_consumers_do_not_delay_others() {
@@ -347,15 +350,15 @@ fn beside_slow_consumers() -> Duration {
     longest
 }
 
-/// Covers idle connections, connections that stall mid-frame, and connection churn.
+/// Idle connections, connections that stall mid-frame, and connection churn use little broker memory.
 ///
-/// Proves: fault M03.
+/// Proves: fault M03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn idle_and_slow_connections_cost_little() {
     beside_idle_and_slow_connections();
 }
 
-/// Proves: fault M03.
+/// Proves: fault M03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn idle_and_slow_connections_do_not_delay_others() {
@@ -389,13 +392,13 @@ fn beside_idle_and_slow_connections() -> Duration {
 /// A small batch that decompresses to gigabytes of valid records is rejected at the decompression limit, using little
 /// memory.
 ///
-/// Proves: fault I03.
+/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_bomb_of_good_records_is_rejected() {
     beside_bombs_of_good_records();
 }
 
-/// Proves: fault I03.
+/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_decompression_bomb_does_not_delay_others() {
@@ -423,7 +426,7 @@ fn beside_bombs_of_good_records() -> Duration {
     assert!(bomb.len() < 1 << 20);
     let before = broker.peak_resident_bytes();
     let mut attackers: Vec<Wire> = (0..4).map(|_| Wire::open(&broker.bootstrap)).collect();
-    // The broker decompresses these gigabytes at a low priority, so on a busy machine that takes long.
+    // Use a long timeout: the broker decompresses these gigabytes at low priority, which is slow on a busy machine.
     let request = ProduceRequest { timeout_ms: 300_000, ..produce_to("bombs", id, 0, bomb) };
     let send = |wire: &mut Wire| {
         wire.stream.set_read_timeout(Some(Duration::from_secs(300))).expect("a read timeout");
@@ -444,7 +447,7 @@ fn beside_bombs_of_good_records() -> Duration {
 
 /// Large JoinGroup requests that wait in a long rebalance do not keep other requests from being read.
 ///
-/// Proves: fault I02.
+/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn held_joins_leave_the_byte_budget_to_others() {
     let broker = Broker::ephemeral_with(&[

@@ -29,7 +29,7 @@ use crate::support::{broker::Broker, wire::Wire};
 /// DescribeLogDirs returns one directory with its absolute path and the size of each local partition. v4 adds the
 /// disk's total and usable bytes.
 ///
-/// Proves: A10, D23, W19.
+/// Proves: A10, D23, W19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn log_dirs_report_partition_sizes() {
     let mut wire = Wire::open(shared());
@@ -83,7 +83,7 @@ fn log_dirs_report_partition_sizes() {
 
 /// DescribeTopicPartitions pages through topics in name order. The combined pages match Metadata.
 ///
-/// Proves: A16.
+/// Proves: A16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topics_are_described_page_by_page() {
     let broker = Broker::ephemeral();
@@ -163,7 +163,7 @@ fn topics_are_described_page_by_page() {
 
 /// With no reassignment in progress, ListPartitionReassignments returns an empty list and no error.
 ///
-/// Proves: A12 (the list).
+/// Proves: A12 (the list). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn no_partition_is_being_moved() {
     let mut wire = Wire::open(shared());
@@ -180,7 +180,7 @@ fn no_partition_is_being_moved() {
 
 /// ListConfigResources v0 lists only client metrics. v1 filters by resource type and rejects unknown types.
 ///
-/// Proves: A17.
+/// Proves: A17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn config_resources_are_listed() {
     let mut wire = Wire::open(shared());

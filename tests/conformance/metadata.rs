@@ -27,7 +27,7 @@ use crate::support::{broker::Broker, wire::Wire};
 
 /// Responses contain the advertised address, never the bind address.
 ///
-/// Proves: M1, M8, M14.
+/// Proves: M1, M8, M14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn metadata_has_advertised_addresses() {
     let mut wire = Wire::open(shared());
@@ -55,7 +55,7 @@ fn metadata_has_advertised_addresses() {
 /// The node ID, cluster ID, topic IDs and partitions survive a restart. Each restart increases the leader epoch, which
 /// Fetch uses for fencing.
 ///
-/// Proves: M2, M6, R1.
+/// Proves: M2, M6, R1. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn identities_survive_a_restart() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -72,7 +72,8 @@ fn identities_survive_a_restart() {
         for (partition, epoch) in (0..).zip(&epochs) {
             assert_eq!(fetch_knowing(partition, *epoch), 0, "the epoch in Metadata is the one checked");
             assert_eq!(fetch_knowing(partition, epoch + 1), 75);
-            // An epoch of -1 disables the check.
+            // An older epoch gets FENCED_LEADER_EPOCH (74). The exception is epoch 0, because `epoch - 1` is then -1,
+            // which disables the check.
             assert_eq!(fetch_knowing(partition, epoch - 1), if *epoch == 0 { 0 } else { 74 });
         }
         ((response.cluster_id, response.brokers[0].node_id, response.topics[0].topic_id), epochs)
@@ -101,7 +102,7 @@ fn identities_survive_a_restart() {
 
 /// Unknown and invalid topics are listed with an error and no partitions, never omitted.
 ///
-/// Proves: M3, M4.
+/// Proves: M3, M4. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn unknown_and_invalid_topics_get_errors() {
     let mut wire = Wire::open(shared());
@@ -120,7 +121,7 @@ fn unknown_and_invalid_topics_get_errors() {
 /// Metadata auto-creates a topic if both the broker and the request allow it. The topic is usable once it is listed
 /// without an error.
 ///
-/// Proves: M4, M17.
+/// Proves: M4, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn metadata_auto_creates_topics() {
     let mut wire = Wire::open(shared());
@@ -146,7 +147,7 @@ fn metadata_auto_creates_topics() {
 /// A partition that is offline after losing records is still listed, so that the key-to-partition mapping does not
 /// change.
 ///
-/// Proves: M5.
+/// Proves: M5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_leaderless_partition_is_still_listed() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -177,7 +178,7 @@ fn a_leaderless_partition_is_still_listed() {
 /// Topics can be looked up by ID, and a recreated topic gets a new ID. Metadata v10 and v11 return IDs but do not
 /// support lookup by ID.
 ///
-/// Proves: M7.
+/// Proves: M7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topic_ids_identify_topics() {
     let mut wire = Wire::open(shared());
@@ -205,7 +206,7 @@ fn topic_ids_identify_topics() {
     assert_eq!(wire.call(&query(id, None), 12).topics[0].error_code, 100);
 }
 
-/// Proves: M9.
+/// Proves: M9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn authorized_operations_only_when_requested() {
     let mut wire = Wire::open(shared());
@@ -226,7 +227,7 @@ fn authorized_operations_only_when_requested() {
 
 /// The offsets topic is marked internal, unlike user topics. It is created by the first FindCoordinator request.
 ///
-/// Proves: M10, A19.
+/// Proves: M10, A19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn internal_topics_are_marked() {
     let broker = Broker::ephemeral();
@@ -248,7 +249,7 @@ fn internal_topics_are_marked() {
 /// Metadata and leader hints give the address of the listener that the client connected to, so LISTENER_NOT_FOUND is
 /// never needed.
 ///
-/// Proves: M1, M13, F12.
+/// Proves: M1, M13, F12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn clients_get_their_listeners_address() {
     let (broker, [inside, outside]) = two_listeners(&[
@@ -338,7 +339,7 @@ fn listening_ports(pid: u32) -> Vec<String> {
 
 /// The first replica is the preferred leader, and the leader is in sync.
 ///
-/// Proves: M11.
+/// Proves: M11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn replicas_name_the_preferred_leader() {
     let mut wire = Wire::open(shared());
@@ -357,12 +358,12 @@ fn replicas_name_the_preferred_leader() {
 
 /// Metadata requests keep completing while 1,000 partitions are being created.
 ///
-/// Proves: M15.
+/// Proves: M15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partition_creation_does_not_block_metadata() {
     let broker = Broker::ephemeral();
-    // Retry, because a busy machine may send too few requests in time. A broker that blocks Metadata fails every
-    // attempt.
+    // Allow ten attempts, because on a busy machine the test may complete too few Metadata requests before topic
+    // creation ends. A broker that blocks Metadata fails every attempt.
     let passes = |round| responses_during_a_creation(&broker, round) >= 5;
     assert!((0..10).any(passes), "the response waits until the partitions exist");
 }
@@ -392,7 +393,7 @@ fn responses_during_a_creation(broker: &Broker, round: u32) -> u32 {
 /// Checks the classification of well-known retriable and non-retriable errors. The differential tests compare all codes
 /// with Kafka's exception classes.
 ///
-/// Proves: M16.
+/// Proves: M16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn retriable_codes_are_kafkas() {
     let listed = [2, 3, 5, 6, 7, 14, 15, 16, 19, 20, 51, 56, 72, 74, 75, 78, 88, 89, 100, 103];
@@ -407,7 +408,7 @@ fn retriable_codes_are_kafkas() {
 /// Every partition accepts writes as soon as CreateTopics succeeds: two pipelined idempotent batches per partition are
 /// both accepted, in order.
 ///
-/// Proves: M17, A2.
+/// Proves: M17, A2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_created_topic_is_immediately_writable() {
     let mut wire = Wire::open(shared());
@@ -442,7 +443,7 @@ fn auto_creation_keeps_within_the_limits_of_the_process() {
 
 /// The cached all-topics response is up to date, in every version, after each topic creation or deletion.
 ///
-/// Proves: M3.
+/// Proves: M3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn cached_metadata_is_never_stale() {
     let broker = Broker::ephemeral();
@@ -483,7 +484,7 @@ fn cached_metadata_is_never_stale() {
 
 /// Many concurrent Metadata requests for thousands of partitions do not delay another client's produce.
 ///
-/// Proves: fault M04 (Metadata only).
+/// Proves: fault M04 (Metadata only). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn metadata_storms_do_not_delay_others() {

@@ -56,7 +56,7 @@ impl Lcg {
     }
 }
 
-/// Proves: fault I08.
+/// Proves: fault I08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn random_valid_requests_agree_with_a_model() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

@@ -129,8 +129,8 @@ fn requests_are_timed_by_api_and_phase() {
     }
 }
 
-/// Per-partition and per-group-partition series, which kafka_exporter dashboards use, are exported unless disabled or
-/// over the limit. At the limit, whole topics are omitted, and a metric counts the omitted series.
+/// The metric series per partition and per (group, partition), which kafka_exporter dashboards use, are exported unless
+/// disabled. Above `metrics.partition.series.max`, whole topics are omitted, and a metric counts the omitted series.
 #[test]
 fn metrics_of_partitions_have_a_bound() {
     const OFFSETS_TOPIC: usize = 10 * 8;
@@ -221,7 +221,7 @@ fn lag_metric_is_never_negative() {
             let mut wire = Wire::open(bootstrap);
             for _ in 0..300 {
                 let response = produce(&mut wire, 9, "read", id, 0, batch(&["a", "b"]));
-                // The group commits the offset up to which it can read.
+                // Commit the offset just past the new batch, as a consumer that is caught up would.
                 assert_eq!(commit_offset(&mut wire, "readers", "read", response.base_offset + 2), 0);
             }
         });
@@ -329,7 +329,8 @@ fn shutdown_completes_pending_fetches() {
     let id = create(&mut wire, "stopping", 1, &[]);
     assert_eq!(produce(&mut wire, 9, "stopping", id, 0, batch(&["kept"])).error_code, 0);
     let correlation = wire.send(&fetch_from(id, 0, 1, 25_000), 13);
-    // Once a later connection has been served, the first fetch is pending in the broker.
+    // Complete a round trip on a second connection, so that the long-poll fetch above has reached the broker before
+    // SIGTERM.
     Wire::open(&broker.bootstrap).call(&fetch_from(id, 0, 0, 0), 13);
     broker.terminate();
     wire.receive::<FetchRequest>(13, correlation);
@@ -363,7 +364,7 @@ fn shutdown_completes_pending_writes() {
 
 /// During a slow fsync, a produce times out, but Metadata and Fetch do not wait for the fsync.
 ///
-/// Proves: R8.
+/// Proves: R8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_slow_disk_holds_up_only_writes() {
     let responds_meanwhile = |_| {

@@ -29,7 +29,7 @@ fn code(response: &PartitionResponse) -> ErrorCode {
     ErrorCode::from_number(response.error_code).expect("a known code")
 }
 
-/// Proves: P1.
+/// Proves: P1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn invalid_acks_fails_every_partition() {
     let mut wire = Wire::open(shared());
@@ -46,7 +46,7 @@ fn invalid_acks_fails_every_partition() {
 
 /// With acks=0 the broker never responds. On an error it closes the connection.
 ///
-/// Proves: P2.
+/// Proves: P2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn acks_0_gets_no_response_and_a_failure_disconnects() {
     let mut wire = Wire::open(shared());
@@ -55,8 +55,8 @@ fn acks_0_gets_no_response_and_a_failure_disconnects() {
     for value in ["a", "b", "c"] {
         wire.send(&ProduceRequest { acks: 0, ..produce_to(&topic, id, 0, batch(&[value])) }, 9);
     }
-    // The next response on this connection belongs to ListOffsets. With acks=0, polling the end offset is the only way
-    // to wait for the commit.
+    // The acks=0 produce requests get no response, so poll ListOffsets until the records are committed. This would also
+    // fail if the broker had sent a Produce response on the connection.
     while end_of(&mut wire, &topic, 0) < 3 {}
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["a", "b", "c"]);
     let mut failing = Wire::open(shared());
@@ -65,7 +65,7 @@ fn acks_0_gets_no_response_and_a_failure_disconnects() {
     assert_eq!(end_of(&mut wire, &topic, 0), 3);
 }
 
-/// Proves: P3, fault I04.
+/// Proves: P3, fault I04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn exactly_one_v2_batch_is_required() {
     let mut wire = Wire::open(shared());
@@ -101,7 +101,7 @@ fn exactly_one_v2_batch_is_required() {
 
 /// Covers every inconsistency between a batch header and its records, or within a record.
 ///
-/// Proves: P4, fault I04.
+/// Proves: P4, fault I04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn inconsistent_batches_are_rejected() {
     let mut wire = Wire::open(shared());
@@ -178,7 +178,7 @@ fn inconsistent_batches_are_rejected() {
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, well_formed).base_offset, accepted);
 }
 
-/// Proves: P5.
+/// Proves: P5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn too_large_has_two_codes() {
     let mut wire = Wire::open(shared());
@@ -204,7 +204,7 @@ fn too_large_has_two_codes() {
 
 /// The broker rewrites only the base offset and leader epoch, which the CRC does not cover.
 ///
-/// Proves: P6, L8.
+/// Proves: P6, L8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn stored_bytes_are_those_sent_but_for_offset_and_epoch() {
     let mut wire = Wire::open(shared());
@@ -229,14 +229,15 @@ fn stored_bytes_are_those_sent_but_for_offset_and_epoch() {
     assert_eq!(offset, 53);
 }
 
-/// Proves: P7.
+/// Proves: P7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn log_append_time_is_the_brokers() {
     let mut wire = Wire::open(shared());
     let topic = fresh("append-time");
     let id = create(&mut wire, &topic, 1, &[("message.timestamp.type", "LogAppendTime")]);
     let before = now();
-    // Far outside of what CreateTime would accept: with LogAppendTime the broker does not check it.
+    // This timestamp is ten hours ahead, which a CreateTime topic would reject. A LogAppendTime topic does not validate
+    // it.
     let response = produce(&mut wire, 9, &topic, id, 0, batch_at(&["a", "b"], before + 10 * 3_600_000));
     assert_eq!(response.error_code, 0);
     assert!((before - 1_000..=now() + 1_000).contains(&response.log_append_time_ms), "{response:?}");
@@ -251,7 +252,7 @@ fn log_append_time_is_the_brokers() {
     assert_eq!(produce(&mut wire, 9, &plain, id, 0, batch(&["a"])).log_append_time_ms, -1);
 }
 
-/// Proves: P8.
+/// Proves: P8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_wrong_max_timestamp_is_corrected() {
     let mut wire = Wire::open(shared());
@@ -274,7 +275,7 @@ fn a_wrong_max_timestamp_is_corrected() {
     assert_eq!(records(&fetched).len(), 9, "with valid CRCs");
 }
 
-/// Proves: P9.
+/// Proves: P9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn invalid_timestamps_are_reported_per_record() {
     let mut wire = Wire::open(shared());
@@ -304,7 +305,7 @@ fn invalid_timestamps_are_reported_per_record() {
     assert_eq!(code(&future), ErrorCode::InvalidTimestamp, "future timestamps are limited to an hour");
 }
 
-/// Proves: P10.
+/// Proves: P10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_compacted_topic_rejects_the_batch_with_a_null_key() {
     let mut wire = Wire::open(shared());
@@ -320,7 +321,7 @@ fn a_compacted_topic_rejects_the_batch_with_a_null_key() {
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, builder.build().to_bytes()).base_offset, 0);
 }
 
-/// Proves: P11.
+/// Proves: P11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn compression_type_selects_the_stored_codec() {
     let mut wire = Wire::open(shared());
@@ -353,7 +354,7 @@ fn compression_type_selects_the_stored_codec() {
     assert_eq!(code(&early), ErrorCode::UnsupportedCompressionType);
 }
 
-/// Proves: P12.
+/// Proves: P12. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn pipelined_batches_are_appended_in_order_of_arrival() {
     let mut wire = Wire::open(shared());
@@ -371,7 +372,7 @@ fn pipelined_batches_are_appended_in_order_of_arrival() {
 
 /// `min.insync.replicas` is capped at the replication factor, so it never rejects a write to a single replica.
 ///
-/// Proves: P13, R5.
+/// Proves: P13, R5. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn min_isr_is_capped_at_the_replication_factor() {
     let mut wire = Wire::open(shared());
@@ -387,7 +388,7 @@ fn min_isr_is_capped_at_the_replication_factor() {
 /// The Java producer fills batches by compressed size, so identical records can decompress to hundreds of megabytes.
 /// Such batches are appended in order, do not block other clients, and can be searched by timestamp.
 ///
-/// Proves: P11, P12, L2.
+/// Proves: P11, P12, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn highly_compressed_batches_are_appended_in_order() {
     const RECORDS: i64 = 50_000;
@@ -435,7 +436,7 @@ fn highly_compressed_batches_are_appended_in_order() {
     assert_eq!(headers(&fetched).iter().map(|header| i64::from(header.record_count)).sum::<i64>(), 3 * pair);
 }
 
-/// Proves: P11 (a Java consumer stops where LZ4's end mark is missing).
+/// Proves: P11 (a Java consumer stops where LZ4's end mark is missing). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_lz4_frame_without_its_end_is_rejected() {
     let mut wire = Wire::open(shared());
@@ -451,7 +452,7 @@ fn an_lz4_frame_without_its_end_is_rejected() {
 
 /// NOT_LEADER_OR_FOLLOWER is not covered here, because it cannot occur on a single node.
 ///
-/// Proves: P14 (errors for unknown topics and partitions).
+/// Proves: P14 (errors for unknown topics and partitions). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_names_and_ids_have_distinct_errors() {
     let mut wire = Wire::open(shared());
@@ -470,7 +471,7 @@ fn unknown_names_and_ids_have_distinct_errors() {
     assert_eq!(produce(&mut wire, 13, "", id, 0, batch(&["x"])).error_code, 0);
 }
 
-/// Proves: P15.
+/// Proves: P15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partitions_fail_independently() {
     let mut wire = Wire::open(shared());
@@ -506,7 +507,7 @@ fn partitions_fail_independently() {
     assert_eq!([0, 1, 2].map(|partition| end_of(&mut wire, &topic, partition)), [0, 2, 1]);
 }
 
-/// Proves: P16.
+/// Proves: P16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn internal_topics_take_writes_from_the_admin_client_alone() {
     let mut wire = Wire::open(shared());
@@ -525,7 +526,7 @@ fn internal_topics_take_writes_from_the_admin_client_alone() {
 
 /// A transactional batch is rejected if the request has no transactional ID.
 ///
-/// Proves: P17.
+/// Proves: P17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_transactional_batch_requires_a_transactional_id() {
     let mut wire = Wire::open(shared());
@@ -537,7 +538,7 @@ fn a_transactional_batch_requires_a_transactional_id() {
     assert_eq!(end_of(&mut wire, &topic, 0), 0);
 }
 
-/// Proves: P19.
+/// Proves: P19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn headers_survive_as_they_are() {
     let mut wire = Wire::open(shared());
@@ -561,7 +562,7 @@ fn headers_survive_as_they_are() {
 
 /// Decompression bombs in every codec are rejected within the per-batch memory limit, without affecting another client.
 ///
-/// Proves: fault I03.
+/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn decompression_bombs_are_rejected_within_bounds() {
     let broker = crate::support::broker::Broker::ephemeral();
@@ -596,7 +597,7 @@ fn decompression_bombs_are_rejected_within_bounds() {
 
 /// Rejecting a decompression bomb takes no more CPU time than accepting a valid batch at the decompression limit.
 ///
-/// Proves: fault I03.
+/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_bomb_costs_no_more_cpu_than_valid_records() {
@@ -627,10 +628,11 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
     }
 }
 
-/// The broker decompresses only one level. A bomb nested in a record value is opaque data. One in place of the records,
-/// bare or in a legacy message set, is invalid.
+/// The broker never decompresses recursively. A decompression bomb inside a record value is stored as opaque data. A
+/// batch that decompresses to another bomb instead of records is rejected, whether or not that bomb is wrapped in a
+/// legacy message set.
 ///
-/// Proves: fault I03.
+/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn nested_bombs_are_not_decompressed() {
@@ -690,7 +692,7 @@ fn cpu_time_during(broker: &Broker, work: impl FnOnce()) -> Duration {
     broker.cpu_time() - before
 }
 
-/// A message set of one compressed message of version 1.
+/// Builds a legacy message set (magic 1) with one compressed message.
 fn message_of_version_1(codec: Codec, value: &[u8]) -> Vec<u8> {
     let length = i32::try_from(value.len()).expect("a short value");
     let body =
@@ -740,9 +742,10 @@ fn compressed_batch(codec: Codec, compressed: &[u8]) -> Bytes {
     with(&batch.into(), 61, &[])
 }
 
-/// When a produce times out behind one that is still pending, its response stays in order and the broker does not spin.
+/// If a produce request times out while an earlier one on the connection is still pending, the responses stay in order
+/// and the broker does not busy-wait.
 ///
-/// Proves: P13.
+/// Proves: P13. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_timeout_behind_a_pending_produce_does_not_spin() {
@@ -769,10 +772,10 @@ fn a_timeout_behind_a_pending_produce_does_not_spin() {
     panic!("no sync was slow");
 }
 
-/// Only `acks=all` can fail with REQUEST_TIMED_OUT. An `acks=1` client would resend records that are already in the
-/// log.
+/// Only `acks=all` can fail with REQUEST_TIMED_OUT. Returning that error for `acks=1` would make the client resend
+/// records that are already in the log.
 ///
-/// Proves: P13.
+/// Proves: P13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_acks_all_times_out() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -73,7 +73,8 @@ pub(crate) fn named(names: &[&str]) -> MetadataRequest {
     MetadataRequest { topics: Some(names.iter().map(topic).collect()), ..MetadataRequest::default() }
 }
 
-/// A fetch of one partition from `offset` that waits up to `wait_ms` for a byte, without a session.
+/// A Fetch request for one partition from `offset`, with `min_bytes` 1, a maximum wait of `wait_ms` and no fetch
+/// session.
 pub(crate) fn fetch_from(topic_id: Uuid, partition: i32, offset: i64, wait_ms: i32) -> FetchRequest {
     let partitions = vec![FetchPartition {
         partition,
@@ -93,8 +94,8 @@ pub(crate) fn fetch_from(topic_id: Uuid, partition: i32, offset: i64, wait_ms: i
 /// `max_wait_ms` for a fetch that the test expects to complete before its timeout.
 pub(crate) const LONG_POLL_MS: i32 = 25_000;
 
-/// Reads the response to a `LONG_POLL_MS` fetch, and asserts that it completed soon after the event at `since` instead
-/// of timing out.
+/// Reads the response to a fetch whose maximum wait is `LONG_POLL_MS`, and asserts that it arrived well before that
+/// wait expired. `since` is the time of the event that should have completed the fetch.
 pub(crate) fn receive_early_fetch(
     wire: &mut Wire,
     version: i16,

@@ -11,7 +11,7 @@ const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 const GROUP: i8 = 32;
 
-/// Value, source, type, synonyms with their values and sources.
+/// One DescribeConfigs entry: (value, source, type, synonyms). Each synonym is (name, value, source).
 type Described = (Option<String>, i8, i8, Vec<(String, Option<String>, i8)>);
 
 fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, Described> {
@@ -37,9 +37,10 @@ fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, 
     result.configs.into_iter().map(entry).collect()
 }
 
-/// kafka-configs describes the configs of every group and client metrics subscription, so any name must work.
+/// DescribeConfigs must succeed for any group or client metrics subscription name, because the `kafka-configs` tool
+/// requests the configs of all of them.
 ///
-/// Proves: A7.
+/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn any_group_has_default_settings() {
     assert!(describe(shared(), 16, "some-subscription").is_empty());
@@ -51,7 +52,7 @@ fn any_group_has_default_settings() {
 /// Values are returned in canonical form. Otherwise, tools that compare desired and actual configs would alter the
 /// topic on every run.
 ///
-/// Proves: A7.
+/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn settings_of_a_topic_come_back_in_their_normal_form() {
     let mut wire = Wire::open(shared());
@@ -95,7 +96,7 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
 
 /// Compares value, source, type and synonyms of every broker, topic and group config that both Kafka and Alluvium have.
 ///
-/// Proves: A7.
+/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_real_kafka_describes_its_settings_the_same() {

@@ -170,7 +170,8 @@ impl Transactional {
         retry_coordinator_errors(describe).1
     }
 
-    /// Waits until the markers of a decided transaction are written, and describes the transactional id.
+    /// Polls DescribeTransactions until the state is neither PrepareCommit nor PrepareAbort, which means that the
+    /// markers are written. Returns the last result.
     pub(crate) fn ended(&self, wire: &mut Wire) -> TransactionDescription {
         let mut described = TransactionDescription::default();
         eventually("the markers are written", || {
@@ -225,7 +226,7 @@ pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
     }
 }
 
-/// Proves: F7, F8, T2, T3, T4, T5, T6, T7, T21.
+/// Proves: F7, F8, T2, T3, T4, T5, T6, T7, T21. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn v1_transactions_add_partitions_explicitly() {
     let mut wire = Wire::open(shared());
@@ -263,7 +264,7 @@ fn v1_transactions_add_partitions_explicitly() {
     assert_eq!(settled(&mut wire, id).len(), 2);
 }
 
-/// Proves: U2, U3, U6, U7, U8.
+/// Proves: U2, U3, U6, U7, U8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn v2_transactions_add_partitions_implicitly() {
     let mut wire = Wire::open(shared());
@@ -292,10 +293,10 @@ fn v2_transactions_add_partitions_implicitly() {
     assert_eq!(known[0].current_txn_start_offset, -1);
 }
 
-/// A duplicate EndTxn has no effect if it arrives during or after the next transaction. This needs v5: in older
+/// A duplicate EndTxn has no effect if it arrives during or after the next transaction. This needs EndTxn v5: in older
 /// versions the epoch does not change, so a duplicate looks like a new request.
 ///
-/// Proves: fault T03.
+/// Proves: fault T03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_duplicate_end_txn_does_not_affect_the_next_transaction() {
     let mut wire = Wire::open(shared());
@@ -318,7 +319,7 @@ fn a_duplicate_end_txn_does_not_affect_the_next_transaction() {
 
 /// A transaction completes even if one of its topics is deleted and another is recreated with fewer partitions.
 ///
-/// Proves: T16.
+/// Proves: T16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn deleted_partitions_block_no_transaction() {
     let mut wire = Wire::open(shared());
@@ -342,7 +343,7 @@ fn deleted_partitions_block_no_transaction() {
 /// At `transaction.version` 2, the broker adds partitions implicitly and bumps epochs, even if partition verification
 /// is disabled.
 ///
-/// Proves: V9, U14, U17.
+/// Proves: V9, U14, U17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_announced_level_is_served() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -366,7 +367,7 @@ fn the_announced_level_is_served() {
 /// One AddPartitionsToTxn request can verify several transactions, and returns an error code for each partition of
 /// each.
 ///
-/// Proves: U10, U13.
+/// Proves: U10, U13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn verification_requests_can_be_batched() {
     let mut wire = Wire::open(shared());
@@ -391,10 +392,11 @@ fn verification_requests_can_be_batched() {
     }
 }
 
-/// Three first batches of one transactional ID wait for the coordinator concurrently. The one with a stale epoch is
-/// fenced. The other two are duplicates: both succeed, and one copy is stored.
+/// Three Produce requests with the same transactional ID each carry a transaction's first batch, and wait for the
+/// coordinator concurrently. The one with a stale epoch is fenced. The other two are duplicates of each other: both
+/// succeed, and one copy is stored.
 ///
-/// Proves: U13.
+/// Proves: U13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn batches_of_one_id_wait_for_its_coordinator_together() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -420,7 +422,7 @@ fn batches_of_one_id_wait_for_its_coordinator_together() {
 
 /// An operator can end a hanging transaction with WriteTxnMarkers, but not with a stale coordinator or producer epoch.
 ///
-/// Proves: T14.
+/// Proves: T14. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn write_txn_markers_ends_a_hanging_transaction() {
     let mut wire = Wire::open(shared());
@@ -476,7 +478,8 @@ pub(crate) fn commit_offset(
     retry_coordinator_errors(|| (wire.call(&request, version).topics[0].partitions[0].error_code, ())).0
 }
 
-/// The error code and committed offset for partition 0 of the topic named after the group.
+/// Sends OffsetFetch for `group` and partition 0 of the topic with the same name. Returns the error code and committed
+/// offset.
 pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) -> (i16, i64) {
     let topic = OffsetFetchRequestTopic { name: group.into(), partition_indexes: vec![0] };
     let request = OffsetFetchRequest {
@@ -496,7 +499,7 @@ pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) 
 
 /// Offsets take effect when the transaction commits. Until then, OffsetFetch with `require_stable` must be retried.
 ///
-/// Proves: T8, T18, O8, U9.
+/// Proves: T8, T18, O8, U9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn offsets_are_stored_with_the_transaction() {
     let mut wire = Wire::open(shared());
@@ -535,7 +538,7 @@ pub(crate) fn add_offsets(wire: &mut Wire, version: i16, producer: &Transactiona
 
 /// InitProducerId rejects invalid transactional IDs and timeouts.
 ///
-/// Proves: T1, T10.
+/// Proves: T1, T10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn init_producer_id_validates_its_input() {
     let mut wire = Wire::open(shared());

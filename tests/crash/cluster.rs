@@ -40,7 +40,8 @@ enum Scenario {
     Leaders,
 }
 
-/// Builds the broker at `commit`, or at the default of `tests/upgrade/earlier`, and returns the binary's path.
+/// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. If `commit` is `None`,
+/// the script chooses the Git commit.
 fn earlier(commit: Option<&str>) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
     let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
@@ -48,7 +49,7 @@ fn earlier(commit: Option<&str>) -> PathBuf {
     String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
 }
 
-/// The last commit without support for feature levels.
+/// The last Git commit without support for feature levels.
 const BEFORE_LEVELS: &str = "3cb94c7";
 
 /// Kills or stops a random node, then restarts it. Every sixth iteration kills all nodes.
@@ -59,7 +60,7 @@ fn crash(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
     if round % 6 == 5 {
         (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     } else {
-        // The downtime may or may not be long enough for the other nodes to detect the failure.
+        // Randomize the downtime, so that the other nodes only sometimes detect the failure before the restart.
         thread::sleep(Duration::from_millis(random.below(3000)));
     }
     cluster.start_all(&mut || disk.arguments(random));
@@ -215,21 +216,21 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     println!("{acked} records acknowledged during {rounds} node faults");
 }
 
-/// Proves: fault K01, fault K03, fault T01.
+/// Proves: fault K01, fault K03, fault T01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_node_crashes() {
     cluster_run(Disk::Real, Scenario::Crashes);
 }
 
-/// Proves: R4, fault P01, fault P02.
+/// Proves: R4, fault P01, fault P02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_power_cuts() {
     cluster_run(Disk::PowerCuts, Scenario::Crashes);
 }
 
-/// Proves: fault K05, fault K06, fault N01, fault N04.
+/// Proves: fault K05, fault K06, fault N01, fault N04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_silent_nodes() {
@@ -262,7 +263,7 @@ fn a_loaded_cluster_holds_no_election() {
 
 /// In a rolling restart, each node transfers its leaderships before stopping and regains them afterwards.
 ///
-/// Proves: fault O01, fault R12.
+/// Proves: fault O01, fault R12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn rolling_restart_transfers_leadership() {
@@ -271,7 +272,7 @@ fn rolling_restart_transfers_leadership() {
 
 /// A rolling upgrade from the previous version, followed by a rolling downgrade.
 ///
-/// Proves: fault O02.
+/// Proves: fault O02. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
@@ -281,7 +282,7 @@ fn nodes_of_two_versions_work_together() {
 /// A feature level can be raised once all nodes support it. An older node can rejoin before that, but is rejected
 /// afterwards.
 ///
-/// Proves: A18, V12.
+/// Proves: A18, V12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_until_a_level_is_raised() {

@@ -27,7 +27,8 @@ use crate::support::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
-    /// The link between the node and the next one is cut.
+    /// The network link between this node and the next node in the list is cut in both directions. All other links
+    /// work.
     Bridge,
     PowerCut,
     Paused,
@@ -35,7 +36,8 @@ pub(super) enum Fault {
     /// The node's outbound connections drop all traffic. Inbound connections work.
     NoOutbound,
     NoInbound,
-    /// For three seconds after a restart, the node's address points to the next node.
+    /// Simulates stale DNS: for three seconds after the node restarts, connections to its address reach a different
+    /// node.
     StaleName,
     HungDisk,
     SlowDisk,
@@ -72,12 +74,14 @@ const SETTINGS: [&str; 4] = [
     "log.retention.check.interval.ms=300",
 ];
 
-/// Three nodes, and at times a fourth one. Every kill is a power cut.
+/// The cluster under test: three nodes, plus a fourth that occasionally joins and leaves. The disks are simulated, so
+/// killing a node loses unsynced data as a power cut would.
 pub(super) struct Nodes {
     pub(super) cluster: Cluster,
     /// Each node's `http.listen`.
     pub(super) http: Vec<String>,
-    /// Holds the files that switch disk faults on, and backups.
+    /// A temporary directory for data directory backups, and for one control file per node that selects its simulated
+    /// disk fault.
     folder: tempfile::TempDir,
     fourth: Vec<String>,
     is_fourth_leaving: bool,
@@ -241,7 +245,8 @@ impl Nodes {
         }
     }
 
-    /// Reassigns a partition, or decommissions the fourth node, through a node without a fault. The request may fail.
+    /// Requests a partition reassignment or the decommissioning of the fourth node. The request goes to a node other
+    /// than `faulty`, and is allowed to fail.
     pub(super) fn operate(&mut self, faulty: usize) {
         let count = self.cluster.nodes.len();
         let line = if count == 4 && faulty < 3 && self.random.below(3) == 0 {
@@ -261,7 +266,8 @@ impl Nodes {
         println!("{line}: {}", self.command((faulty + 2) % 3, &line).status);
     }
 
-    /// Ends the fault, and waits until every replica is intact and in sync. Now and then the fourth node joins.
+    /// Removes the injected fault and waits until every replica is intact and in sync. Occasionally also adds a fourth
+    /// node to the cluster.
     pub(super) fn heal(&mut self, faulty: usize) {
         self.cluster.gates.iter().for_each(|gate| gate.unblock());
         self.switch_disk(faulty, "");

@@ -34,7 +34,7 @@ fn inject_faults(
     fault_times: &mut Vec<(Instant, Instant)>,
     random: &mut Random,
 ) {
-    // `more` needs its own generator, because it cannot borrow `random` while the loop uses it.
+    // The closure below needs its own random generator, because it cannot borrow `random` while the loop uses it.
     let mut disks = Random::new(random.next());
     let mut more = || disk.arguments(&mut disks);
     for _ in 0..3 {
@@ -52,7 +52,7 @@ fn inject_faults(
     }
 }
 
-/// The partitions that do not have three replicas in sync and a leader.
+/// The partitions that lack a leader or do not have three in-sync replicas.
 fn unsettled(cluster: &Cluster) -> Vec<String> {
     let metadata = peer::Connection::open(&cluster.bootstrap[0])
         .and_then(|mut connection| connection.call(&MetadataRequest::default().with_topics(None), 9));
@@ -83,7 +83,7 @@ pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
     }
 }
 
-/// Proves: fault R04, fault R07.
+/// Proves: fault R04, fault R07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_grows_and_shrinks() {
@@ -95,7 +95,8 @@ fn a_cluster_grows_and_shrinks() {
     let mut cluster = Cluster::alone(&mut more);
     let later = free_addresses(4);
     let brokers = [&cluster.bootstrap[..], &later].concat().join(",");
-    // Each move copies all that was written so far. Faster producers leave gigabytes, which a busy machine does not copy in time.
+    // Throttle the producers, because each replica move copies the whole log. Otherwise they write gigabytes, which a
+    // busy machine cannot copy before the test times out.
     let pause = Duration::from_millis(50);
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
     let mut fault_times = Vec::new();

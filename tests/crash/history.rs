@@ -44,7 +44,7 @@ impl Value {
 pub(crate) enum Outcome {
     /// Acknowledged with acks=all, at this offset.
     Acked(i64),
-    /// The only attempt was rejected before the append.
+    /// The value was sent only once, and the broker rejected it before appending it.
     Rejected,
     /// There was no response, or an indeterminate error.
     Unknown,
@@ -67,19 +67,19 @@ pub(crate) struct Poll {
 pub(crate) enum Anomaly {
     /// The value was acknowledged but never read, although a later offset was read.
     Lost(Value),
-    /// Acknowledged and never read, not even by the final reads.
+    /// The value was acknowledged but never read, even when the whole log was read at the end of the test.
     Unseen(Value),
     /// The same value appears at two offsets.
     Duplicate(Value, i64, i64),
     /// Two values at one offset of a partition.
     InconsistentOffset(i32, i64),
-    /// Acknowledged at the first offset, read at the second.
+    /// The value was read at a different offset than acknowledged: (value, acknowledged offset, read offset).
     Moved(Value, i64, i64),
     /// A producer sent the second value after the first, but it appears earlier in the log.
     Reordered(Value, Value),
     /// The value was rejected, but a consumer read it.
     RejectedRead(Value),
-    /// The value was read from this partition, but was sent to another or never sent.
+    /// The value was read from a partition that it was never sent to: (value, partition read from).
     Misrouted(Value, i32),
     /// A consumer's offsets repeated or went backwards: (consumer, partition, offset).
     NonMonotonicPoll(u32, i32, i64),
@@ -109,7 +109,7 @@ impl History {
         self.sends.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Acked(_))).count()
     }
 
-    /// All anomalies, sorted, each once. The history must end with final reads of every partition from its start.
+    /// Returns all anomalies, sorted and deduplicated. The history must end with a complete read of every partition.
     pub(crate) fn check(&self) -> Vec<Anomaly> {
         let mut found = BTreeSet::new();
         let outcomes: HashMap<Value, Outcome> = self.sends.iter().copied().collect();
@@ -237,7 +237,7 @@ mod tests {
         Poll { reader, partition: 0, records: records.to_vec(), seeked: false }
     }
 
-    /// Proves: fault C01.
+    /// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_clean_history_passes() {
         assert_eq!(clean().check(), []);
@@ -250,7 +250,7 @@ mod tests {
 
     /// Injects each anomaly separately and checks that it is reported.
     ///
-    /// Proves: fault C01.
+    /// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn every_planted_anomaly_is_found() {
         let mut lost = clean();
@@ -303,7 +303,7 @@ mod tests {
 
     /// The examples from the README of Jepsen's Redpanda tests. The values a to e were acknowledged at offsets 0 to 4.
     ///
-    /// Proves: fault C04.
+    /// Proves: fault C04. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn jepsen_examples_give_the_same_results() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|number| value(1, number));

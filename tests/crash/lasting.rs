@@ -1,5 +1,6 @@
-//! Runs idempotent producers, transactions, offset commits, a queue, retention and compaction under persistent faults.
-//! Each workload has a checker and must make progress during the fault. The test prints how quickly they resumed.
+//! Runs idempotent producers, transactions, offset commits, a share group, retention and compaction under persistent
+//! faults. Each workload has a checker and must make progress during the fault. The test prints how quickly they
+//! resumed.
 
 use std::{
     collections::BTreeMap,
@@ -114,8 +115,8 @@ fn chosen_faults() -> Vec<Fault> {
     names.split(',').map(|name| named(name).unwrap_or_else(|| panic!("no fault is named {name}"))).collect()
 }
 
-/// Injects `Fault::Bridge` first, then cycles through all faults in random order. Returns the start and end time of
-/// each.
+/// Injects a single broken link (`Fault::Bridge`) first, then cycles through all faults in random order. Returns the
+/// start and end time of each fault.
 fn inject_faults(
     nodes: &mut Nodes,
     random: &mut Random,
@@ -165,6 +166,7 @@ fn inject_faults(
 }
 
 /// Proves: fault D05, fault D08, fault D17, fault D19, fault D24, fault N01, fault T04, fault T07, fault T11.
+/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn every_workload_progresses_through_lasting_faults() {

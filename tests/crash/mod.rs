@@ -53,7 +53,7 @@ impl Disk {
     fn arguments(self, random: &mut Random) -> Vec<String> {
         match self {
             Self::Real => Vec::new(),
-            // Avoid seed 0, which discards all unsynced data.
+            // Avoid seed 0, with which the simulated disk discards all unsynced data instead of a random subset.
             Self::PowerCuts => {
                 vec!["--simulate-power-cuts".to_owned(), format!("seed={}", random.next().max(1))]
             }
@@ -103,8 +103,8 @@ fn print_outages(mut acks: Vec<Instant>, restarts: &[(Instant, Instant)]) {
     );
 }
 
-/// Runs producers and a consumer while the broker is killed and restarted `rounds()` times. Every third time, it is
-/// also killed during recovery, up to ten times in a row. Then reads all records and checks the history.
+/// Runs producers and a consumer while the broker is killed and restarted `rounds()` times. On every third restart, the
+/// broker is also killed during recovery, up to ten times in a row. Then reads all records and checks the history.
 fn crash_run(disk: Disk) {
     let seed = seed();
     let mut random = Random::new(seed);
@@ -171,6 +171,7 @@ fn crash_run(disk: Disk) {
 /// Sends SIGKILL at random times, including during recovery.
 ///
 /// Proves: I5, I7, R1, fault K02, fault K03, fault K04, fault K08 (the OOM killer sends the same signal), fault T01.
+/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn kill_loses_and_repeats_nothing() {
     crash_run(Disk::Real);
@@ -179,7 +180,7 @@ fn kill_loses_and_repeats_nothing() {
 /// The broker runs on a simulated disk that loses unsynced data when the process is killed. The seed selects which
 /// unsynced pages, torn pages, file lengths and directory entries survive.
 ///
-/// Proves: I5, I7, R1, fault P01, fault P02, fault K04.
+/// Proves: I5, I7, R1, fault P01, fault P02, fault K04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn power_cuts_lose_and_repeat_nothing() {
     crash_run(Disk::PowerCuts);

@@ -39,7 +39,8 @@ impl Progress {
         self.acknowledged();
     }
 
-    /// Records that a write was acknowledged, which may be only a part of an operation.
+    /// Records that the broker acknowledged a write. One workload operation, such as a transaction, may include several
+    /// writes.
     pub(super) fn acknowledged(&self) {
         let (last, longest) = &mut *self.acknowledged.lock().expect("the progress");
         (*last, *longest) = (Instant::now(), last.elapsed().max(*longest));

@@ -36,7 +36,8 @@ const LOCK: Duration = Duration::from_millis(1000);
 const TIMEOUT: Duration = Duration::from_secs(3);
 const DELAY: Duration = Duration::from_millis(2500);
 
-/// A poison record crashes every consumer that receives it, except the CLI.
+/// Whether the record with this value is a poison record, on which the test's consumers simulate a crash. Only the CLI
+/// consumer processes it normally.
 fn is_poison(value: u64) -> bool {
     value % 100 == 7
 }
@@ -216,7 +217,8 @@ impl Queue {
                 });
             }
             let result = faults();
-            // CLI consumers accept poison records, so produce at least one more after the last CLI consumer has exited.
+            // The CLI consumer accepts poison records instead of crashing on them. Now that it has exited, produce
+            // enough records to include another poison record (1 in 100).
             let sent = || self.history.lock().expect("the history").sent.len();
             let enough = sent() + 110;
             eventually("more records are produced", || sent() >= enough);
@@ -410,7 +412,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Proves: S16, S31.
+/// Proves: S16, S31. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_loses_nothing() {

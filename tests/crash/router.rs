@@ -84,7 +84,8 @@ impl Router {
         Ok(response)
     }
 
-    /// Called after an error code that may mean that the destination has moved.
+    /// Drops the cached connection to `to` and backs off briefly. Call this after an error code that suggests the
+    /// leader or coordinator has moved.
     pub(super) fn forget(&mut self, to: &To) {
         self.connections.remove(to);
         std::thread::sleep(Duration::from_millis(30));

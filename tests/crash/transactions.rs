@@ -1,8 +1,8 @@
 //! Transactional producers and a checker for their results.
 //!
-//! Transaction N of a producer writes N to each partition of [`LEDGER`] and to one key of the compacted [`BALANCES`],
-//! and commits N as the offset of the producer's group. On every replica, either all or none of these writes must be
-//! visible, matching the outcome that the producer saw.
+//! A producer's Nth transaction writes the number N to each partition of the topic `LEDGER` and to one key of the
+//! compacted topic `BALANCES`, and commits N as a consumer group offset. On every replica, either all or none of these
+//! writes must be visible, matching the outcome that the producer saw.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -33,7 +33,7 @@ use crate::support::{peer, wait::poll};
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const BALANCES: &str = "balances";
 const PARTITIONS: [(&str, i32); 4] = [(LEDGER, 0), (LEDGER, 1), (LEDGER, 2), (BALANCES, 0)];
-/// Keys of each producer in [`BALANCES`].
+/// The number of distinct keys that each producer writes to the compacted topic `BALANCES`.
 const KEYS: usize = 50;
 /// Requests slower than this are logged. A transaction consists of up to eight requests.
 const SLOW_REQUEST: Duration = Duration::from_secs(3);
@@ -313,7 +313,8 @@ fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<S
     }
 }
 
-/// One producer's visible transaction numbers on each replica, and its group's committed offset.
+/// What `read_committed` consumers see of one producer's transactions: the transaction numbers on each replica of the
+/// two topics, and the group offset that the producer committed.
 #[derive(Clone, Default)]
 struct Seen {
     ledgers: Vec<(String, Vec<usize>)>,
@@ -356,7 +357,7 @@ impl Seen {
     }
 }
 
-/// Proves: fault C01.
+/// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_checker_of_transactions_finds_anomalies() {
     let outcomes = [Outcome::Committed, Outcome::Aborted, Outcome::Unknown];

@@ -82,8 +82,8 @@ impl Image {
         let mut entries = BTreeMap::new();
         let mut folders = vec![folder.to_owned()];
         while let Some(inside) = folders.pop() {
-            // Files of deleted topics and temporary files may vanish during the scan. They are still included in the
-            // image, so a caller waiting for their removal polls again.
+            // Files of deleted topics and temporary files may vanish during the scan. The snapshot still lists them, so
+            // a caller that is waiting for their removal takes another snapshot.
             let may_vanish = |path: &Path| {
                 let path = path.to_string_lossy();
                 path.contains("-delete") || path.ends_with(".tmp")
@@ -305,8 +305,8 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
     }
 }
 
-/// Checks that every online partition has all values in `acknowledged`, then appends to both. Returns the offline
-/// partitions.
+/// Checks that every online partition has its values from `acknowledged`, then appends a new value to the partition and
+/// adds it to `acknowledged`. Returns the offline partitions.
 async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec<String>, String> {
     let mut rejected = Vec::new();
     for ((topic, index), values) in acknowledged {
@@ -345,8 +345,8 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     let (outcome, reasons) = match start(&data).await {
         Err(error) => {
             let after = Image::read(&data);
-            // Recovery may have written past the last WAL round, so these files may change. The check after restoring
-            // the file proves that no data was lost.
+            // Even a failed start may change these files, because recovery can write after the last group commit in the
+            // WAL. A later check, after the damaged file is restored, proves that no data was lost.
             let may_change = |path: &Path| {
                 ["wal", "checkpoint", "checkpoint.copy", "last-round"]
                     .iter()
@@ -390,7 +390,8 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     }
 }
 
-/// Proves: fault D12, fault D13, fault D19, fault D20, fault D25 (of a whole file).
+/// Proves: fault D12, fault D13, fault D19, fault D20, fault D25 (of a whole file). `tests/CODES.md` defines these
+/// requirement IDs.
 #[test]
 fn no_file_that_is_missing_or_wrong_loses_records() {
     let folder = tempfile::tempdir().expect("a directory");

@@ -34,7 +34,7 @@ fn rejected(arguments: &[String]) -> String {
     }
 }
 
-/// The arguments of a cluster's node, with this data directory.
+/// The command-line arguments for the node at index `at`, with `directory` as its data directory.
 fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
     let directory = cluster.folder.path().join(directory).display().to_string();
     [cluster.arguments(at), vec!["--data-dir".to_owned(), directory]].concat()
@@ -43,7 +43,7 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
 /// A node is rejected if it starts with another node's directory, another cluster's directory, or an empty one and a
 /// running node's ID. The other nodes are unaffected, and the correct directory still works.
 ///
-/// Proves: fault D17, fault D18.
+/// Proves: fault D17, fault D18. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_on_the_wrong_directory_is_rejected() {
@@ -146,10 +146,10 @@ fn settled_leader(brokers: &str) -> String {
     leader
 }
 
-/// One node's link is limited to 1 Mbit/s. The others keep accepting writes, and their memory use does not grow with
-/// its lag. It catches up when the link recovers.
+/// One node's link is limited to 1 Mbit/s. The other nodes keep accepting writes, and their memory use does not grow as
+/// the slow node falls behind. The slow node catches up when the link recovers.
 ///
-/// Proves: fault N06.
+/// Proves: fault N06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_slow_link_does_not_block_writes() {
@@ -179,7 +179,7 @@ fn a_slow_link_does_not_block_writes() {
 
 /// An isolated leader may be stale, so it must not return an end offset. Requests that need a quorum fail promptly.
 ///
-/// Proves: R3, fault R10.
+/// Proves: R3, fault R10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn an_isolated_leader_acknowledges_nothing() {
@@ -215,8 +215,8 @@ fn an_isolated_leader_acknowledges_nothing() {
     thread::sleep(Duration::from_secs(2));
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     assert_eq!(peer::end_offset(&mut connection, "orders").expect("a response").0, 6);
-    // NOT_LEADER_OR_FOLLOWER makes clients refresh their metadata. It still lists all brokers, so they can find one
-    // that knows the new leader.
+    // NOT_LEADER_OR_FOLLOWER makes clients refresh their metadata. The isolated node's Metadata response still lists
+    // all brokers, so clients can find one that knows the new leader.
     assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("a response").0, 6);
     let read = peer::fetch(&mut connection, "orders", 0, 0, 0).expect("a response");
     assert_eq!(read.error_code, 0, "existing records are readable");
@@ -253,7 +253,7 @@ fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
 /// Corrupts a closed segment on a follower (which no client reads) and on the leader, and removes a segment on the
 /// third node. Each replica is rebuilt from its peers, and consumers get every record.
 ///
-/// Proves: fault D09, fault D10, fault D16, fault D28.
+/// Proves: fault D09, fault D10, fault D16, fault D28. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn damaged_replicas_are_replaced() {
@@ -386,10 +386,11 @@ fn assert_rejoined(cluster: &mut Cluster) {
     assert_eq!(peer::read_all(&mut connection, "orders", 0), values("orders", 0..200));
 }
 
-/// A node is restored from a stale backup. Its peers know that it acknowledged more, so its replicas may not vote or
-/// acknowledge writes, and are rebuilt. Restoring the same backup again is detected too.
+/// A node is restored from a stale backup. Its peers know that it had acknowledged writes that the backup lacks, so its
+/// replicas must not vote or acknowledge writes until they are rebuilt. Restoring the same backup again is detected
+/// too.
 ///
-/// Proves: fault D13, fault D19.
+/// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_restored_from_a_stale_backup_rejoins() {
@@ -404,10 +405,10 @@ fn a_node_restored_from_a_stale_backup_rejoins() {
     }
 }
 
-/// The restored node starts first, so its replicas are already open when peers report its lost writes. It restarts
-/// in-process on the same peer port.
+/// A node restored from a stale backup starts before its peers, so its replicas are already open when the peers tell it
+/// that it has lost acknowledged writes. The node then restarts in-process on the same peer port.
 ///
-/// Proves: fault D19.
+/// Proves: fault D19. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_that_learns_late_of_lost_writes_rejoins() {
@@ -431,8 +432,8 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
     assert_rejoined(&mut cluster);
 }
 
-/// Starts the restored node with a peer that is unaware of its lost writes. Once both are ready, starts the remaining
-/// node, which reports the loss.
+/// Restores the third node from the stale backup `kept`, and starts it with a peer that does not know it lost
+/// acknowledged writes. Once both are ready, starts the remaining node, which does know and reports the loss.
 fn notify_ready_node_of_lost_writes(cluster: &mut Cluster, kept: &Path) {
     // Wait until the nodes persist what their peers acknowledged, which they do once a second.
     thread::sleep(Duration::from_secs(2));
@@ -448,7 +449,8 @@ fn remove_promises_file(cluster: &Cluster, node: usize) {
     _ = fs::remove_file(cluster.folder.path().join(format!("{node}/promises")));
 }
 
-/// The node restarts in-process and stays unready until it has rejoined.
+/// A node that is already serving when it learns that it lost acknowledged writes restarts in-process, and reports not
+/// ready until it has rejoined.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_ready_node_that_learns_of_lost_writes_rejoins() {
@@ -460,7 +462,8 @@ fn a_ready_node_that_learns_of_lost_writes_rejoins() {
     assert_rejoined(&mut cluster);
 }
 
-/// The node is killed while waiting to rejoin. It must remember its lost writes even though no peer does.
+/// A node restored from a stale backup is killed while waiting to rejoin. After restarting, it must still know that it
+/// lost acknowledged writes, even if no peer has a record of them.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_remembers_its_loss_across_a_restart() {
@@ -481,7 +484,7 @@ fn a_node_remembers_its_loss_across_a_restart() {
 /// The same byte is corrupted on two of three nodes. Consumers never get corrupt data, the corruption is reported, and
 /// other partitions stay available.
 ///
-/// Proves: fault D11.
+/// Proves: fault D11. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn corruption_on_a_majority_is_reported() {
@@ -526,7 +529,7 @@ fn corruption_on_a_majority_is_reported() {
 /// 500 producers write to a leader that has lost its followers. Each promptly gets a retriable error, memory use stays
 /// low, and writes resume when the followers return.
 ///
-/// Proves: fault M02.
+/// Proves: fault M02. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn producers_without_a_quorum_cost_little() {

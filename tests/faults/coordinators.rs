@@ -36,7 +36,7 @@ fn pause_all_but(cluster: &Cluster, node: i32) {
 /// Before Kafka 4, a producer uses one epoch for all transactions. To a stale coordinator, the commit of a newer
 /// transaction therefore looks like a retry. Reporting success would lose that transaction.
 ///
-/// Proves: fault T04.
+/// Proves: fault T04. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_without_a_majority_acknowledges_no_commit() {
@@ -74,8 +74,8 @@ fn a_coordinator_without_a_majority_acknowledges_no_commit() {
     assert_eq!(coordinator.call(&commit, 3).expect("a response").error_code, 16);
 }
 
-/// Without a quorum, requests must fail before the 5 s commit timeout, because a new coordinator may already be
-/// available.
+/// A group coordinator that has lost its quorum must fail requests without waiting for the 5 s commit timeout, because
+/// clients could already use a new coordinator.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_coordinator_without_a_majority_fails_requests_soon() {
@@ -96,9 +96,10 @@ fn a_coordinator_without_a_majority_fails_requests_soon() {
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
 }
 
-/// An isolated leader must not deliver records, because consumers may already have accepted them at a new leader.
+/// An isolated share-partition leader must not deliver records, because consumers may already have accepted them at a
+/// new leader.
 ///
-/// Proves: S16.
+/// Proves: S16. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_without_a_majority_delivers_nothing() {

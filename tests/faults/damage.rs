@@ -29,7 +29,7 @@ const SEGMENTS: [&str; 2] = ["--set", "log.segment.bytes=1048576"];
 /// Indexes that are truncated, garbled, emptied or deleted while the broker is down are rebuilt. Lookups by offset and
 /// timestamp are unchanged.
 ///
-/// Proves: fault D15.
+/// Proves: fault D15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn damaged_indexes_are_rebuilt() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -60,7 +60,7 @@ fn damaged_indexes_are_rebuilt() {
 
 /// Left-over temporary files, half-written snapshots and files of other programs neither stop a start nor change what is read.
 ///
-/// Proves: fault D20.
+/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn stale_files_are_harmless() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -85,7 +85,7 @@ fn stale_files_are_harmless() {
 /// An unknown partition directory, such as one a user copied in, is moved aside intact. The log and the health check
 /// give its new path. Other files are not moved.
 ///
-/// Proves: fault D20.
+/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_partition_directories_are_preserved() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -123,7 +123,7 @@ fn unknown_partition_directories_are_preserved() {
 /// An unreadable directory takes only that partition offline, and Metadata lists the replica as offline. Clients too
 /// old for KAFKA_STORAGE_ERROR get NOT_LEADER_OR_FOLLOWER. If the test runs as root, the broker runs as another user.
 ///
-/// Proves: fault D22, F18, M11.
+/// Proves: fault D22, F18, M11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn an_unreadable_partition_is_offline_alone() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -147,8 +147,8 @@ fn an_unreadable_partition_is_offline_alone() {
         let fetched = peer::fetch_in_version(&mut connect(&broker), version, "barred", 0, 0, 0);
         assert_eq!(fetched.expect("a response").error_code, code, "v{version}");
     }
-    // The tuples are (error code, leader, ISR, offline replicas). Offline replicas were added in v5. The replica list
-    // is always complete.
+    // The tuples are (error code, leader, ISR, offline replicas). Offline replicas were added in Metadata v5. The
+    // replica list is always complete.
     let offline = |dead| (5, -1, vec![], dead);
     let serving = (0, 1, vec![1], vec![]);
     for (version, dead) in [(4, vec![]), (5, vec![1]), (12, vec![1])] {
@@ -244,7 +244,7 @@ fn unhealthy(broker: &Broker) -> String {
 /// The last segment is truncated, as by an interrupted copy. Startup takes that partition offline, and the health check
 /// and the log name the file. Another partition in the same fetch is still served.
 ///
-/// Proves: fault D14 (of a stopped node).
+/// Proves: fault D14 (of a stopped node). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_shortened_segment_takes_its_partition_offline() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -277,9 +277,9 @@ fn a_shortened_segment_takes_its_partition_offline() {
 }
 
 /// A segment is truncated while the broker runs. A fetch fails for that partition only, and the connection stays open.
-/// Nothing is appended after the gap, and the file is logged once.
+/// Nothing more is appended to the damaged segment, and the broker logs the error once.
 ///
-/// Proves: fault D14.
+/// Proves: fault D14. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn truncating_a_live_segment_fails_only_its_partition() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -298,8 +298,8 @@ fn truncating_a_live_segment_fails_only_its_partition() {
     let lines =
         |words: &str| broker.log().lines().filter(|it| it.contains(words) && it.contains(&name)).count();
     let batch = peer::batch(&values("cut", 4_000..4_001));
-    // The produce that hits the damage gets NOT_LEADER_OR_FOLLOWER, as whenever a partition stops. Later ones get
-    // KAFKA_STORAGE_ERROR.
+    // The produce request that discovers the damage gets NOT_LEADER_OR_FOLLOWER, like any request in flight when a
+    // partition goes offline. Later requests get KAFKA_STORAGE_ERROR.
     let codes =
         [(); 2].map(|()| peer::produce(&mut connection, "cut", 0, batch.clone()).expect("a response").0);
     assert_eq!(codes, [6, 56]);
@@ -312,7 +312,7 @@ fn truncating_a_live_segment_fails_only_its_partition() {
 /// A bit flips in old records. The first fetch triggers a check of the segment. Afterwards only fetches of the corrupt
 /// batch fail, and the log and the health check name the file.
 ///
-/// Proves: fault D08.
+/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_the_corrupt_batch_fails() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -368,7 +368,7 @@ fn a_corrupt_commit_does_not_rewind_groups() {
 }
 
 /// If a partition's directory is missing after kill -9, the partition goes offline and its WAL records are preserved.
-/// Deleting the topic removes them and frees the name.
+/// Deleting the topic removes those records and lets the topic name be reused.
 #[test]
 fn a_partition_without_its_folder_can_be_deleted() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -209,7 +209,7 @@ fn only_a_stopped_broker_is_examined() {
 /// After a bit flip in a topic's metadata record, startup fails without deleting anything, and a repair restores the
 /// topic. Without the checksum check, startup would delete the topic's files.
 ///
-/// Proves: fault D08.
+/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_topic_survives_corrupt_metadata() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -242,8 +242,9 @@ fn a_topic_survives_corrupt_metadata() {
     assert_eq!(read(&broker, "rotten"), values("rotten", 0..100), "also after a restart");
 }
 
-/// A repair restores records acknowledged after the last checkpoint even if the preceding segment is truncated, whether
-/// or not a start was attempted first.
+/// `doctor --repair` restores records from the WAL that were acknowledged after the last checkpoint, even if the
+/// segment data before them is truncated. This holds whether or not the broker was started on the damaged directory
+/// first.
 #[test]
 fn repair_restores_wal_records_of_a_truncated_partition() {
     for starts in [0, 1] {
@@ -271,7 +272,8 @@ fn repair_restores_wal_records_of_a_truncated_partition() {
     }
 }
 
-/// After root repairs a directory, a broker running as its owner can still open it.
+/// After root runs `doctor --repair`, a broker running as the data directory's non-root owner can still open the
+/// directory.
 #[test]
 #[ignore = ".ci/run system"]
 fn repair_preserves_file_ownership() {
@@ -290,7 +292,7 @@ fn repair_preserves_file_ownership() {
 /// After a power cut, segments lack data that startup replays from the WAL. `doctor` must not report that as damage.
 /// `ALLUVIUM_CRASH_ROUNDS` sets the number of power cuts.
 ///
-/// Proves: fault O05.
+/// Proves: fault O05. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn recoverable_crash_states_are_not_damage() {
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));

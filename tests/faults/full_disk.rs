@@ -92,7 +92,7 @@ fn produce_until_rejected(connection: &mut Connection, mut next: usize) -> (usiz
 /// remedy. Fetches and offset commits keep working. Writes resume without a restart once space is freed, and no
 /// acknowledged record is lost, even after kill -9.
 ///
-/// Proves: R8, fault D04, fault D05, fault O04.
+/// Proves: R8, fault D04, fault D05, fault O04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn a_full_disk_rejects_produce_and_recovers_by_itself() {
@@ -107,7 +107,8 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
             && peer::commit(&mut connection, "group", TOPIC, 1).expect("a response") == 0
     });
 
-    // Use up most of the disk, as another program might, so that the broker's writes hit its free-space reserve.
+    // Use up most of the disk, as another program might, so that the broker soon reaches the minimum free space that it
+    // keeps in reserve.
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![7; 60 << 20]).expect("the ballast fits");
     let (acknowledged, code) = produce_until_rejected(&mut connection, 0);
@@ -161,7 +162,7 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
 /// Once the file system turns read-only, no write is acknowledged. After a remount and restart, all earlier
 /// acknowledged records are present.
 ///
-/// Proves: fault D21 (no acknowledgement, and the recovery).
+/// Proves: fault D21 (no acknowledgement, and the recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
@@ -249,7 +250,7 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
 
 /// A killed broker restarts on a completely full disk, votes in every Raft group, and serves its existing records.
 ///
-/// Proves: fault D05, fault D06.
+/// Proves: fault D05, fault D06. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn recovery_works_on_a_full_disk() {
@@ -272,7 +273,7 @@ fn recovery_works_on_a_full_disk() {
 
 /// On a full disk, coordinators return coordinator error codes, and recover once space is freed.
 ///
-/// Proves: T20.
+/// Proves: T20. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn a_full_disk_causes_coordinator_errors() {
@@ -285,7 +286,7 @@ fn a_full_disk_causes_coordinator_errors() {
     let broker = Broker::on(&disk.path().join("data"), &arguments);
     let mut connection = connect(&broker);
     assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
-    // A long name makes large records.
+    // Use a long group and transactional ID, so that each record the coordinators write is large.
     let name = StrBytes::from_string("n".repeat(30_000));
     let init = InitProducerIdRequest::default()
         .with_transactional_id(Some(name.clone().into()))

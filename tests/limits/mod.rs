@@ -200,7 +200,7 @@ fn a_foreign_host_header_is_rejected_only_for_browsers() {
     }
 }
 
-/// Without a shared memory limit, each share group would keep the whole topic in memory.
+/// All share groups draw on one memory limit. Otherwise each group would keep the whole topic in memory.
 #[test]
 fn queues_of_many_groups_share_one_bound() {
     let broker = Broker::ephemeral_with(&SMALL_BUDGET);
@@ -240,7 +240,8 @@ fn a_response_with_configurations_is_bounded() {
     assert_eq!([0, 500, 9999].map(|at| results[at].error_code), [0, 0, 44]);
 }
 
-/// Memory accounting must use the encoded size: each zero byte takes six bytes in JSON.
+/// An HTTP record stream must count the JSON-encoded size of its records against the memory budget. Each zero byte in a
+/// value takes six bytes in JSON.
 #[test]
 fn a_stream_counts_its_records_as_they_are_encoded() {
     let broker = Broker::ephemeral();

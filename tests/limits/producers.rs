@@ -37,7 +37,7 @@ fn produce(
     (last.error_code, last.base_offset)
 }
 
-/// The budget allows 262,144 producers.
+/// The memory budget in `SMALL_BUDGET` holds state for 262,144 producers. Beyond that, only new producers are rejected.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn memory_limit_rejects_only_new_producers() {
@@ -85,7 +85,8 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
     eventually("the follower admits producers", || produce(&mut follower, 1, 1..5000, 0).0 == 0);
 }
 
-/// Node 1 coordinates the transactions and has no replica of the topic. Their 90,000 markers exceed node 3's quota of 87,381 entries.
+/// Empty transactions write 90,000 markers to node 3, which has memory for only 87,381 producer state entries. Node 3
+/// must still admit new producers. Node 1 coordinates the transactions and has no replica of the topic.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn markers_of_empty_transactions_do_not_lock_out_new_producers() {

@@ -1,5 +1,5 @@
-//! Flips a bit in a running node's active segment, which the periodic check skips. Every read path must trigger
-//! detection.
+//! Flips a bit in a running node's active segment. The periodic checksum scan skips that segment, so every code path
+//! that reads it must trigger detection of the corruption.
 
 use std::{fs, os::unix::fs::FileExt};
 
@@ -32,7 +32,7 @@ impl Site {
     }
 }
 
-/// Proves: fault D10.
+/// Proves: fault D10. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn consumers_get_past_a_corrupt_batch_of_a_running_leader() {

@@ -29,7 +29,7 @@ fn a_member_that_responds_keeps_its_id() {
         production.wait_until_healthy();
         assert!(other.rejection(id, &[]).contains("--new-cluster"));
     }
-    // A clone is rejected even if it advertises the original member's address.
+    // A second node with a running member's ID is rejected even if it advertises that member's address.
     other.hosts.get_mut(&3).expect("a host").peer.clone_from(&production.hosts[&3].peer);
     assert!(other.rejection(3, &[]).contains("node 3 is running at"));
     fs::create_dir(other.data(4)).expect("a directory");
@@ -75,7 +75,8 @@ fn empty_nodes_do_not_bootstrap_a_second_cluster() {
     let admin = crate::support::ports::free_addresses(2);
     let nodes = thread::scope(|scope| {
         let site = &site;
-        // Neither may bootstrap: one because of `cluster.bootstrap=all`, the other because of its `cluster.id`.
+        // Neither empty node may bootstrap a new cluster: node 2 has `cluster.bootstrap=all` and so waits for every
+        // seed, and node 3 is configured with the existing `cluster.id`.
         let flags = [vec![], vec![&*pin, "--set=cluster.bootstrap=majority"]];
         let waiting = [2, 3].into_iter().zip(flags).zip(&admin).map(|((id, flags), admin)| {
             scope.spawn(move || site.try_start(id, &[&flags[..], &["--admin-listen", admin]].concat()).ok())

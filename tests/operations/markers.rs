@@ -12,10 +12,11 @@ use crate::{
     },
 };
 
-/// The coordinator's link to the leader delays an abort marker, and the retry goes through the third node. The link
-/// recovers during the producer's next transaction, which has the same epoch.
+/// An abort marker is held up on the link from the coordinator to the partition leader, and its retry is relayed by the
+/// third node. The original marker arrives during the producer's next transaction, which has the same epoch, and must
+/// not abort it.
 ///
-/// Proves: fault T03.
+/// Proves: fault T03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_delayed_marker_does_not_end_the_next_transaction() {
@@ -46,8 +47,9 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
 }
 
-/// The coordinator is isolated before the topic is created. The partition is added with AddPartitionsToTxn v4, as a
-/// leader would do, which needs no metadata.
+/// The transaction coordinator is isolated before the topic is created, so its metadata lacks the topic. The test adds
+/// the partition with AddPartitionsToTxn v4, as a partition leader would, because that version is not checked against
+/// the metadata.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {

@@ -91,7 +91,8 @@ fn run(brokers: &str, line: &str, input: &str) -> CliOutput {
 /// A node's addresses and optional proxy.
 struct Host {
     client: String,
-    /// The advertised peer address. If there is a `Gate` proxy, it listens here and forwards to `behind`.
+    /// The advertised peer address. If the node has a fault-injecting proxy (`gate`), the proxy listens here and
+    /// forwards to the node's real address, `behind`.
     peer: String,
     behind: String,
     http: String,
@@ -142,7 +143,7 @@ impl Site {
         self
     }
 
-    /// Puts a `Gate` proxy in front of each node's peer port.
+    /// Puts a fault-injecting TCP proxy (`Gate`) in front of each node's peer port.
     fn behind_gates(mut self) -> Self {
         for host in self.hosts.values_mut() {
             host.behind = free_addresses(1).remove(0);

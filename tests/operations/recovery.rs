@@ -66,8 +66,8 @@ impl Site {
         ran.stdout.lines().map(str::to_owned).collect()
     }
 
-    /// Checks the data written by `Site::fill`, and that groups and transactions still work. `round` is the number of
-    /// earlier calls.
+    /// Checks the data written by `Site::fill`, and that groups and transactions still work. Each call consumes and
+    /// produces one record, so `round` must be the number of earlier calls.
     #[track_caller]
     pub(super) fn assert_filled(&self, round: usize) {
         assert_eq!(self.committed("orders").join("\n") + "\n", numbers(0..60));
@@ -106,7 +106,7 @@ impl Site {
     }
 }
 
-/// A producer whose transaction has a record in `ledger`. It is killed when dropped.
+/// A producer process with an open transaction that has written one record to the topic `ledger`. It is killed on drop.
 struct OpenTransaction(std::process::Child);
 
 impl OpenTransaction {
@@ -157,7 +157,8 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     assert!(files(&site.data(1)) == before, "neither a dry run nor a rejected command changes a file");
 
     let first = site.run_documented(recover, 1).succeeds();
-    // Simulate a recovery that found no replica of `ledger-0` and was interrupted just before finishing.
+    // Simulate an `alluvium recover` run that found no replica of the partition `ledger-0` and was interrupted just
+    // before finishing.
     fs::write(site.data(1).join("recovering"), "ledger-0\n").expect("a file");
     assert!(site.rejection(1, &[]).contains("was interrupted"));
     let repeated = site.run_documented(recover, 1).succeeds();
@@ -212,12 +213,13 @@ fn two_survivors_of_five_keep_what_either_has() {
     let recover = "recover --data-dir /var/lib/alluvium --survivors 1,2 --yes";
     site.run_documented(recover, 1).fails(1, "--survivors");
     site.end(&[2], StopMode::Stopped);
-    // List the survivors in inconsistent orders, so that each would adopt the other's metadata.
+    // Give the two nodes opposite `--survivors` orders, so that each would adopt the other's cluster metadata.
     site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display())).succeeds();
     site.run_documented(recover, 2).succeeds();
     assert!(site.run_documented(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
     assert!(site.run_documented(recover, 2).succeeds().stderr.contains("nothing to do"));
-    // The order can no longer change: node 1's partitions now have terms that would win elections against longer logs.
+    // The `--survivors` order can no longer change: recovery has raised the Raft terms of node 1's replicas, so they
+    // would win elections against replicas with longer logs.
     site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display()))
         .fails(1, "cannot be undone");
     site.start(&[1, 2]);
@@ -230,7 +232,8 @@ fn two_survivors_of_five_keep_what_either_has() {
     assert_eq!(site.committed("elsewhere"), ["again"]);
 }
 
-/// Each survivor was recovered with itself listed first, or the second was recovered without `--survivors`.
+/// `alluvium recover` is run on each surviving node with that node first in `--survivors`, so the recoveries conflict.
+/// The node that starts first keeps running, and the others are rejected.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn separately_recovered_survivors_do_not_stop_each_other() {
@@ -255,7 +258,8 @@ fn separately_recovered_survivors_do_not_stop_each_other() {
     site.assert_filled(0);
 }
 
-/// Separately recovered survivors cannot reach each other at startup, so neither is rejected.
+/// `alluvium recover` is run independently on two nodes. They cannot reach each other at startup, so neither is
+/// rejected. Once connected, both report the cluster as unhealthy until one stops.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
@@ -395,7 +399,7 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     assert_eq!(site.committed("ledger"), ["behind"]);
 }
 
-/// The share group has finished ten records, but the surviving replica has only five. New records reuse the lost
+/// The share group has acknowledged ten records, but the surviving replica has only five. New records reuse the lost
 /// offsets and must be delivered.
 #[test]
 #[ignore = ".ci/run cluster"]
@@ -436,7 +440,8 @@ fn each_of_three_disks_dies_in_turn() {
     site.assert_filled(0);
 }
 
-/// Each transaction writes its number into all six partitions of `stream`, while the backups are taken.
+/// Backups are taken while transactions run. Each transaction writes its number to all six partitions of the topic
+/// `stream`, so a restored backup must have that number in all six or in none.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn backups_under_load_keep_transactions_atomic() {
@@ -512,8 +517,8 @@ fn a_cloned_node_becomes_a_separate_cluster() {
     production.wait_until_healthy();
 }
 
-/// The old members keep connecting to the reused address. They must keep running although the new cluster's metadata
-/// fences them.
+/// Node 3 is recovered as a new cluster at its old address, which nodes 1 and 2 keep connecting to. They must keep
+/// running although the new cluster's metadata fences them.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_new_cluster_at_a_members_address_stops_no_other_member() {
@@ -539,7 +544,8 @@ fn a_new_cluster_at_a_members_address_stops_no_other_member() {
     assert_eq!(site.committed("orders"), ["before"]);
 }
 
-/// The lost node's metadata replica has an ID that the survivor would reuse.
+/// Node 4 joins while node 1 is down, and the cluster is then recovered from node 1 alone. Node 4 must be rejected when
+/// it returns, because node 1 never saw the ID of its metadata replica and would reuse that ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_lost_node_that_the_survivor_never_knew_is_rejected() {
@@ -603,7 +609,8 @@ fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
     copy(&data, &backup);
     (0..2).for_each(|_| serve("produce orders -z none", &"x".repeat(600_000)));
     copy(&data.join("orders-0"), &backup.join("orders-0"));
-    // as after a kill, the last segment has no summary
+    // Truncate the last segment's `.raft` file to its header, so that the segment looks unsealed, as it would after a
+    // kill.
     let names = [0, 1].map(|offset| format!("orders-0/{offset:020}.log"));
     let last = fs::OpenOptions::new().write(true).open(backup.join(&names[1]).with_extension("raft"));
     last.and_then(|file| file.set_len(68)).expect("keeping only its head");

@@ -35,7 +35,8 @@ const FAULTS: &str = "broker_faults";
 struct Signals {
     failed_checks: BTreeSet<&'static str>,
     failed_in_metrics: BTreeSet<&'static str>,
-    /// Health according to the exit status of `cluster health`, `/healthz`, the metric and the console.
+    /// Whether the cluster is healthy according to each of: the exit status of `cluster health`, `/healthz`, the health
+    /// metric and the web console.
     healthy: [bool; 4],
     /// Whether `/readyz` and `/livez` succeed.
     serves: [bool; 2],

@@ -21,7 +21,8 @@ fn receive(broker: &Broker, group: &str, wait: u32) -> Value {
         .take()
 }
 
-/// Receives records and acknowledges them with `verb`. Returns their values.
+/// Receives records over HTTP and acknowledges them at the endpoint named by `verb`, such as `ack` or `reject`. Returns
+/// their values.
 fn handle(broker: &Broker, group: &str, wait: u32, verb: &str) -> Value {
     let records = receive(broker, group, wait);
     ok(
@@ -36,8 +37,8 @@ fn send(broker: &Broker, records: Value) {
     ok(&broker.http, "POST /v1/topics/jobs/records", json!({"records": records}));
 }
 
-/// Dead-letter records carry their origin and failure reason. A redrive delivers them once, and only to the original
-/// group.
+/// Dead-letter records carry their origin and failure reason. A redrive (sending them back to the source topic)
+/// delivers them once, and only to the group that dead-lettered them.
 #[test]
 fn dead_letters_are_stored_and_redriven() {
     let broker = start(&[]);
@@ -122,7 +123,8 @@ fn a_failed_redrive_does_not_block_other_records() {
     );
 }
 
-/// Redriving to a compacted topic would let an old record overwrite newer values of its key.
+/// Dead-letter records cannot be sent back (redriven) to a compacted topic, where an old record would overwrite newer
+/// values of its key.
 #[test]
 fn no_redrive_to_a_compacted_topic() {
     let broker = start(&[]);
@@ -161,7 +163,7 @@ fn a_late_receipt_creates_no_queue() {
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["job"]));
 }
 
-/// Proves: S16, S24 (the progress survives).
+/// Proves: S16, S24 (the progress survives). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn delays_and_pauses_survive_a_power_cut() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -78,7 +78,8 @@ fn records_round_trip_in_every_format() {
     assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
 }
 
-/// Firefox forgets the id of an event without data, and would miss records after a lost connection.
+/// The first server-sent event carries the stream's position as data, not only as its ID. Firefox ignores the ID of an
+/// event without data, and would miss records after reconnecting.
 #[test]
 fn a_stream_begins_with_its_position_as_data() {
     let broker = start(&[]);
@@ -190,7 +191,8 @@ fn invalid_requests_are_explained_and_change_nothing() {
     fuzzed.expect("a response to each request");
 }
 
-/// A retried request is stored once and a stream resumes at its position, even on another node after the first crashes.
+/// A retried HTTP produce request is stored once, and an event stream resumes at its position, even if the client
+/// switches to another node after a crash.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn http_clients_can_fail_over_to_any_node() {

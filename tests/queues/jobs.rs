@@ -1,4 +1,5 @@
-//! Queues never skip a job and report correct counts, and a receipt is valid only for its own acquisition lock.
+//! Share groups used as HTTP job queues skip no record and report correct counts. A receipt (the token for
+//! acknowledging a record) is valid only for the delivery that returned it.
 
 use serde_json::{Value, json};
 
@@ -116,7 +117,8 @@ fn records_are_counted_by_state_everywhere() {
     assert!(!http_get(&broker.admin, "/metrics").contains("alluvium_queue_records"));
 }
 
-/// The backlog is larger than the queue's lookahead window plus one log read.
+/// Delayed records and transaction markers are not counted as ready, even if they follow a backlog so large that the
+/// share group's read-ahead has not reached them.
 #[test]
 fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     let broker = with_jobs(vec![json!({"value": "x".repeat(200)}); 5000].into());
@@ -130,8 +132,8 @@ fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     eventually("the count is updated", || counts(base) == json!([0, 1, 5030, 0]));
 }
 
-/// One log read covers all records, so the next leader finds the delayed ones in state pages beyond its lookahead
-/// window.
+/// The first leader loads all records in one log read and persists which ones are delayed. The next leader must count
+/// those from the persisted share group state, although they lie beyond the range that it reads ahead.
 #[test]
 fn delayed_records_are_counted_after_a_leader_change() {
     let (data, http) =

@@ -202,7 +202,8 @@ pub(crate) fn sessions(at: &str) {
     b.topic_id = Uuid::new_v4();
     let unknown = b.next(9, &[]);
     let response = b.wire.call(&unknown, 1);
-    // Kafka 4.3.1 fails the whole request with UNKNOWN_SERVER_ERROR.
+    // For an unknown topic ID, Alluvium fails the partition with UNKNOWN_TOPIC_ID (100), while Kafka 4.3.1 fails the
+    // whole request with UNKNOWN_SERVER_ERROR (-1).
     assert!(
         response.error_code == -1 || response.responses[0].partitions[0].error_code == 100,
         "{response:?}"
@@ -313,7 +314,7 @@ pub(crate) fn administration(at: &str) {
     assert_eq!((group.error_code, group.topics.len()), (0, 0));
 }
 
-/// Proves: S7, S23.
+/// Proves: S7, S23. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn sessions_and_bytes_are_limited() {
     let broker = start(&["group.share.max.share.sessions=1"]);
@@ -339,7 +340,8 @@ fn a_command_over_its_quota_does_not_take_a_queue_for_empty() {
     assert_eq!(run_ok(at, "consume slow --share-group slow -e -f %o", ""), "1");
 }
 
-/// The old connection stays open on the broker, as after a silent network failure.
+/// When a member opens a share session on a new connection, the records acquired by its old session are released. The
+/// old connection stays open on the broker, as after a silent network failure.
 #[test]
 fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     let broker = start(&["group.share.record.lock.duration.ms=60000"]);
@@ -352,7 +354,7 @@ fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     assert_eq!(a.send_acks(&[(0, 1, &[1])], false), 0);
 }
 
-/// Proves: S20.
+/// Proves: S20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn aborted_records_are_never_delivered() {
     let broker = start(&[]);
@@ -388,7 +390,7 @@ fn aborted_records_are_never_delivered() {
     assert_eq!(each(&read("isolation=read_committed")["records"], "value"), json!(["x"]));
 }
 
-/// Proves: S21.
+/// Proves: S21. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn other_nodes_name_the_leader() {

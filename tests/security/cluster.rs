@@ -49,7 +49,7 @@ fn roll(
     assert!(producer.wait().expect("the exit status").success());
 }
 
-/// Proves: fault A07.
+/// Proves: fault A07. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn security_is_enabled_by_rolling_restarts() {
@@ -76,7 +76,7 @@ fn security_is_enabled_by_rolling_restarts() {
     };
     roll(&mut cluster, both, (&open, "-X security=PLAINTEXT"), &mut written);
 
-    // At least two of these requests are forwarded to the controller.
+    // Each command goes to a different node, so at least two must be forwarded to the controller.
     run_ok(&old[0], "user create admin");
     run_ok(&old[1], "user create ann");
     run_ok(&old[2], "acl create ann read,write topic:orders");
@@ -96,7 +96,7 @@ fn security_is_enabled_by_rolling_restarts() {
     }
     run_ok(&guarded, &format!("produce orders x --tx {admin}"));
 
-    // A node cannot join without TLS, or with a client certificate.
+    // A node cannot join without TLS, or with a certificate that was issued for a client instead of a node.
     let first = cluster.nodes[0].as_ref().expect("a node");
     for (more, reason) in
         [(String::new(), "the peer is not using TLS"), (format!("{nodes}/client.pem"), "UnknownIssuer")]

@@ -146,7 +146,7 @@ fn a_client_certificate_sets_the_principal() {
 
 #[test]
 fn one_user_cannot_load_all_queues() {
-    // This memory budget allows 512 queues.
+    // This memory budget allows 512 share-partitions (queues) to be loaded at once.
     let (broker, endpoints) = start(&[
         "http.listen=127.0.0.1:0",
         "queued.max.request.bytes=16777216",

@@ -70,8 +70,8 @@ impl Principal {
         }
     }
 
-    /// The expected authorization error if the principal has none of these permissions. The first one's resource type
-    /// determines the code.
+    /// The expected authorization error code if the principal has none of the permissions in `any`. The resource type
+    /// of `any[0]` determines the code.
     fn lacks(self, any: &[Right]) -> Option<i64> {
         let code = match any[0].0 {
             Topic => 29,
@@ -150,7 +150,8 @@ impl AccessProbe {
         });
     }
 
-    /// Checks that the request requires all these permissions, in this order.
+    /// Checks that the request requires every permission in `all`, and that the first missing one determines the error
+    /// code.
     #[track_caller]
     fn needs<R: Request<Response: Debug>>(
         &mut self,
@@ -669,7 +670,7 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     survey.operations
 }
 
-/// Proves: Q7, Q10, Q12, Q15, M12, fault A02, fault A03.
+/// Proves: Q7, Q10, Q12, Q15, M12, fault A02, fault A03. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn authorization_matches_the_model() {
     let (_broker, endpoints) = start(&[]);
@@ -678,7 +679,7 @@ fn authorization_matches_the_model() {
 
 /// Each item in a request is authorized separately. Deleting an ACL revokes access, even for a pending fetch.
 ///
-/// Proves: fault A09.
+/// Proves: fault A09. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn acls_apply_per_item_and_to_pending_fetches() {
     let (broker, endpoints) = start(&[]);
@@ -708,7 +709,7 @@ fn acls_apply_per_item_and_to_pending_fetches() {
 /// A regex subscription matches only topics that the member may describe. A user cannot describe a group that consumes
 /// topics hidden from that user.
 ///
-/// Proves: N6, N14, S29.
+/// Proves: N6, N14, S29. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn groups_show_no_hidden_topic() {
     let (_broker, endpoints) = start(&["group.consumer.assignment.interval.ms=0"]);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::support::{wait::eventually, wire::Wire};
 
-/// Proves: P18, F21, fault M05.
+/// Proves: P18, F21, fault M05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn bytes_are_limited() {
     let (_broker, endpoints) = start(&[]);
@@ -20,7 +20,8 @@ fn bytes_are_limited() {
     let write = produce(id, 0, BatchBuilder::default(), 11_000);
     let begun = Instant::now();
     let response = limited.call(&write, 13);
-    // The first 10 s of quota is a free burst. The excess costs 1 s, plus 1 ms per byte of headers.
+    // At 1,000 bytes/s, the 10 s burst allowance covers 10,000 of the 11,000 bytes. The rest is throttled for 1 s, plus
+    // 1 ms per byte of headers.
     assert!((1_000..1_200).contains(&response.throttle_time_ms), "{response:?}");
     assert_eq!(
         (response.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),
@@ -59,7 +60,7 @@ fn throttling_loses_no_records() {
     });
 }
 
-/// Proves: Q8.
+/// Proves: Q8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partitions_time_and_connections_are_limited() {
     let (broker, endpoints) = start(&[]);

@@ -51,7 +51,7 @@ pub(crate) fn check_order(endpoints: &Endpoints) {
         assert!(is_served(&mut wire));
     }
     let (mut wire, versions) = (open(), make!(api_versions::ApiVersionsRequest {}));
-    // ApiVersions v3 requires a client software name, so it fails with INVALID_REQUEST.
+    // This request has no client software name, so it fails with INVALID_REQUEST as ApiVersions v3 and succeeds as v2.
     assert_eq!([3, 3, 3, 2].map(|version| wire.call(&versions, version).error_code), [42, 42, 42, 0]);
     assert!(wire.try_call(&versions, 2).is_none());
     let mut bare = open();
@@ -75,7 +75,7 @@ pub(crate) fn check_order(endpoints: &Endpoints) {
     }
 }
 
-/// Proves: Q1, Q2, Q3, fault A01.
+/// Proves: Q1, Q2, Q3, fault A01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn nothing_is_served_before_authentication() {
     let (broker, endpoints) = start(&[]);
@@ -97,7 +97,7 @@ fn nothing_is_served_before_authentication() {
 /// A wrong password and an unknown user get the same delayed response. A password change applies immediately but keeps
 /// existing connections. Deleting the user closes them.
 ///
-/// Proves: Q4, Q13, fault A09.
+/// Proves: Q4, Q13, fault A09. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn password_changes_and_user_deletion() {
     let (broker, endpoints) = start(&[]);
@@ -120,7 +120,7 @@ fn password_changes_and_user_deletion() {
     assert_eq!(authenticate(&mut Wire::open(&endpoints.secured), "ann", "new").error_code, 58);
 }
 
-/// Proves: Q5.
+/// Proves: Q5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_session_is_renewed_or_ends() {
     let (_broker, endpoints) =

@@ -31,7 +31,7 @@ fn start(certs: &str, more: &[&str]) -> Broker {
 
 /// Records round-trip over TLS, and new connections use a replaced certificate.
 ///
-/// Proves: fault A06.
+/// Proves: fault A06. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn clients_speak_tls() {
     let ((_first, certs), (_second, next)) = (certificates(), certificates());
@@ -68,7 +68,7 @@ fn clients_speak_tls() {
 
 /// A required client certificate must be valid and from a trusted issuer. It determines the principal.
 ///
-/// Proves: Q9, fault A06.
+/// Proves: Q9, fault A06. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn clients_authenticate_with_certificates() {
     let (_folder, certs) = certificates();
@@ -118,7 +118,8 @@ fn clients_authenticate_with_certificates() {
     }
 }
 
-/// A converted Java keystore has its CA first, and `openssl req -x509` makes certificates with the CA flag set.
+/// Tests two setups that Java accepts: a PEM file with the CA certificate first, as converted from a Java keystore, and
+/// leaf certificates with the CA flag set, as made by `openssl req -x509`.
 #[test]
 fn certificates_that_java_accepts_work() {
     let (_folder, certs) = certificates();

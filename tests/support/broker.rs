@@ -49,9 +49,9 @@ pub(crate) struct Broker {
     child: Child,
     /// `host:port` for Kafka clients.
     pub(crate) bootstrap: String,
-    /// `host:port` of metrics and health.
+    /// `host:port` of the admin HTTP listener, which serves metrics and health checks.
     pub(crate) admin: String,
-    /// The URL of `http.listen`.
+    /// The base URL of the broker's HTTP API (the `http.listen` setting).
     pub(crate) http: String,
     log: Arc<Mutex<String>>,
     peak: AtomicU64,
@@ -108,17 +108,17 @@ impl Broker {
 
     /// Starts a broker on `data` as the user `nobody`, so that file permissions apply.
     pub(crate) fn on_as_nobody(data: &Path) -> Self {
-        // Run a copy of the binary, because `nobody` may not have access to the build directory.
+        // Run a copy of the binary, because the user `nobody` may not have access to the build directory.
         let folder = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o755))
             .tempdir()
             .expect("a directory");
         let copy = folder.path().join("alluvium");
-        // Copy with `cp`. If this process opened the file, another test's child could inherit it, and `exec` would fail
-        // with ETXTBSY.
+        // Copy with `cp`. If this process opened the copy for writing, a child forked by another test could inherit the
+        // descriptor, and executing the copy would fail with ETXTBSY.
         assert!(Command::new("cp").arg(program()).arg(&copy).status().expect("cp").success());
         let mut command = Command::new(copy);
-        // Override HOME, because `nobody` cannot read the current user's configuration.
+        // Override HOME, because the user `nobody` cannot read the current user's configuration.
         command.uid(65534).gid(65534).env("HOME", folder.path());
         let data = data.to_str().expect("a data directory in UTF-8");
         Self::ready(Self::spawn(command, "0", &["--data-dir", data]))

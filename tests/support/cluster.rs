@@ -21,12 +21,14 @@ pub(crate) struct Cluster {
     data: PathBuf,
     /// Each node's advertised peer address.
     pub(crate) seeds: Vec<String>,
-    /// The number of initial voters. Their addresses, the first in `seeds`, are passed to every node.
+    /// The number of initial voters. That many addresses from the start of `seeds` are passed to every node as
+    /// `--seeds`.
     initial_voters: usize,
     pub(crate) nodes: Vec<Option<Broker>>,
     /// Each node's client address.
     pub(crate) bootstrap: Vec<String>,
-    /// Each node's real peer listen address, if it is behind a `Gate` proxy.
+    /// The address on which each node really listens for peers, when its advertised address belongs to a
+    /// fault-injecting proxy (`Gate`).
     behind: Vec<String>,
     /// The proxies in front of the nodes' peer ports.
     pub(crate) gates: Vec<Gate>,
@@ -62,7 +64,7 @@ impl Cluster {
         Self::with(program, folder, data, (free_addresses(3), Vec::new()), &mut Vec::new)
     }
 
-    /// Starts a single node behind a `Gate` proxy. Use `Cluster::add` to add more.
+    /// Starts a single node behind a fault-injecting proxy (`Gate`). Use `Cluster::add` to add more.
     pub(crate) fn alone(more: &mut dyn FnMut() -> Vec<String>) -> Self {
         let folder = tempfile::tempdir().expect("a directory");
         let data = folder.path().to_owned();
@@ -82,7 +84,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds one node per client address in `bootstrap`, each behind a `Gate` proxy.
+    /// Adds one node per client address in `bootstrap`, each behind a fault-injecting proxy (`Gate`).
     pub(crate) fn add(&mut self, bootstrap: &[String], more: &mut dyn FnMut() -> Vec<String>) {
         for client in bootstrap {
             let [seed, behind] = free_addresses(2).try_into().expect("two addresses");
@@ -113,7 +115,7 @@ impl Cluster {
         Self::with(program(), folder, data, (free_addresses(3), Vec::new()), more)
     }
 
-    /// Starts three nodes, each with a `Gate` proxy in front of its peer port.
+    /// Starts three nodes, each with a fault-injecting proxy (`Gate`) in front of its peer port.
     pub(crate) fn behind_gates(more: &mut dyn FnMut() -> Vec<String>) -> Self {
         let folder = tempfile::tempdir().expect("a directory");
         let data = folder.path().to_owned();
@@ -195,7 +197,7 @@ impl Cluster {
         }
     }
 
-    /// Lets replicas move however full this machine's disk is.
+    /// Disables the disk usage limit for replica moves, so that a nearly full test machine does not block them.
     pub(crate) fn ignore_disk_use(&self) {
         self.set_for_all("replica.moves.disk.max.percent", "100");
     }

@@ -17,8 +17,8 @@ use std::{
 
 /// How often the proxy threads check for state changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Blocked connections are closed after this time, so that proxy threads do not accumulate. The caller has timed out by
-/// then.
+/// Blocked connections are closed after this time, so that proxy threads do not accumulate. The connecting node has
+/// timed out by then.
 const BLOCKED_FOR: Duration = Duration::from_secs(8);
 
 /// Fault settings shared with the proxy threads.
@@ -96,7 +96,7 @@ impl Gate {
         self.state.blocked.lock().expect("the blocked processes").clear();
     }
 
-    /// Temporarily redirects new connections to the node behind `other`, like a stale DNS entry.
+    /// For the duration `time`, sends new connections to the node behind the proxy `other`, as a stale DNS entry would.
     pub(crate) fn misdirect(&self, other: &Self, time: Duration) {
         *self.state.redirect.lock().expect("the redirect") = Some((other.node, Instant::now() + time));
     }

@@ -136,8 +136,8 @@ pub(crate) fn batch_at(values: &[String], first: i64) -> Bytes {
             producer_epoch: -1,
             timestamp_type: TimestampType::Creation,
             offset,
-            // The encoder batches only records with consecutive sequence numbers. Starting at -1 gives a batch without
-            // a sequence.
+            // The encoder puts records in one batch only if their sequence numbers are consecutive. Start at -1, so
+            // that the base sequence is -1 as for a non-idempotent producer.
             sequence: offset as i32 - 1,
             timestamp: first + offset,
             key: None,
@@ -305,7 +305,7 @@ pub(crate) fn read_all(connection: &mut Connection, topic: &str, partition: i32)
     read_if_it_leads(connection, topic, partition).unwrap_or_else(|| panic!("{topic}-{partition}: error 6"))
 }
 
-/// Like `read_all`, but finds the leader and retries, because the balancer may move it at any time.
+/// Like `read_all`, but finds the leader and retries, because the balancer may move leadership at any time.
 pub(crate) fn read_at_leader(brokers: &str, topic: &str, partition: i32) -> Vec<String> {
     let read = (0..300).find_map(|attempt| {
         std::thread::sleep(Duration::from_millis(100) * attempt.min(1));

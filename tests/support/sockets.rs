@@ -4,7 +4,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink::SOCK_DIAG, so
 
 /// The socket's inode, or `None` if it is closed.
 pub(super) fn inode(ports: (u16, u16)) -> Option<u32> {
-    // Read `/proc/net/tcp` twice, because a row can be missed while it changes.
+    // If sock_diag fails, fall back to `/proc/net/tcp`. Try that twice, because a read can miss a row while the kernel
+    // updates the table.
     by_sock_diag(ports).or_else(|| by_table(ports)).or_else(|| by_table(ports)).filter(|inode| *inode != 0)
 }
 
@@ -15,13 +16,14 @@ fn by_sock_diag((own, peer): (u16, u16)) -> Option<u32> {
     const LOOPBACK: [u8; 16] = (0x7f00_0001_u128 << 96).to_be_bytes();
     // nlmsghdr: length, type, NLM_F_REQUEST, sequence and sender
     let header = [&72_u32.to_ne_bytes()[..], &BY_FAMILY, &1_u16.to_ne_bytes(), &[0; 8]].concat();
-    // inet_diag_req_v2: AF_INET and TCP, any state, both ends, any interface, no cookie
+    // Build an `inet_diag_req_v2`: AF_INET and TCP, any state, source and destination ports and addresses, any
+    // interface, no cookie.
     let ends = [&own.to_be_bytes()[..], &peer.to_be_bytes(), &LOOPBACK, &LOOPBACK].concat();
     let request = [&header[..], &[2, 6, 0, 0], &[0xff; 4], &ends, &[0; 4], &[0xff; 8]].concat();
     let kernel =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG)).ok()?;
     rustix::io::write(&kernel, &request).ok()?;
-    // nlmsghdr, and inet_diag_msg, which ends with the inode
+    // The response is an `nlmsghdr` followed by an `inet_diag_msg`, whose last field is the inode.
     let mut response = [0; 88];
     rustix::io::read(&kernel, &mut response).ok()?;
     response.last_chunk().filter(|_| response[4..6] == BY_FAMILY).map(|inode| u32::from_ne_bytes(*inode))

@@ -28,7 +28,7 @@ impl Wire {
         Self::over(TcpStream::connect(bootstrap).expect("connecting"), client_id)
     }
 
-    /// `None` while the broker is down.
+    /// Opens a connection, or returns `None` if the broker is down.
     pub(crate) fn try_open(bootstrap: &str) -> Option<Self> {
         TcpStream::connect(bootstrap).ok().map(|stream| Self::over(stream, "alluvium-tests"))
     }

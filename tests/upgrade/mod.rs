@@ -49,7 +49,8 @@ fn digest(record: &Record<'_>, of_append: bool) -> String {
     format!("{:08x}", hasher.finalize())
 }
 
-/// All records of a partition from `start` to `end`, each as its digest. `None` if the broker no longer leads it.
+/// The concatenated CRCs of a partition's records from offset `start` to `end`. Returns `None` if the broker no longer
+/// leads the partition.
 fn digests(
     connection: &mut Connection,
     (topic, partition): (&str, i32),
@@ -71,7 +72,7 @@ fn digests(
         let before = next;
         let reported = data.aborted_transactions.iter().flatten();
         let aborted: Vec<_> = reported.map(|it| (it.producer_id.0, it.first_offset)).collect();
-        // Avoid kafka-protocol's decoder, because it drops duplicate header keys.
+        // Avoid the `kafka-protocol` crate's decoder, because it drops duplicate header keys.
         while let Some(batch) = RecordBatch::take_first(&mut bytes).expect("whole batches") {
             let header = batch.header();
             if let (true, Ok(marker)) = (header.is_control(), Marker::read(&batch)) {
@@ -125,7 +126,7 @@ fn compare(bootstrap: &str, expected: &Value) {
         }
         compare_settings(&mut connection, (2, topic, 1), &wanted["settings"]);
     }
-    // Format 1 has no dynamic broker configs.
+    // Fixtures in on-disk format 1 have no dynamic broker configs.
     if let Some(wanted) = expected.get("broker") {
         compare_settings(&mut connection, (4, "1", 2), wanted);
     }
@@ -220,7 +221,7 @@ fn unpack(format: &str, name: &str) -> (tempfile::TempDir, Value) {
 
 fn assert_opens_intact(format: &str, name: &str) {
     let (temporary, expected) = unpack(format, name);
-    // Retention must not delete these old records now.
+    // Disable retention, because the fixture's records and committed offsets may be old enough to expire.
     let mut arguments =
         vec!["--set=log.retention.ms=-1".to_owned(), "--set=offsets.retention.minutes=2147483647".to_owned()];
     for (setting, value) in expected["settings"].as_object().expect("settings") {
@@ -258,7 +259,7 @@ fn format_4_of_a_stopped_node_opens_intact() {
 
 /// The fixture has committed and aborted transactions, and transactionally committed offsets.
 ///
-/// Proves: T11.
+/// Proves: T11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn format_5_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-5", "stopped");
@@ -302,7 +303,7 @@ fn format_7_of_a_stopped_node_opens_intact() {
     }
 }
 
-/// The fixture has a static KIP-848 member, and a queue with delayed, accepted, dead-lettered, released and new
+/// The fixture has a static KIP-848 member, and a share group with delayed, accepted, dead-lettered, released and new
 /// records.
 #[test]
 fn format_8_of_a_stopped_node_opens_intact() {
@@ -317,8 +318,8 @@ fn format_8_of_a_stopped_node_opens_intact() {
     assert_eq!(query("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
 }
 
-/// The fixture has a queue over two partitions, with one dead letter, one record that was in flight, and two that are
-/// ready.
+/// The fixture has a share group on two partitions, with one dead-lettered record, one that was in flight, and two that
+/// are ready for delivery.
 #[test]
 fn format_10_of_a_stopped_node_opens_intact() {
     use crate::support::http::{each, ok};
@@ -373,7 +374,7 @@ fn format_2_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-2", "stopped");
 }
 
-/// Like the stopped format 2 fixture, but from a killed node.
+/// The fixture has the same kinds of data as `format-2/stopped`, but its node was killed instead of shut down cleanly.
 #[test]
 fn format_2_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-2", "killed");
@@ -384,13 +385,15 @@ fn format_3_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-3");
 }
 
-/// The fixture has explicit assignments and has been through both `recover` and `cluster recover`.
+/// The fixture has explicit replica assignments, and both `alluvium recover` and `alluvium cluster recover` have been
+/// run on it.
 #[test]
 fn format_9_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-9");
 }
 
-/// Starts a fixture of three killed nodes at new addresses and checks its contents.
+/// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their
+/// contents.
 fn assert_cluster_opens_intact(format: &str) {
     let (temporary, expected) = unpack(format, "cluster");
     let settings = ["--set=log.retention.ms=-1", "--set=offsets.retention.minutes=2147483647"];

@@ -142,7 +142,8 @@ Self::Closed { address } => {
 /// An encoded request queued for the writer task.
 struct Outgoing {
     frame: Bytes,
-    /// Signalled once the frame is written. Set only for requests that get no response (`acks=0`).
+    /// Notifies the caller once `frame` has been written to the socket. `Some` only for requests that get no response
+    /// (`acks=0`).
     written: Option<oneshot::Sender<()>>,
 }
 
@@ -420,7 +421,7 @@ fn close(waiting: &Waiting, closed: &AtomicBool) {
     lock(waiting).clear();
 }
 
-/// Spawns the connection's reader and writer tasks.
+/// Spawns two tasks for the connection: one reads responses and one writes requests.
 fn serve(
     read: impl AsyncRead + Unpin + Send + 'static,
     write: impl AsyncWrite + Unpin + Send + 'static,
@@ -459,7 +460,7 @@ async fn write_requests(
 }
 
 async fn read_responses(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
-    // Pending requests fail the same way on a read error as on EOF.
+    // Ignore the result: a read error and EOF both close the connection, which fails all pending requests.
     let _ = read_frames(&mut stream, &waiting).await;
     close(&waiting, &closed);
 }

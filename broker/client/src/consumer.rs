@@ -196,8 +196,8 @@ impl Fetcher {
     }
 }
 
-/// Checks that all the topics exist. A broker also returns UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has
-/// not learned of yet.
+/// Checks in fresh metadata that all topics being fetched exist. A fetch error alone is not proof of deletion: a broker
+/// also returns UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has not learned of yet.
 async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, i64>>) -> bool {
     let mut names: Vec<Arc<str>> =
         lock(positions).keys().map(|partition| Arc::clone(&partition.topic)).collect();
@@ -223,8 +223,8 @@ fn is_offline(failure: &Failure) -> bool {
     failure.code.is_some_and(|code| code != ErrorCode::UnknownTopicOrPartition.number() && is_retriable(code))
 }
 
-/// Suspends fetching a partition until its next retry. Returns the failure once, when the caller should stop waiting
-/// for the partition.
+/// Suspends fetching a partition until its next retry. Returns `Some(failure)` at most once per outage, when the caller
+/// should stop waiting for the partition.
 fn mark_offline(
     client: &Client,
     offline: &mut BTreeMap<TopicPartition, Offline>,
@@ -421,14 +421,16 @@ async fn fetch_from_leader(
                     if sender.send(Ok(fetched)).await.is_err() {
                         return Ok(());
                     }
-                    // Advance the position only after delivery: another leader's failure can cancel this future while
-                    // `send` is blocked.
+                    // Advance the fetch position only after the records are in the channel. A failed fetch from another
+                    // leader can cancel this future while `send` is blocked, and the records must then be fetched
+                    // again.
                     lock(&shared.positions).insert(key, next_offset);
                 }
             }
         }
         super::connection::wait_for_throttle(response.throttle_time_ms).await;
-        // Updated last, so that time blocked on a slow receiver does not count as a broker outage.
+        // Update `last_response` after delivering the records, so that time spent waiting for a slow receiver does not
+        // count as a broker outage.
         *lock(&shared.last_response) = Instant::now();
     }
 }

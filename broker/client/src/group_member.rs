@@ -65,7 +65,7 @@ impl Drop for GroupMember {
 }
 
 impl GroupMember {
-    /// A member that has not joined yet.
+    /// Creates a member that has not joined the group yet.
     pub fn new(client: Arc<Client>, group: &str, topics: Vec<Arc<str>>) -> Self {
         Self {
             client,

@@ -203,7 +203,8 @@ impl Client {
         self.options.brokers.iter().chain(brokers.values()).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether `failure` is an unreachable leader or coordinator that may fail over to another broker.
+    /// Whether `failure` means that a broker is unreachable, and another broker is known that could take over as leader
+    /// or coordinator.
     fn may_fail_over(&self, failure: &Failure) -> bool {
         failure.exit() == Exit::Unreachable && self.known_brokers() > 1
     }
@@ -219,7 +220,8 @@ impl Client {
         }
     }
 
-    /// Polls the broker once per timeout period, and returns an error once it reports no controller.
+    /// Polls the broker at `address` at intervals of the request timeout. Returns only when that broker reports that
+    /// the cluster has no controller.
     async fn missing_controller(&self, address: &str) -> Failure {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
         loop {
@@ -258,7 +260,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Metadata of topics that must exist.
+    /// Fetches metadata for the named topics, all of which must exist.
     ///
     /// Fails if a topic does not exist or its metadata is still unavailable at the timeout.
     async fn topics(&self, names: &[Arc<str>]) -> Result<Vec<MetadataTopic>, Failure> {

@@ -234,8 +234,8 @@ fn size_of(record: &ProducedRecord) -> usize {
     record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len) + headers + 16
 }
 
-/// The buffer space to reserve for a record. Capped at the buffer size, so that it is the broker that decides whether a
-/// record is too large.
+/// The bytes of producer buffer to reserve for a record. Capped at the buffer size, so that an oversized record is
+/// still sent and the broker decides whether to reject it.
 fn buffer_space_for(record: &ProducedRecord) -> usize {
     size_of(record).min(BUFFER_BYTES)
 }
@@ -278,7 +278,7 @@ struct PartitionSender {
     buffer_space: Arc<Semaphore>,
     /// Producer ID and epoch. Used only with `acks=all`, which enables idempotence.
     identity: Option<(i64, i16)>,
-    /// Sequence of the next record.
+    /// Sequence number of the next record.
     sequence: i32,
     /// Whether the broker has accepted a batch with the current producer ID.
     is_known: bool,
@@ -526,8 +526,8 @@ impl PartitionSender {
         };
         match ErrorCode::from_number(reply.error_code) {
             Some(ErrorCode::None) => Attempt::Written(reply.base_offset),
-            // A duplicate too old for Kafka to know its offset. Alluvium returns
-            // OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
+            // The batch was already written, but too long ago for Apache Kafka to remember its offset. Alluvium returns
+            // OUT_OF_ORDER_SEQUENCE_NUMBER (45) in this case.
             Some(ErrorCode::DuplicateSequenceNumber) => Attempt::Written(-1),
             Some(ErrorCode::MessageTooLarge) => Attempt::TooLarge(failure()),
             // The batch may still have been appended.
@@ -567,8 +567,8 @@ impl PartitionSender {
             self.written(first.records, offset);
             self.is_known = true;
             self.last_timeout = None;
-            // Send any batches that were held back, either after a split or until the producer ID's first batch
-            // succeeded.
+            // Send any batches that are still unsent, either because a batch was split or because they had to wait
+            // until the broker accepted the first batch with this producer ID.
             let waits = in_flight.iter().take(self.in_flight_limit()).any(|batch| batch.response.is_none());
             if waits {
                 self.submit(in_flight).await;
@@ -625,7 +625,8 @@ impl PartitionSender {
     /// The outcome for a batch that could not be sent to the leader.
     fn without_leader(&mut self) -> Attempt {
         match self.no_leader.take() {
-            // The topic existed when the producer started, so it has been deleted: do not retry.
+            // The topic is not found, although it existed when the producer started. It must have been deleted, so do
+            // not retry.
             Some(failure) if failure.exit() == Exit::NotFound => Attempt::Rejected(failure),
             Some(failure) => Attempt::Failed { failure, in_doubt: false },
             None => {

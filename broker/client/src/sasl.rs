@@ -26,8 +26,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Authenticates the connection. If the session expires, returns the time to re-authenticate: halfway through its
-    /// lifetime.
+    /// Authenticates the connection. If the SASL session has a limited lifetime, returns the time to re-authenticate,
+    /// which is halfway through that lifetime.
     pub async fn authenticate(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
         let Self { mechanism, user, secret: Secret(secret) } = self;
         let handshake = connection

@@ -74,7 +74,7 @@ fn translate(pattern: &str) -> Result<String, String> {
             }
             ('-', Some(true)) if !rest.starts_with(']') => {
                 out.push('-');
-                // Consume the end of the range, which cannot start another range.
+                // Consume the upper bound of the range (the `z` in `a-z`), which cannot also start another range.
                 match rest.chars().next() {
                     Some('\\') => {
                         rest = &rest[1..];

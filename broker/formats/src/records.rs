@@ -141,8 +141,8 @@ impl ProducedRecord {
     }
 }
 
-/// Packs records into batches of at most `max_bytes`. With a producer ID, they get epoch 0 and sequence numbers
-/// starting at 0.
+/// Packs records into batches of at most `max_bytes`. If `producer` gives a producer ID, the batches use producer epoch
+/// 0 and sequence numbers starting at 0.
 pub fn pack<'a>(
     records: impl Iterator<Item = &'a ProducedRecord>,
     max_bytes: usize,

@@ -190,7 +190,8 @@ pub struct Rfc3339(pub i64);
 
 impl fmt::Display for Rfc3339 {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A record may carry any i64, but chrono ends near the year 262,000. The calendar repeats every 400 years.
+        // A record timestamp can be any i64, but `chrono` supports only years up to about 262,000. The calendar repeats
+        // every 400 years, so convert the time modulo 400 years and add the whole cycles back to the year.
         const CYCLE: i64 = 146_097 * DAY;
         let time = DateTime::from_timestamp_millis(self.0.rem_euclid(CYCLE)).ok_or(fmt::Error)?;
         let year = i64::from(time.year()) + 400 * self.0.div_euclid(CYCLE);
@@ -312,7 +313,8 @@ mod tests {
             prop_assert_eq!(parse_instant(&shown), Some(millis), "{}", shown);
         }
 
-        /// From 1973-03-03 on, a time parses to the same instant in every unit.
+        /// For times from 1973-03-03 on, an epoch timestamp parses to the same instant whether it is in seconds,
+        /// milliseconds, microseconds or nanoseconds.
         #[test]
         fn units_are_inferred_from_digit_count(seconds in 100_000_000_i64..9_223_372_036) {
             for unit in [1, 1_000, 1_000_000, 1_000_000_000] {

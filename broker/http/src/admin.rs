@@ -35,10 +35,10 @@ use replication::Progress;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// Interval between liveness ticks of the runtime that serves clients.
+/// How often the Tokio runtime that serves clients records a timestamp to show that it is responsive.
 const TICK: Duration = Duration::from_secs(1);
-/// The runtime is considered stuck after this long without a tick. No handler blocks it this long, even on slow
-/// hardware.
+/// The Tokio runtime that serves clients is considered stuck if `Admin::tick` has not run for this long. No request
+/// handler blocks the runtime for this long, even on slow hardware.
 const RUNTIME_STUCK: Duration = Duration::from_secs(30);
 
 /// `/livez` fails if the disk has completed no write for this long.
@@ -87,8 +87,8 @@ impl Admin {
         ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 
-    /// Returns a callback that records recovery progress. The node owns the callback, so capturing the broker would
-    /// create a reference cycle.
+    /// Returns a callback that records recovery progress. The callback captures only the progress field: it is owned by
+    /// the broker's node, so capturing the broker would create a reference cycle.
     pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let recovery = Arc::clone(&self.recovery);
         move |progress| *recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
@@ -160,8 +160,8 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
         |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.broker.get() {
         Some(broker) if has_param("strict=1") => status::out_of_sync_partitions(broker),
-        // Latch after the first success. Otherwise one broker's failure could fail this probe on all the others and
-        // take them out of service.
+        // Once the caught-up check has passed, it always passes. Otherwise one broker's failure could fail this probe
+        // on all other brokers and take them out of service.
         Some(broker) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
             let behind = status::lagging_replicas(broker);
             admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);

@@ -23,8 +23,8 @@ use crate::{
     failure::HttpError,
 };
 
-/// Maximum size of a request body that holds records or receipts. Also the approximate limit for the records in a
-/// response.
+/// Maximum size of a request body that holds records or receipts (the tokens that acknowledge queue messages). Also the
+/// approximate size limit for the records in a response.
 pub(super) const BODY_BYTES: usize = 16 << 20;
 /// Maximum size of any other request body.
 pub(super) const SMALL_BODY_BYTES: usize = 2 << 20;
@@ -50,7 +50,7 @@ impl UnreadBody {
     }
 
     /// Reads the body, reserving memory as the bytes arrive and then more for processing them. The caller must hold the
-    /// returned shares until the request has been handled.
+    /// returned memory reservations (`Share`) until the request has been handled.
     pub(super) async fn read(
         mut self,
         headers: &HeaderMap,
@@ -140,7 +140,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError>
     })
 }
 
-/// Maximum number of records or receipts in a request.
+/// Maximum number of records, or of receipts (the tokens that acknowledge queue messages), in a request.
 pub(super) const MAX_ITEMS: usize = 250_000;
 
 /// Deserializes a list, failing as soon as it exceeds `MAX_ITEMS`.

@@ -76,7 +76,7 @@ pub(super) fn status_of(error: ErrorCode) -> StatusCode {
     }
 }
 
-/// The error of a route.
+/// The error type that HTTP handlers return.
 pub(crate) struct HttpError(pub(crate) ServiceError);
 
 impl<E: Into<ServiceError>> From<E> for HttpError {

@@ -47,8 +47,8 @@ pub(super) struct User {
     pub(super) connection: Arc<Connection>,
 }
 
-/// Per-connection state. The connection counts against the connection limits until the last request or stream drops
-/// this.
+/// Per-connection state, shared by the connection's requests and streams. The connection counts against the connection
+/// limits until the last reference to this struct is dropped.
 pub(super) struct Connection {
     _slot: ConnectionSlot,
     /// The slot in the per-user connection limit, held for the user of the most recent request.
@@ -127,8 +127,8 @@ pub(super) async fn admit(
     if status == StatusCode::TOO_MANY_REQUESTS
         || is_unauthenticated && status != StatusCode::SWITCHING_PROTOCOLS
     {
-        // Close the connection: it may exceed its user's connection limit, or it is unauthenticated and so counts
-        // against no user's limit.
+        // Close the connection in two cases: after a 429, because the user may have too many connections, and if the
+        // client is unauthenticated, because no per-user connection limit then applies.
         headers.push((header::CONNECTION, "close"));
     }
     if let Some(origin) = origin {
@@ -174,7 +174,8 @@ impl Guard {
         }
         self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await?;
         let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
-        // Throttle before reading the body and after releasing it, so that a throttled client holds no memory.
+        // Wait out any quota throttling before the body is read and again after its memory is released, so that a
+        // throttled client holds no memory.
         let payer = (content == Content::Records).then(|| user.caller.clone());
         let wait_for_quota = async || {
             if let Some(payer) = &payer {

@@ -65,14 +65,14 @@ type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 pub struct Port {
     socket: std::net::TcpListener,
     address: SocketAddr,
-    /// Index of the Kafka listener whose TLS and SASL settings (`entrance`) also apply to HTTP.
+    /// Index of the Kafka listener whose TLS and SASL settings also apply to HTTP.
     listener: usize,
     authenticator: Option<Arc<Authenticator>>,
 }
 
 impl Port {
-    /// Binds `http.listen`. If the setting is left at its default, a busy port falls back to an ephemeral one, and a
-    /// broker with security enabled serves no HTTP at all.
+    /// Binds `http.listen`. If that setting is left at its default, binds an ephemeral port when the default port is
+    /// busy, and returns `None` (no HTTP) when the broker has security enabled.
     pub fn bind(
         config: &Config,
         given: Option<&std::net::TcpListener>,

@@ -145,7 +145,8 @@ async fn produce(
             if other == "text/plain" && from_json(&body).is_ok_and(|listed| !listed.is_empty()) {
                 warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
             }
-            // The same body sent as JSON would yield different records, so it must hash to a different producer ID.
+            // With an idempotency key, the producer ID is a hash of the request. Include a format label in that hash,
+            // because the same body sent as JSON would yield different records and must not count as a retry.
             format =
                 body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");
             vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }]
@@ -173,8 +174,8 @@ pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {
     )
 }
 
-/// Derives the producer ID for a request with an idempotency key. `record_key` is the `key` query parameter. `format`
-/// labels a non-default interpretation of the body.
+/// Derives a producer ID by hashing the request and its `Idempotency-Key` header, so that retries are deduplicated.
+/// `record_key` is the `key` query parameter. `format` distinguishes identical bodies that are parsed differently.
 pub(super) fn producer_id(
     user: &User,
     headers: &HeaderMap,
@@ -200,7 +201,7 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
     records.collect()
 }
 
-/// Builds the error for a malformed record, removing the parser's CLI-specific hints.
+/// Builds the error for a malformed record from its location and the parser's message.
 fn record_parse_error(location: std::fmt::Arguments<'_>, reason: &str) -> ServiceError {
     ServiceError::invalid(format!("{location}: {reason}"))
 }

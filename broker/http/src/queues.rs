@@ -1,5 +1,6 @@
-//! Sessionless queue endpoints. Each `receive` call acts as a new consumer whose ID is embedded in its receipts, so
-//! they can be acknowledged through any node.
+//! HTTP endpoints for queues (share groups), which need no share session. Each `receive` call acts as a new consumer
+//! and returns a receipt (acknowledgement token) per record. A receipt contains the consumer's ID, so the record can be
+//! acknowledged through any node.
 
 use alluvium_formats::time::parse_duration;
 use alluvium_service::{

@@ -144,7 +144,8 @@ async fn read(user: User, Path(topic): Path<String>, Query(query): Query<ReadPar
     Ok(Json(Records { records, next: format_cursor(&cursor.positions) }))
 }
 
-/// A stream event: a record and the cursor after it. The first event of a stream has only the cursor.
+/// A stream event: a record, and in `next` the offsets from which to resume after it. The first event of a stream has
+/// no record.
 #[derive(Serialize)]
 struct Streamed {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -230,7 +231,7 @@ async fn socket(
 
 async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
     let mut close_reason = None;
-    // The socket's write buffer never shrinks, so charge the size of the largest message sent so far.
+    // The WebSocket's write buffer never shrinks, so charge the memory budget for the largest message sent so far.
     let mut write_buffer = user.budget().charge(0);
     loop {
         let response = tokio::select! {

@@ -103,7 +103,7 @@ fn no_partition(error: ServiceError) -> Rejection {
     Rejection(error, Detail(2))
 }
 
-/// The embedded format: how keys and values are encoded in JSON.
+/// How record keys and values are encoded in JSON. REST Proxy calls this the "embedded format".
 #[derive(Clone, Copy)]
 enum Format {
     Binary,

@@ -86,7 +86,8 @@ const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long in-flight requests get to finish after the shutdown signal.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// How long a broker that is isolated from its cluster keeps serving a connection's leader and coordinator lookups.
+/// How long a broker that is cut off from its cluster keeps answering Metadata and FindCoordinator requests on a
+/// connection before closing the connection.
 const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
 /// Serves a client until it disconnects, an error closes the connection, or the server shuts down.
@@ -196,7 +197,8 @@ struct Connection {
     finished: Vec<(u64, AppendResult)>,
     output: Output,
     protocol_checked: bool,
-    /// The time of the client's first leader or coordinator lookup since this broker became isolated from its cluster.
+    /// The time of the client's first Metadata or FindCoordinator request since this broker became isolated from its
+    /// cluster.
     stale_lookups_since: Option<Instant>,
     ended: bool,
     /// If set, the connection closes for this reason once the pending responses are sent.
@@ -332,7 +334,7 @@ impl Connection {
             // Free the read buffer while the connection is idle.
             self.incoming = BytesMut::new();
         }
-        // Sending responses or starting the held frame may have unblocked more work.
+        // Sending responses, or dispatching the request that was waiting in `self.held`, may have unblocked more work.
         let has_capacity_again = was_full && self.may_take_more();
         Ok(more || (self.may_read() && !could_read) || has_capacity_again || self.may_start_held())
     }
@@ -359,8 +361,9 @@ impl Connection {
             && !self.has_backpressure()
     }
 
-    /// Whether reads are paused because the flush queue is full. A node that has withdrawn from leadership keeps
-    /// reading: it rejects every produce request, which redirects clients to the new leaders.
+    /// Whether socket reads are paused because the flush queue is full. A node that has given up all its partition
+    /// leaderships (`has_withdrawn`) keeps reading, so that it can reject produce requests and thereby redirect clients
+    /// to the new leaders.
     fn has_backpressure(&self) -> bool {
         status::flusher_stats(&self.broker).queued_bytes > MAX_NOT_DURABLE
             && !status::has_withdrawn(&self.broker)
@@ -414,7 +417,7 @@ impl Connection {
         }
     }
 
-    /// Reserves buffer capacity for the rest of the current frame. The pages are only touched as bytes arrive.
+    /// Reserves buffer capacity for the rest of the current frame. The OS commits the memory only as bytes arrive.
     fn reserve_frame_capacity(&mut self) {
         let spare = self.incoming.capacity() - self.incoming.len();
         let rest =
@@ -441,8 +444,8 @@ impl Connection {
                 self.incoming.advance(4);
                 let body = self.incoming.split_to(frame.length).freeze();
                 if frame.length > *READ_BYTES.end() {
-                    // Switch to a new buffer. Reading on into this frame's allocation would keep it alive after its
-                    // memory reservation is released.
+                    // Copy the remaining bytes to a new buffer. The old buffer shares this large frame's allocation, so
+                    // reusing it would keep the allocation alive after the frame's memory reservation is released.
                     self.incoming = BytesMut::from(&self.incoming[..]);
                 }
                 Ok(Some(Frame { body, share: frame.share, arrived: self.last_active }))
@@ -505,8 +508,8 @@ impl Connection {
             self.start(frame, context)?;
         }
         if self.held.is_none() && self.may_take_more() && self.stop_deadline.is_none() {
-            // While a request runs, read ahead by at most one frame. Reading until then lets the broker notice if the
-            // client disconnects.
+            // While a request is being handled, keep reading the socket until one more frame is complete. This lets the
+            // broker notice if the client disconnects.
             self.held = self.next_frame(context)?;
         }
         Ok(())
@@ -560,9 +563,9 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if the client keeps sending lookups while this broker's metadata may be stale, because
-    /// librdkafka tries no other broker while it is connected. The first lookups are still served, since this may be
-    /// the only broker left.
+    /// Closes the connection if the client keeps sending Metadata or FindCoordinator requests while this broker's
+    /// metadata may be stale, because librdkafka tries no other broker while it is connected. The first such requests
+    /// are still served, since this may be the only broker left.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
         self.stale_lookups_since = status::has_stale_view(&self.broker)
             .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
@@ -643,7 +646,8 @@ impl Connection {
             let now = *now.get_or_insert_with(Instant::now);
             self.last_active = now;
             let phases = self.broker.metrics.phases(produce.api);
-            // The batches were submitted before `started`, so all time since then was spent waiting.
+            // `produce.started` was recorded after the batches were submitted, so all time since then was spent waiting
+            // for the appends.
             let waited = (now - produce.started).as_secs_f64();
             [&phases.local].into_iter().chain(&phases.remote).for_each(|phase| phase.observe(waited));
             let Some(share) = produce.share.take() else { continue };
@@ -700,7 +704,8 @@ impl Connection {
         }
     }
 
-    /// When the connection's one timer fires, checks all deadlines and sets the timer to the next of them.
+    /// The connection uses a single timer for all its deadlines. If the timer has fired, checks every deadline and
+    /// resets the timer to the earliest remaining one.
     fn check_timer(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
@@ -786,7 +791,8 @@ fn other_protocol(prefix: &[u8; 4]) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// Proves: fault I01 (well-behaved clients are not disconnected as slow).
+    /// Proves: fault I01 (well-behaved clients are not disconnected as slow). `tests/CODES.md` defines this requirement
+    /// ID.
     #[test]
     fn frame_rate_excludes_paused_reads() {
         let begun = Instant::now();

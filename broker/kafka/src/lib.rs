@@ -21,7 +21,8 @@ pub struct KafkaBroker {
 }
 
 impl KafkaBroker {
-    /// Also starts to serve the requests that other nodes forward, until the result is dropped.
+    /// Creates the Kafka front end. It also handles requests forwarded by other nodes, until the returned `KafkaBroker`
+    /// is dropped.
     pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
         let fetch_sessions = Sessions::new(broker.config.fetch_session_slots);
         let kafka = Arc::new(Self {

@@ -57,7 +57,8 @@ pub struct EncodedResponse {
 }
 
 impl EncodedResponse {
-    /// The memory to charge for this response. With `from_files`, records are in the page cache and are not counted.
+    /// The bytes to charge to the memory budget for this response. If `from_files` is set, the records are sent from
+    /// the page cache and are not counted.
     pub(crate) fn memory(&self, from_files: bool) -> usize {
         self.pieces.iter().filter(|piece| !from_files || matches!(piece, Piece::Encoded(_))).map(len).sum()
     }
@@ -73,7 +74,8 @@ impl From<Vec<Piece>> for EncodedResponse {
 /// recorded.
 #[derive(Debug)]
 struct Receipt {
-    /// The response is fully written once `Output::removed` reaches this count.
+    /// The response is fully written once the number of pieces removed from the queue (`Output::removed`) reaches this
+    /// value.
     until: u64,
     ready: Instant,
     send: Histogram,
@@ -83,8 +85,8 @@ struct Receipt {
 /// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// The node's WAL group commit count when a file was last sent. `committed` is when that count was last seen to
-    /// increase.
+    /// `rounds` is the number of WAL group commits that the node had made when this connection last sent file data.
+    /// `committed` is the time at which that number was last seen to increase.
     rounds: Option<u64>,
     committed: Option<Instant>,
     /// Files for which kernel readahead is enabled.
@@ -118,8 +120,8 @@ impl Output {
         self.pieces.is_empty() && !self.unflushed
     }
 
-    /// Queues a response. Once it is written, `share` is returned to the budget and `send` observes the time since
-    /// `ready`.
+    /// Queues a response. Once it is written, its memory reservation (`share`) is released, and the time elapsed since
+    /// `ready` is recorded in the `send` histogram.
     pub fn push(&mut self, response: EncodedResponse, share: Share, ready: Instant, send: &Histogram) {
         for piece in response.pieces {
             if len(&piece) > 0 {
@@ -229,8 +231,8 @@ impl Output {
         }
     }
 
-    /// Chooses the readahead mode for `file`. On a connection's first call there is no commit history yet, so readahead
-    /// is allowed.
+    /// Chooses the readahead mode for `file`: readahead is off if the node's WAL group commit count (`rounds`) has
+    /// increased recently. A connection's first call has no earlier count to compare with, so it allows readahead.
     fn ahead(&mut self, file: &Arc<dyn DiskFile>, rounds: u64) -> ReadAhead {
         if self.rounds.replace(rounds).is_some_and(|before| before != rounds) {
             self.committed = Some(Instant::now());
@@ -300,17 +302,18 @@ fn clear_write_readiness(stream: &TcpStream) {
     drop(probed);
 }
 
-/// The disk read size while WAL commits are in progress. Kernel readahead queues megabytes of reads ahead of the next
-/// commit's `fdatasync`: one such consumer raised p99 produce latency 60-fold, and even two outstanding reads of this
-/// size caused spikes. Without commits, kernel readahead is faster and uses less CPU.
+/// The size of each disk read while the WAL is being written. Kernel readahead would queue megabytes of reads ahead of
+/// the WAL's next `fdatasync`: one consumer reading that way raised p99 produce latency 60-fold, and even two
+/// outstanding reads of this size caused spikes. When the WAL is idle, kernel readahead is used, because it is faster
+/// and needs less CPU.
 const PIECE_BYTES: u64 = 128 << 10;
 
 /// Readahead stays disabled for this long after the last observed WAL commit.
 const READ_AHEAD_COOLDOWN: Duration = Duration::from_secs(1);
 
-/// How long the sending thread waits for a full socket to become writable. An active client drains 100 KiB in a
-/// fraction of this time. Returning to the connection task each time would wake the request thread, which also serves
-/// producers, a thousand times per second per consumer.
+/// How long the `sendfile` thread waits for a full socket to become writable. An active client drains 100 KiB in a
+/// fraction of this time. Without this wait, control would return to the connection task whenever the socket filled up.
+/// That would wake the request thread, which also serves producers, a thousand times per second per consumer.
 const SOCKET_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 
 /// An upper bound on the kernel's readahead window.
@@ -321,8 +324,8 @@ const READ_AHEAD_BYTES: u64 = 16 << 20;
 enum ReadAhead {
     /// Normal kernel readahead.
     System,
-    /// Readahead is being turned off. Pages that were already read ahead are dropped first, because they carry markers
-    /// that would trigger more readahead.
+    /// Readahead is being turned off. Data that was already read ahead is first evicted from the page cache, because
+    /// the kernel flags those pages to trigger more readahead when they are accessed.
     Stopped,
     /// No readahead.
     Nothing,
@@ -407,7 +410,8 @@ mod tests {
         (client.expect("connected"), stream, socket)
     }
 
-    /// Readahead is enabled while there are no commits. Once commits start, each file's readahead pages are dropped.
+    /// Readahead is enabled while there are no WAL commits. Once commits start, each file's prefetched data is evicted
+    /// from the page cache.
     #[test]
     fn readahead_is_disabled_during_commits() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -430,7 +434,8 @@ mod tests {
         assert_eq!(output.ahead(&other, 10), ReadAhead::Stopped);
     }
 
-    /// Another thread finds the socket full, but it becomes writable again before the connection is told.
+    /// The `sendfile` thread finds the socket full, but the socket becomes writable again before the connection task
+    /// learns of that. The task must still see the socket as writable.
     #[tokio::test]
     async fn write_readiness_is_not_lost_in_a_race() {
         let (mut client, stream, socket) = connected().await;

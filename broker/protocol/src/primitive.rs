@@ -104,10 +104,10 @@ pub struct Reader {
 /// of bytes.
 const ALLOWANCE: usize = 32 << 20;
 
-/// The decoding memory limit for a request of `length` bytes. The memory budget charges only the frame length, so the
-/// decoded request must not be much larger. The limit is twice the length, plus eight times the length capped at 4 MiB.
-/// Small requests need that extra because short names expand; legitimate large ones are mostly record batches, which do
-/// not.
+/// The memory that decoding a request of `length` bytes may allocate. The memory budget is charged only for the frame
+/// length, so the decoded request must not be much larger. The limit is `2 * length + min(8 * length + 64 KiB, 4 MiB)`,
+/// capped at `ALLOWANCE`. The second term is for small requests, whose short names grow when decoded. Legitimate large
+/// requests are mostly record batches, which do not grow.
 fn request_allowance(length: usize) -> usize {
     let small = length.saturating_mul(8).saturating_add(64 << 10).min(4 << 20);
     length.saturating_mul(2).saturating_add(small).min(ALLOWANCE)
@@ -205,7 +205,8 @@ impl Reader {
 
     fn string(&mut self) -> Result<Option<Str>, DecodeError> {
         match self.length(false)? {
-            // As in Kafka, this limit also holds for compact lengths, which could be larger.
+            // As in Kafka, `MAX_STRING_BYTES` also applies to compact strings, although their varint length could
+            // encode more.
             Some(length) if length > MAX_STRING_BYTES => {
                 Err(DecodeError::Malformed("a string of more than 32,767 bytes"))
             }
@@ -308,7 +309,8 @@ impl Writer {
         self.flexible
     }
 
-    /// Switches the encoding for subsequent fields, since a header and its body may differ.
+    /// Turns the flexible encoding on or off for subsequent fields, since a header and its body may use different
+    /// encodings.
     pub fn set_flexible(&mut self, flexible: bool) {
         self.flexible = flexible;
     }
@@ -636,7 +638,7 @@ impl Field for Records {
 mod tests {
     use super::*;
 
-    /// Proves: W2, fault I02.
+    /// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn an_array_may_not_become_larger_in_memory_than_the_allowance() {
         let count = ALLOWANCE / size_of::<Str>();
@@ -650,7 +652,7 @@ mod tests {
         assert!(read(count + 1).is_err());
     }
 
-    /// Proves: W2 (the sizes of strings), fault I02.
+    /// Proves: W2 (the sizes of strings), fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn a_string_has_at_most_32767_bytes_in_any_encoding() {
         for flexible in [false, true] {
@@ -677,10 +679,10 @@ mod tests {
         }
     }
 
-    /// For requests made of many tiny elements, a small one decodes, and a large one cannot allocate more than a few
-    /// times its size.
+    /// Decodes requests made of many tiny elements. A small request succeeds, and a large request cannot allocate more
+    /// than a few times its wire size.
     ///
-    /// Proves: W2, fault I02.
+    /// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn a_request_grows_to_a_small_multiple_of_its_size() {
         let read = |count: usize| {

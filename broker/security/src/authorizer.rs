@@ -101,7 +101,7 @@ impl Authorizer {
             return Decision::Open;
         }
         let applicable_acls = covering.flat_map(|acls| applicable_acls(acls, requester, operation));
-        // `Deny` sorts before `Allow`.
+        // `Deny` sorts before `Allow`, so taking the minimum makes a deny ACL win.
         applicable_acls.min_by_key(|acl| acl.permission).map_or(Decision::NotAllowed, Decision::By)
     }
 
@@ -200,7 +200,7 @@ mod tests {
 
         /// Runs a million steps. Each adds or removes an ACL and compares a decision with the reference model.
         ///
-        /// Proves: Q10, Q12, fault A10.
+        /// Proves: Q10, Q12, fault A10. `tests/CODES.md` defines these requirement IDs.
         #[test]
         fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000), is_open: bool) {
             let authorizer = Authorizer::new("User:root", is_open).unwrap();

@@ -58,15 +58,15 @@ impl Mechanism {
 pub struct SaslSettings {
     /// `sasl.enabled.mechanisms`.
     pub mechanisms: Vec<Mechanism>,
-    /// `sasl.jaas.config`.
+    /// The users and passwords defined in `sasl.jaas.config`.
     pub fixed_users: FixedUsers,
     /// `sasl.oauthbearer.*`, if that mechanism is enabled.
     pub oauth: Option<OauthSettings>,
-    /// `connections.max.reauth.ms`.
+    /// The maximum SASL session lifetime (`connections.max.reauth.ms`).
     pub session: Option<Duration>,
     /// `connection.failed.authentication.delay.ms`.
     pub failure_delay: Duration,
-    /// `sasl.server.max.receive.size`.
+    /// The maximum size of a frame during authentication (`sasl.server.max.receive.size`).
     pub frame_bytes: usize,
 }
 

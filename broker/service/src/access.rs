@@ -89,7 +89,8 @@ impl<'a> AccessCheck<'a> {
         self.audit_and_enforce(operation, resource, self.decide(operation, resource))
     }
 
-    /// Like `require`, but also succeeds if the client has the `on_cluster` permission on the cluster.
+    /// Authorizes and audits `operation` on `resource`. Also succeeds if the client may perform the operation
+    /// `on_cluster` on the cluster resource.
     pub(crate) fn require_or_cluster(
         &self,
         operation: Operation,
@@ -128,7 +129,8 @@ impl<'a> AccessCheck<'a> {
         }
     }
 
-    /// Like `narrow`, for the cluster resource. A client without DESCRIBE on the cluster gets an empty set.
+    /// Clears the denied operations in the cluster's `authorized_operations` bit set. A client without DESCRIBE on the
+    /// cluster gets an empty set.
     pub(crate) fn narrow_cluster(&self, bits: &mut i32) {
         if *bits > 0 && !self.is_allowed(Operation::Describe, CLUSTER) {
             *bits = 0;

@@ -34,8 +34,8 @@ pub struct Broker {
     pub(crate) producer_memory: StateMemory,
     /// Connections of each authenticated user.
     pub(crate) user_connections: crate::access::connections::ByUser,
-    /// Serializes topic creation. Held from the OS limit check until the new topics exist, so that concurrent creations
-    /// cannot together exceed the limits.
+    /// Serializes topic creation. This mutex is held from the check against OS resource limits until the new topics
+    /// exist, so that concurrent creations cannot together exceed the limits.
     pub(crate) creations: tokio::sync::Mutex<()>,
     /// Operating system resource limits.
     pub limits: Limits,
@@ -45,7 +45,7 @@ pub struct Broker {
     pub stopping: Arc<Stopping>,
     /// The consumer groups that this node coordinates.
     pub(crate) groups: Groups,
-    /// The queues of the partitions that this node leads.
+    /// The share group (queue) state of the partitions that this node leads.
     pub(crate) queues: Queues,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
@@ -119,7 +119,8 @@ pub struct Context {
     pub stored_user: Option<StoredUser>,
     /// Name of the API.
     pub api: &'static str,
-    /// The Kafka API version of the request. Without one, requests are forwarded in the latest version.
+    /// The Kafka API version of the request. `i16::MAX` if the request did not use the Kafka protocol; such a request
+    /// is forwarded to other nodes in the latest API version.
     pub version: i16,
     /// The client ID from the request header; empty if none was sent.
     pub client_id: Str,

@@ -31,7 +31,7 @@ use crate::{broker::Context, error::ServiceError, lock};
 
 /// Frames of at least this size are subject to the stricter limits for large requests.
 const LARGE: usize = 1 << 20;
-/// A `Share` that grows to this size is subject to the stricter limits for large bodies.
+/// A memory reservation (`Share`) that grows to this size is subject to the stricter limits for large HTTP bodies.
 const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
@@ -87,8 +87,8 @@ impl Budget {
         Self { shared: Arc::clone(&self.shared), user: Some(held) }
     }
 
-    /// Bytes still available under both the global limit `all` and the per-user limit `user`. Both limits are in
-    /// eighths of the budget.
+    /// Bytes still available under both the global limit and the per-user limit. The parameters `all` and `user` give
+    /// those limits in eighths of the total budget.
     fn left(&self, all: usize, user: usize) -> usize {
         let eighth = self.shared.total / 8;
         let held = self.user.as_ref().map(|held| held.load(Ordering::SeqCst)).filter(|held| *held > 0);
@@ -96,8 +96,8 @@ impl Budget {
         (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
     }
 
-    /// Bytes available for large bodies and responses. A user that holds little memory gets an allowance even when
-    /// others hold a lot.
+    /// Bytes available for large request bodies and responses. A user that holds less than 1/16 of the budget may grow
+    /// to that much even when other users hold a lot.
     fn left_for_large(&self) -> usize {
         let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
         self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
@@ -158,8 +158,8 @@ impl Budget {
         self.left(7, 5) > 0
     }
 
-    /// Whether there is memory for a decompressed record of this size. Small records are covered by the request's
-    /// existing reservation.
+    /// Whether there is memory for a decompressed record of this size. Always true for a small record, which counts as
+    /// part of the memory already reserved for the request.
     pub fn has_capacity_for_record(&self, bytes: usize) -> bool {
         bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
     }

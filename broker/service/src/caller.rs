@@ -93,7 +93,7 @@ pub(crate) async fn on_handler_runtime(
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
-/// The identity for which a routed operation runs.
+/// The client on whose behalf an operation runs, on this node or on the leader or coordinator that it is routed to.
 #[derive(Clone)]
 pub struct Caller {
     pub broker: Arc<Broker>,
@@ -126,7 +126,8 @@ impl Caller {
         task.join_next().await.and_then(Result::ok).ok_or(replication::ReplicationError::NotLeader)?
     }
 
-    /// This caller as the target node sees it: its quotas are charged already, and it is not forwarded again.
+    /// Returns a copy of this caller marked as forwarded, so that its request is neither charged to quotas again nor
+    /// forwarded again.
     pub(crate) fn forwarded(&self) -> Self {
         let mut caller = self.clone();
         caller.context.is_forwarded = true;

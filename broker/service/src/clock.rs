@@ -64,7 +64,8 @@ impl Trusted {
     }
 }
 
-/// A forward jump of the system clock by at least this much is not trusted at first.
+/// Retention ignores a forward jump of the system clock of at least this size until the jump has persisted for
+/// `TRUST_DELAY`.
 const LARGE_STEP_MS: i64 = 3_600_000;
 /// How long a large forward jump must persist before retention trusts it.
 const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
@@ -104,7 +105,8 @@ impl Clock {
         (self.shared.start_ms + elapsed + correction, correction)
     }
 
-    /// How far `now_ms` is ahead of the trusted time that retention uses.
+    /// How far `now_ms` is ahead of the time used for retention, which ignores recent large forward jumps of the system
+    /// clock.
     pub fn untrusted_skew_ms(&self) -> i64 {
         let trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         (self.now_ms() - trusted.now_ms(Instant::now())).max(0)
@@ -177,8 +179,8 @@ mod tests {
         tokio::time::advance(CORRECTION_INTERVAL).await;
         assert_eq!(system(&clock, HOUR / 2), 0, "a small step");
         assert_eq!(system(&clock, 100 * HOUR), 100 * HOUR - HOUR / 2);
-        // The system clock is corrected. Retention uses the correct time immediately, although record timestamps are
-        // still ahead.
+        // The system clock is set back to the right time. Retention uses that time immediately, although `now_ms`,
+        // which never decreases, is still ahead.
         tokio::time::advance(Duration::from_secs(3600)).await;
         let doubt = system(&clock, 3 * HOUR / 2);
         assert_eq!(clock.now_ms() - doubt, 3 * HOUR / 2);

@@ -76,7 +76,7 @@ pub struct Config {
     pub listeners: Vec<Listener>,
     /// ACL and quota settings, and TLS for the peer and admin ports.
     pub security: Security,
-    /// `peer.listen` with `peer.advertise` and `peer.seeds`.
+    /// The addresses for communication between nodes: `peer.listen`, `peer.advertise` and `peer.seeds`.
     pub peers: Option<Peers>,
     /// `admin.listen`.
     pub admin_listen: Option<String>,
@@ -136,7 +136,7 @@ pub struct Config {
     pub metrics_partition_series_max: usize,
     /// `log.level`.
     pub log_level: String,
-    /// `log.format` is `json`.
+    /// Whether `log.format` is `json`.
     pub log_json: bool,
     /// Default topic configuration.
     pub log_defaults: LogConfig,

@@ -61,11 +61,11 @@ use crate::{
 const BATCH_BYTES: usize = 512 << 10;
 /// Read size when loading a partition.
 const LOAD_BYTES: usize = 1 << 20;
-/// Logs below this size are not rewritten, so a new coordinator may have to replay this much per partition even if the
-/// state is small.
+/// A coordinator log below this size is not replaced by a snapshot of its state. A new coordinator may therefore have
+/// to replay this much per partition, even if the state is small.
 const REWRITE_ABOVE: u64 = 256 << 10;
-/// Delay between writing a state snapshot and trimming the log before it. This limits how often a busy partition is
-/// rewritten, and gives followers and consumers time to read past the records to be trimmed.
+/// Delay between appending a state snapshot and deleting the log records that precede it. This limits how often a busy
+/// partition takes snapshots, and gives followers and consumers time to read past the records to be deleted.
 const TRIM_DELAY: Duration = Duration::from_secs(1);
 /// A load that takes longer than this is logged.
 const SLOW_LOAD: Duration = Duration::from_secs(1);
@@ -79,8 +79,9 @@ const RELOAD_DELAY: Duration = Duration::from_millis(200);
 /// Delay before reloading after the coordinator's task panics. It is long because every panic is logged.
 const PANIC_DELAY: Duration = Duration::from_secs(10);
 
-/// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory; the
-/// `Host` makes their changes durable. Replaying the records they return must reproduce the same state.
+/// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory. They
+/// return records that describe their changes, which the coordinator runtime (`Host`) appends to the log. Replaying
+/// those records must reproduce the same state.
 pub(crate) trait StateMachine: Send + 'static {
     type Request: Send;
     type Response: Send + 'static;
@@ -148,11 +149,13 @@ pub(crate) struct Coordinators<M: StateMachine> {
     hosts: Arc<Mutex<Hosts<M>>>,
 }
 
-/// Keyed by the topic's id and the partition, because a topic may be deleted and created again.
+/// The running coordinators, keyed by topic ID and partition index. The topic ID is needed because a topic may be
+/// deleted and recreated.
 type Hosts<M> = HashMap<(Uuid, i32), Arc<Host<M>>>;
 
 impl<M: StateMachine> Coordinators<M> {
-    /// Each coordinator starts lazily, on its first request or on a call to `all`. `empty` creates its initial state.
+    /// Each coordinator starts lazily, on its first request or on a call to `Coordinators::all`. The `empty` closure
+    /// creates a coordinator's initial state machine.
     pub(crate) fn new(topic: &'static str, empty: impl Fn() -> M + Send + Sync + 'static) -> Self {
         Self { panic_delay: PANIC_DELAY, topic, empty: Arc::new(empty), hosts: Arc::default() }
     }
@@ -204,8 +207,8 @@ impl<M: StateMachine> Coordinators<M> {
         sum
     }
 
-    /// Checks the coordinator memory limit for a request on `id`. `growth` estimates how many bytes of state the
-    /// request adds.
+    /// Checks the coordinator memory limit for a request on the group or transactional ID `id`. `growth` estimates how
+    /// many bytes of state the request adds.
     pub(crate) fn admit(
         &self,
         broker: &Broker,
@@ -291,8 +294,8 @@ pub(crate) struct Host<M: StateMachine> {
     clock: Clock,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
     state: Mutex<State<M>>,
-    /// The token for the next append. Tokens are never reused, because an append may complete after its state was
-    /// discarded.
+    /// The token that will identify the next append. Tokens are never reused, because an append may complete after the
+    /// coordinator has discarded its in-memory state and reloaded.
     next_append: AtomicU64,
     completions: Arc<CompletionQueue>,
     /// Wakes the serving task when the state was discarded or the next deadline may have changed.
@@ -326,7 +329,8 @@ impl<M: StateMachine> State<M> {
     }
 }
 
-/// Deadlines are shifted once clock corrections add up to this much, which is too little to affect a session timeout.
+/// The state machine's deadlines are shifted once wall clock corrections add up to this many milliseconds. Smaller
+/// corrections are too small to affect a session timeout.
 const CLOCK_STEP_MS: i64 = 100;
 
 /// A loaded state machine.
@@ -338,7 +342,7 @@ struct Active<M: StateMachine> {
     next_token: u64,
     /// Appends that are not committed, oldest first.
     appends: VecDeque<Append<M::Response>>,
-    /// Bytes that a load would replay.
+    /// The size of the partition's log in bytes, which is how much a reload would replay.
     log_bytes: u64,
     rewrite: Option<Rewrite>,
     /// The clock correction that has already been applied to all deadlines.
@@ -356,7 +360,7 @@ struct Append<R> {
 
 /// A state snapshot that has been appended to the log, while the records before it are not trimmed yet.
 struct Rewrite {
-    /// The tokens of the snapshot's first and last append.
+    /// The tokens that identify the first and last of the appends that make up the snapshot.
     tokens: (u64, u64),
     /// The snapshot's first offset, known once its first append is committed.
     offset: Option<i64>,
@@ -441,8 +445,8 @@ impl<M: StateMachine> Active<M> {
             return;
         }
         let records = self.machine.snapshot_records();
-        // Wait while transactional offset commits may be in flight: the partition does not know yet that their
-        // transaction is open.
+        // Postpone the snapshot if it contains transactional offset commits while appends are still in flight: the
+        // partition may not know yet that the transaction of those commits is open.
         if records.is_empty()
             || !self.appends.is_empty() && records.iter().any(|record| record.transaction.is_some())
         {
@@ -472,8 +476,8 @@ fn rewrite_above(live_bytes: usize) -> u64 {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Waits for the partition to load, until the timeout has passed since loading began. Small partitions load in
-    /// milliseconds, so waiting spares tools that do not retry a COORDINATOR_LOAD_IN_PROGRESS error.
+    /// Waits for the partition to load, until `timeout` has passed since loading began. Small partitions load in
+    /// milliseconds, so a short wait avoids returning COORDINATOR_LOAD_IN_PROGRESS, which some tools do not retry.
     pub(crate) async fn wait_until_loaded(&self, timeout: Duration) {
         loop {
             let loaded = self.loaded.notified();
@@ -496,8 +500,8 @@ impl<M: StateMachine> Host<M> {
         self.submit_in_transaction(request, None)
     }
 
-    /// Like `Host::submit`, for a request that writes transactional records. Get `verification` from
-    /// `Host::start_verification` before verifying the transaction with its coordinator.
+    /// Submits a request that writes transactional records to the state machine. The caller must get `verification`
+    /// from `Host::start_verification` before it asks the transaction coordinator to verify the transaction.
     ///
     /// # Errors
     /// As [`Host::submit`].
@@ -522,7 +526,8 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<M::Response, Rejection> {
         let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
         let (before, (receiver, has_appended)) = (epoch(), self.submit_inner(request, None)?);
-        // The sender is dropped when the state is discarded.
+        // The channel closes without a response if the coordinator discards its in-memory state, for example after
+        // losing leadership.
         let response = receiver.await.map_err(|_| Rejection::Remote)?;
         if has_appended || is_retriable(&response) {
             return Ok(response);
@@ -552,8 +557,8 @@ impl<M: StateMachine> Host<M> {
         Ok((receiver, has_appended))
     }
 
-    /// Calls `act` with the state and the current time. Returns the result once its records and all earlier ones are
-    /// committed.
+    /// Calls `act` with the state machine and the current time. Returns the result of `act` once the records that it
+    /// produced, and all earlier records, are committed.
     ///
     /// # Errors
     /// As [`Host::submit`]; [`Rejection::Remote`] if the records may be lost.
@@ -736,8 +741,8 @@ impl<M: StateMachine> Host<M> {
         before
     }
 
-    /// Starts serving a loaded state machine. The lock is taken before calling `loaded`, which reads the topic
-    /// metadata, so that no `Host::change` after that read is missed.
+    /// Starts serving a loaded state machine. Locks `self.state` before calling `StateMachine::loaded`, which reads the
+    /// topic metadata. Otherwise a topic change reported through `Host::change` just after that read could be missed.
     fn begin(&self, machine: M, epoch: i32, log_bytes: u64) {
         let mut state = self.state();
         let mut active = Active::new(machine, epoch, log_bytes, &self.clock);
@@ -770,7 +775,8 @@ impl<M: StateMachine> Host<M> {
             };
             let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
             while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
-                // Fail instead of skipping the batch, or groups would resume from older offsets.
+                // Fail the load on a bad CRC. Skipping the batch would lose commits, and groups would resume from older
+                // offsets.
                 if !batch.is_crc_valid() {
                     return Err(corrupt(format!("the batch at offset {offset} is damaged")));
                 }
@@ -851,7 +857,8 @@ impl<M: StateMachine> Host<M> {
     fn finish(self: &Arc<Self>, token: u64, result: AppendResult) {
         let mut state = self.state();
         let Some(active) = state.active() else { return };
-        // An unknown token belongs to a state that has been discarded.
+        // An unknown token means that the append was started before the coordinator last discarded its in-memory state,
+        // so ignore it.
         let Some(slot) = active.appends.iter().position(|append| append.token == token) else { return };
         let failed = match result {
             Ok(appended) if slot == 0 => {
@@ -870,7 +877,8 @@ impl<M: StateMachine> Host<M> {
                 return;
             }
             Ok(_) => "an append was committed before an earlier one".to_owned(),
-            // This may not be the oldest append: an immediate rejection completes before the appends still in flight.
+            // The failed append need not be the oldest: an append that is rejected immediately completes before earlier
+            // ones that are still in flight.
             Err(error) => error.to_string(),
         };
         tracing::warn!(partition = ?self.partition, "reloading the coordinator: {failed}");

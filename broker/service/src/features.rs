@@ -12,15 +12,16 @@ use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ensures that a cluster feature is at least at `level`. Fails with UNSUPPORTED_VERSION if a node must be upgraded
-/// first, and otherwise with the retriable COORDINATOR_NOT_AVAILABLE.
+/// Ensures that a cluster feature's level is at least `level`. Fails with UNSUPPORTED_VERSION if a node must be
+/// upgraded first. Any other failure is reported as the retriable COORDINATOR_NOT_AVAILABLE.
 pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     if image.features.levels.get(name).is_some_and(|known| *known >= level) {
         return Ok(());
     }
     Box::pin(request_level(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
-        // An older controller has no separate error code for a node that it has not reached.
+        // A controller running an older release also returns INVALID_UPDATE_VERSION when it merely could not reach a
+        // node. That case is retriable, and can only be recognized by the message text.
         let is_final = error == ErrorCode::InvalidUpdateVersion
             && !reason.ends_with(replication::metadata::features::SILENT);
         ServiceError::new(
@@ -45,7 +46,9 @@ async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Resul
     ServiceError::check(response.error_code, response.error_message.as_deref())
 }
 
-/// Clients get INVALID_UPDATE_VERSION for every rejected change, as from Kafka. A broker must know when to retry.
+/// Converts the error of a feature update that a broker requested. Clients get INVALID_UPDATE_VERSION for every
+/// rejected update, as in Kafka, but a broker needs to know when to retry, so it gets BROKER_NOT_AVAILABLE if a node
+/// has not confirmed its support yet.
 pub(crate) fn error_for_broker(error: MetadataError) -> ServiceError {
     match error {
         MetadataError::FeatureUnconfirmed(reason) => ServiceError::new(ErrorCode::BrokerNotAvailable, reason),

@@ -103,7 +103,8 @@ impl Groups {
             host.confirm().await?;
         }
         let response = host.submit(request)?;
-        // The sender is dropped when the state is discarded.
+        // The channel closes without a response if the coordinator discards its in-memory state, for example after
+        // losing leadership.
         response.await.map_err(|_| GroupError::NotCoordinator)
     }
 
@@ -248,8 +249,8 @@ impl Groups {
         drop(self.coordinators.all(broker));
     }
 
-    /// Removes the offsets committed for a deleted topic. A partition that is still being loaded does so at the end of
-    /// its load. If the offsets topic itself was deleted, its coordinators stop.
+    /// Removes the offsets committed for a deleted topic. A coordinator that is still loading removes them when it
+    /// finishes loading. If the deleted topic is `__consumer_offsets` itself, the coordinators stop.
     pub(crate) fn topic_deleted(&self, broker: &Broker, name: &str, id: Uuid) {
         self.coordinators.end_of(id);
         for host in self.coordinators.all(broker) {
@@ -417,8 +418,9 @@ impl PartitionGroups {
         Outcome::default()
     }
 
-    /// The largest record (key and value) that fits `max.message.bytes` of the offsets topic in a batch of its own. That setting may
-    /// change at any time, on the topic or as the broker's default.
+    /// The largest record (key plus value) for which a single-record batch fits the offsets topic's
+    /// `max.message.bytes`. Computed on each call, because the topic setting and its broker default can change at any
+    /// time.
     fn max_record_bytes(&self) -> usize {
         let image = self.node.upgrade().map(|node| node.metadata()).unwrap_or_default();
         let defaults = image.log_defaults(self.node_id, &self.log_defaults);
@@ -461,8 +463,8 @@ impl StateMachine for PartitionGroups {
         self.coordinator.end_transaction(producer_id, commits, now_ms);
     }
 
-    /// Also removes the offsets of topics that were deleted since they were stored: [`Groups::topic_deleted`] reaches only the
-    /// coordinators that are loaded, and the broker may crash before they have appended the removal.
+    /// Finishes loading, and removes the committed offsets of topics that no longer exist. [`Groups::topic_deleted`] is
+    /// not enough: it reaches only loaded coordinators, and the broker may crash before they have appended the removal.
     fn loaded(&mut self, now_ms: i64) -> Outcome<Response> {
         let mut outcome = self.coordinator.loaded(now_ms);
         outcome.records.extend(self.forget_deleted().records);
@@ -471,7 +473,8 @@ impl StateMachine for PartitionGroups {
 
     fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
         if self.commits_deleted_topic(&request) {
-            // `Loading` makes the client retry, and the retry then reports the topic as unknown.
+            // COORDINATOR_LOAD_IN_PROGRESS makes the client retry the commit, and the retry then reports the topic as
+            // unknown.
             let rejection = Response::OffsetCommit(Err(GroupError::Loading));
             return Outcome { replies: vec![(token, rejection)], ..Outcome::default() };
         }

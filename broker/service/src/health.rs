@@ -1,5 +1,5 @@
-//! Turns the node's cluster assessment into named health checks for `cluster health`, `/healthz`, metrics and the
-//! console.
+//! Turns this node's view of broker and partition status (`Assessment`) into named health checks for
+//! `alluvium cluster health`, `/healthz`, metrics and the web console.
 
 use std::sync::Arc;
 
@@ -34,10 +34,11 @@ impl Check {
     }
 }
 
-/// Assesses the cluster on the blocking thread pool, since it may do disk I/O.
+/// Collects the status of the cluster's brokers and partitions. Runs on the blocking thread pool, since it may do disk
+/// I/O.
 pub(crate) async fn assess(broker: &Broker) -> Assessment {
     let node = Arc::clone(&broker.node);
-    // The default `Assessment` has no controller, so a failed task is reported as unhealthy.
+    // If the task fails, use the default status. It has no controller, so the cluster is reported as unhealthy.
     tokio::task::spawn_blocking(move || node.assess()).await.unwrap_or_default()
 }
 

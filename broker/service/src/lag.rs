@@ -37,8 +37,9 @@ type Samples = Vec<(i64, i64)>;
 /// Maximum number of samples kept per partition.
 const MAX_SAMPLES: usize = 64;
 
-/// Adds an end offset sample. If there are too many, drops the one whose neighbours are closest together relative to
-/// their age. The error of an age estimate is thus proportional to the age.
+/// Adds an end offset sample. Above `MAX_SAMPLES`, drops the sample whose removal leaves the smallest time gap relative
+/// to its age. Older samples thus become sparser, and the error in a record's estimated age is proportional to that
+/// age.
 fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
     if samples.last().is_none_or(|last| last.1 != end) {
         samples.push((now_ms, end));
@@ -54,7 +55,8 @@ fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
     }
 }
 
-/// The time of the first sample in which `offset` had been written.
+/// The time of the first sample whose end offset is past `offset`, that is, when the record at `offset` was first known
+/// to exist.
 fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
     let behind = samples.partition_point(|(_, end)| *end <= offset);
     samples.get(behind).map(|(time, _)| *time)
@@ -82,8 +84,8 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
         let committed = lag.committed.max(offsets.start);
         lag.lag = (offsets.end - committed).max(0);
         if lag.lag > 0 {
-            // The record is at least as old as the last append to its segment. That bound is weak for the active
-            // segment, where the sampled end offsets give a better one.
+            // The oldest unconsumed record is at least as old as the last append to its segment. For the active segment
+            // that says little, so also use the time at which a sampled end offset first passed the record.
             let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
             let since = since(samples, committed).unwrap_or(now_ms).min(appended_ms);
             lag.behind_ms = (now_ms - since).max(0);
@@ -93,7 +95,8 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     lags
 }
 
-/// A partition's `log_start..high_watermark` range, and the local replica if its log goes back as far.
+/// A partition's `log_start..high_watermark` range, and the local replica if it still has the records from `log_start`
+/// on.
 type End = (Range<i64>, Option<Arc<Partition>>);
 
 /// Fetches the partitions' offset ranges from their leaders. If a leader does not respond, falls back to the local

@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::{Config, Origin};
 
-/// A smaller memory budget would reject the largest HTTP body.
+/// The minimum memory budget in bytes. With less, an HTTP body of the maximum allowed size would be rejected.
 const MIN_BUDGET: usize = 64 << 20;
 /// File descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written,
 /// segments being closed and the admin port. The reserve is a quarter of the limit, clamped to this range.
@@ -105,7 +105,7 @@ pub fn coordinator_memory(config: &Config) -> usize {
     memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(MIN_BUDGET)
 }
 
-/// `None` if the process has no memory limit.
+/// A quarter of the process's memory limit in bytes, or `None` if it has no limit.
 fn quarter_of_memory() -> Option<usize> {
     let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits =
@@ -146,7 +146,7 @@ mod tests {
         assert!(limits.allow_partitions(u64::MAX, 1).is_err());
     }
 
-    /// Proves: fault D23.
+    /// Proves: fault D23. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn user_topics_leave_capacity_for_the_offsets_topic() {
         for descriptors in [256, 512, 1_024, 4_096] {

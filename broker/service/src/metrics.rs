@@ -101,8 +101,8 @@ pub fn fsync_seconds() -> prometheus::Result<Histogram> {
 }
 
 impl Metrics {
-    /// Registers all metrics. `apis` lists the API names used as labels; `Metrics::phases` takes an index into it.
-    /// Create the histogram with `fsync_seconds`.
+    /// Registers all metrics. `apis` lists the API names used as labels; `Metrics::phases` takes an index into that
+    /// list. The `fsync_seconds` argument must come from the function of the same name.
     ///
     /// # Errors
     /// Only if two metrics have the same name, which is a bug.
@@ -275,9 +275,9 @@ impl Families {
     }
 }
 
-/// Escapes a label value. The Prometheus format can escape no control character but line feed, so the others are
-/// written as literal text such as `\u{1b}`. If a value already contains such text, its backslash is escaped in the
-/// same way, so that distinct values stay distinct.
+/// Escapes a label value. Line feed is the only control character that the Prometheus format can escape, so the others
+/// are written as literal text such as `\u{1b}`. If a value already contains `\u{`, that backslash is written as
+/// `\u{5c}`, so that distinct values stay distinct.
 fn escape(value: &str) -> String {
     let value = value.replace("\\u{", "\\u{5c}u{").replace('\r', "\\u{d}");
     alluvium_formats::printable::lines(&value).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
@@ -328,7 +328,8 @@ pub async fn render(broker: &Arc<Broker>) -> String {
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
     let mut budget = SeriesBudget::new(&broker.config);
-    // Groups use the series budget first, because consumer lag matters most to operators.
+    // Add group metrics first, so that they get priority under the limit on per-partition series: consumer lag matters
+    // most to operators.
     groups(broker, &lags, &mut families, &mut budget);
     queues::add(broker, &mut families).await;
     topics(broker, &mut families, &mut budget);
@@ -523,8 +524,8 @@ fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Famil
     let is_controller = broker.node.is_active_controller();
     let name = "kafka_controller_kafkacontroller_activecontrollercount";
     add(name, "Whether this broker is the controller and has a quorum", is_controller.into());
-    // As in Kafka, only the controller reports these, so that sums across brokers are correct. If there is no
-    // controller, every broker does.
+    // As in Kafka, only the controller reports the cluster-wide counts below, so that sums across brokers are correct.
+    // If there is no controller, every broker reports them.
     let reports = usize::from(is_controller || assessment.controller.is_none());
     let name = "kafka_controller_kafkacontroller_offlinepartitionscount";
     add(
@@ -597,7 +598,8 @@ fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
             }
         }
         too_few += under_min_isr;
-        // Kafka exports these per partition. Here they are per topic, which gives the same sums.
+        // Kafka exports the under-min-ISR and at-min-ISR gauges per partition. Here they are per topic, which gives the
+        // same sums.
         let name = "kafka_cluster_partition_underminisr";
         let help = "Partitions led by this broker with fewer in-sync replicas than min.insync.replicas";
         families.add(name, "gauge", help, &labels, under_min_isr);

@@ -1,4 +1,4 @@
-//! What a front end can ask of the broker.
+//! The broker operations that the protocol front ends, such as the Kafka and HTTP handlers, call.
 //!
 //! Each operation takes the caller's identity, and authorizes and charges quotas itself. Its arguments and results are
 //! independent of any wire format. There are two forms:

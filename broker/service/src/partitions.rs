@@ -39,13 +39,13 @@ pub struct TopicCounters {
     pub bytes_in: AtomicU64,
     /// Bytes of batches sent.
     pub bytes_out: AtomicU64,
-    /// Partitions in produce requests.
+    /// Produce requests, counted once per partition.
     pub produce_requests: AtomicU64,
-    /// Partitions in produce requests that returned an error.
+    /// Failed produce requests, counted once per failed partition.
     pub failed_produce_requests: AtomicU64,
-    /// Partitions in fetch requests.
+    /// Fetch requests, counted once per partition.
     pub fetch_requests: AtomicU64,
-    /// Partitions in fetch requests that returned an error.
+    /// Failed fetch requests, counted once per failed partition.
     pub failed_fetch_requests: AtomicU64,
 }
 
@@ -148,7 +148,7 @@ impl Partitions {
         }
     }
 
-    /// Like `partition`, with the error code for a client if there is no local replica.
+    /// Looks up the local replica of a partition. If there is none, returns the error code to send to the client.
     pub(crate) fn replica(&self, topic: &Topic, index: i32) -> Result<Arc<Partition>, ErrorCode> {
         match self.partition(topic, index) {
             Lookup::Here(partition) => Ok(partition),
@@ -235,8 +235,8 @@ impl Table {
     }
 }
 
-/// A topic's effective configuration. The overrides were valid when they were set; if this version rejects any of them,
-/// the defaults are used.
+/// A topic's effective configuration. The overrides were valid when they were set; if this broker version rejects any
+/// of them, the defaults are used.
 fn settings(info: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     LogConfig::from_settings(&info.configs, defaults).unwrap_or_else(|error| {
         tracing::warn!(topic = %info.name, "ignoring invalid topic settings: {error}");

@@ -1,15 +1,17 @@
 //! Limits the memory used by idempotent and transactional producer state, which has one entry per producer and
 //! partition.
 //!
-//! Only a leader can reject a producer, but its followers store the entry too. Each node therefore divides its limit by
-//! preferred leader: a third for the partitions that prefer this node, and equal shares of the rest for the other
-//! nodes. Failovers do not change these quotas.
+//! Only a partition's leader can reject a new producer, but the followers must store the producer's entry too. Each
+//! node therefore splits its memory limit into quotas by preferred leader: a third for the partitions whose preferred
+//! leader is this node, and an equal share of the rest for those of each other node. Failovers do not change these
+//! quotas.
 //!
-//! Under memory pressure, idle producers expire early, starting with the partitions that have the most. If that is not
-//! enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
+//! Under memory pressure, idle producers expire early, starting with the partitions that have the most producers. If
+//! that is not enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
 //!
-//! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition. Such entries are
-//! removed, whatever their age, once they fill a quarter of a pool that is half full.
+//! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition.
+//! Such marker-only entries are removed, whatever their age, once they exceed a quarter of an entry limit (see `Pool`)
+//! and all entries together exceed half of it.
 
 use std::{
     cmp::Reverse,
@@ -57,14 +59,15 @@ impl Pool {
     }
 }
 
-/// How many producer entries the partitions of one preferred leader may have on a node. `is_own`: that node is the
-/// preferred leader.
+/// A node's limit on producer entries across all partitions that have the same preferred leader. `is_own` is true if
+/// that preferred leader is the node itself.
 fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
     let own = limit / nodes.clamp(1, 3);
     if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
 }
 
-/// Returns a pool for each quota that this node enforces as a leader, plus one pool of all local replicas.
+/// Groups the local replicas into pools that each share a producer entry limit: one pool for each `quota` that this
+/// node enforces as a leader, plus one of all local replicas.
 fn pools(broker: &Broker) -> Vec<Pool> {
     let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
@@ -83,7 +86,7 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
 }
 
-/// The utilization of the fullest pool, where 1.0 is its limit.
+/// The highest ratio of producer entries to entry limit in any `Pool` of replicas. 1.0 means full.
 pub(crate) fn usage(broker: &Broker) -> f64 {
     pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
@@ -96,7 +99,8 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
         return true;
     }
     let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
-    // Until usage is next measured, conservatively assume that the entry is in the smallest pool.
+    // Until usage is next measured, conservatively assume that the new producer's entry counts against the smallest
+    // quota.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || {
         pools(broker).iter().for_each(Pool::expire_marker_only);
@@ -145,7 +149,8 @@ fn expire_idle<P>(
     expired
 }
 
-/// Periodically expires idle producers early in pools that are more than half full.
+/// Periodically expires idle producers early in each `Pool` of replicas that has used more than half of its entry
+/// limit.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -9,7 +9,8 @@
 //! while.
 //!
 //! Invariants: an acknowledgement succeeds only after it is persisted; a failed record is archived only after its
-//! dead-letter record is committed; records are delivered only after a majority has confirmed the leader.
+//! dead-letter record is committed; records are delivered only after a majority of replicas has confirmed that this
+//! node is still the leader.
 
 pub(crate) mod calls;
 pub(crate) mod counts;
@@ -108,8 +109,8 @@ pub(crate) struct Queues {
     pub sessions: Sessions,
     /// The groups for which this node is running a dead-letter redrive.
     pub redrives: Mutex<HashSet<String>>,
-    /// The start of the current reporting period, and the groups whose coordinators have since been notified of HTTP
-    /// consumers.
+    /// The start of the current reporting interval, and the groups whose coordinators have been told during this
+    /// interval that the group has HTTP consumers.
     pub reported: Mutex<(Option<Instant>, HashSet<String>)>,
 }
 
@@ -163,7 +164,8 @@ impl Queues {
         mut limit: FetchLimit,
     ) -> Vec<(PartitionId, Result<AcquiredBatches, ServiceError>)> {
         limit.bytes = limit.bytes.min(MAX_RESPONSE_BYTES);
-        // This reservation only covers the read. The caller charges the batches again as part of its response.
+        // This memory reservation lasts only for the read. The caller charges the batches to the budget again as part
+        // of its response.
         let mut memory = budget.charge(0);
         // Start at a random partition, so that none is starved.
         let first = entropy() as usize % partitions.len().max(1);
@@ -174,7 +176,8 @@ impl Queues {
                 Ok(Some(queue)) => {
                     queue.take(broker, budget, &consumer.member, &mut limit, &mut memory).await
                 }
-                // `wait` could not load the queue. Report the memory limit if that was the cause.
+                // The preceding call to `Queues::wait` could not load the queue. Report the memory limit if that was
+                // the cause.
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
                 Err(error) => Err(error),
             };

@@ -92,8 +92,9 @@ pub(crate) fn decode<R: Request>(
 /// How long a broker keeps trying to forward a request to the controller.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a metadata operation on the controller: as `local` on this node, or else as `request`, whose
-/// response `read` converts. If no controller is reached, `local` runs and fails with a retriable error.
+/// Runs a metadata operation on the controller. If this node is the controller, awaits `local`. Otherwise forwards
+/// `request()` and converts the response with `read`. If no controller is reached, falls back to `local`, which fails
+/// with a retriable error.
 pub(crate) async fn on_controller<R: Request, T>(
     broker: &Broker,
     context: &Context,
@@ -101,7 +102,7 @@ pub(crate) async fn on_controller<R: Request, T>(
     read: impl FnOnce(R::Response) -> T,
     local: impl Future<Output = T>,
 ) -> T {
-    // The handler of a forwarded request holds the controller's guard already.
+    // For a forwarded request, `serve_peers` has already acquired the `controller_guard`.
     let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
     if !context.is_forwarded && guard.is_none() {
         let latest = APIS.iter().find(|api| api.key == R::KEY).map_or(0, |api| api.max);

@@ -20,7 +20,7 @@ pub(crate) const MAX_PARTITIONS: i64 = 10_000;
 pub(crate) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 /// The topic that holds the state of transactions.
 pub const TRANSACTION_STATE: &str = "__transaction_state";
-/// The topic of Kafka's share groups; its name is reserved.
+/// The topic in which Apache Kafka stores share group state. Its name is reserved here.
 const SHARE_GROUP_STATE: &str = "__share_group_state";
 /// Topics that clients may not produce to.
 pub(crate) const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
@@ -173,8 +173,8 @@ fn check_limits(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
     [("cleanup.policy", "compact"), ("compression.type", "producer"), ("segment.bytes", "104857600")];
 
-/// Creates a topic with the broker's defaults, for auto-creation and for the coordinators, whose topics get their own
-/// settings. The topic is ready when this returns.
+/// Creates an auto-created topic with the broker's defaults, or `__consumer_offsets` or `__transaction_state` with its
+/// own settings. The topic is ready when this returns.
 ///
 /// # Errors
 /// The same as `Node::create_topics`, except that an existing topic is returned instead of an error.
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(placed("aaab"), [[1, 4, 2], [4, 2, 3], [2, 4, 3], [3, 4, 1]]);
     }
 
-    /// Proves: M3.
+    /// Proves: M3. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn names_are_checked() {
         for legal in ["a", "A.b_c-9", "__consumer_offsets", &"x".repeat(249)] {

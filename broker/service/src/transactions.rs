@@ -52,8 +52,8 @@ const FEATURE: (&str, i16) = ("transaction.version", 2);
 #[derive(Debug)]
 pub(crate) struct Transactions {
     coordinators: Coordinators<Machine>,
-    /// The transactional IDs whose markers are being written. The flag means that the ID must be checked for a new
-    /// decision afterwards.
+    /// The transactional IDs whose markers are being written. The value is true if the ID must afterwards be checked
+    /// for a newer commit or abort decision.
     busy: Mutex<HashMap<Arc<str>, bool>>,
     /// Whether the failure to enable transactions has already been logged.
     creation_failed: AtomicBool,
@@ -90,8 +90,8 @@ impl Transactions {
         }
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(LOAD_TIMEOUT).await;
-        // Confirm leadership: a deposed coordinator would mistake a new transaction's commit for a retry of the last
-        // one it knows.
+        // Confirm leadership: a deposed coordinator would mistake a new transaction's commit for a retried commit of
+        // the last transaction that it knows of.
         let is_retriable = |response: &Response| {
             use TransactionError::Ending;
             matches!(
@@ -246,9 +246,10 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     }
 }
 
-/// Background loop that writes the markers of decided transactions that no request is driving.
+/// Background loop that writes the markers of committed or aborted transactions for which no client request will, such
+/// as those that timed out.
 pub(crate) async fn watch(broker: Weak<Broker>) {
-    // The coordinators with an outstanding query.
+    // The coordinators that have not yet answered a `Request::Decided`.
     let mut waiting: Vec<(Weak<Host<Machine>>, JoinHandle<()>)> = Vec::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

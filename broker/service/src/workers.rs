@@ -2,7 +2,7 @@
 
 use tokio::sync::Semaphore;
 
-/// Limits the number of threads that work on client-supplied patterns. Compiling and matching one can take a second and
+/// Limits the number of threads that work on client-supplied regexes. Compiling and matching one can take a second and
 /// megabytes of memory.
 pub(crate) struct Workers(Semaphore);
 
@@ -17,7 +17,7 @@ impl Workers {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = self.0.acquire().await.ok()?;
-        // The task holds the permit, because it keeps running if the client disconnects.
+        // Move the permit into the blocking task, which keeps running even if the client disconnects.
         tokio::task::spawn_blocking(move || (work(), permit).0).await.ok()
     }
 }

@@ -24,7 +24,7 @@ impl Consent {
         self.allows("Delete", targets, noun).await
     }
 
-    /// Like `deletes`, with a custom verb in the prompt.
+    /// Like `confirm_deletion`, with a custom verb in the prompt.
     pub(super) async fn allows(&self, verb: &str, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
         let should_apply = !self.dry_run && !targets.is_empty();
         if should_apply && !self.yes {

@@ -338,12 +338,12 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
 struct ConsumeState<'a> {
     sink: Sink<'a>,
     terminal: &'a Terminal,
-    /// Records below this offset are skipped. A partition that has not reached it yet is fetched from its current end,
-    /// so it can return such records.
+    /// Records below this offset are skipped. They can be fetched if the requested start offset is beyond a partition's
+    /// end, because fetching then starts at that end.
     from_offset: i64,
     /// Timestamp filter: (inclusive start, exclusive end).
     times: (Option<i64>, Option<i64>),
-    /// When the last record was printed; `None` once the notice about a long scan has been shown.
+    /// When the last record was printed; `None` once the user has been told that the scan is still running.
     silent_since: Option<Instant>,
     /// Records left before the `--num` limit.
     left: Option<u64>,
@@ -361,7 +361,7 @@ struct ConsumeState<'a> {
 const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 impl ConsumeState<'_> {
-    /// Prints the records inside the range.
+    /// Prints the fetched records that are within the requested offset and time range.
     fn take(&mut self, fetched: &Fetched) -> Result<(), CommandError> {
         if let Some(failure) = &fetched.offline {
             self.skip_offline(&fetched.partition, failure.clone());
@@ -544,7 +544,7 @@ struct Membership<'a> {
     printed: BTreeMap<TopicPartition, i64>,
     /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
-    /// Whether `--offset` was given and the warning that committed offsets override it is still pending.
+    /// True if `--offset` was given and the user has not yet been warned that committed offsets override it.
     ignores_offset: bool,
 }
 

@@ -59,7 +59,8 @@ struct Lines<R> {
     is_quoted: bool,
     ends_quotes: bool,
     row_bytes: u64,
-    /// Text followed a closing quote. The bytes before it have been returned; the next read fails.
+    /// Set when text follows a closing quote, which is invalid CSV. The current read returns the bytes before that
+    /// text, and the next read fails.
     has_stray_quote: bool,
 }
 
@@ -253,7 +254,8 @@ impl CsvReader {
             })? {
                 return Ok(None);
             }
-            // Count back from the end of the row, because the CSV reader may have skipped blank lines before it.
+            // Compute the row's first line number from its last, because the CSV reader may have skipped blank lines
+            // before it.
             let inner = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count() as u64;
             let number = self.rows.position().line() - inner - 1 + self.skipped;
             // Skip blank rows, which spreadsheets export as a line of separators.

@@ -48,7 +48,8 @@ use crate::{cli::error::CommandError, server::Addresses};
 
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 6;
-/// The demo exits when one of its clients times out, and a failover on a busy machine can outlast the CLI's default.
+/// The minimum timeout for the demo's clients. The demo exits when a client times out, and a failover on a busy machine
+/// can take longer than the CLI's default timeout.
 const MIN_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Args)]
@@ -93,7 +94,7 @@ struct Counters {
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
     /// Counts lost and duplicated records for `--chaos`.
     tally: Mutex<Tally>,
-    /// Notified once the startup summary or the ready line is printed.
+    /// Notified once the startup summary or the `--print-ready` JSON line is printed.
     ready: Notify,
     /// The latest broker kill or restart, for the status line.
     event: Mutex<String>,
@@ -122,7 +123,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
     };
     let counters = Arc::new(Counters::default());
     let result = tokio::select! {
-        // Ctrl-C also reaches the child processes; their exit must not be reported as a failure.
+        // Check for Ctrl-C first. It also stops the child processes, and their exit must not be reported as a failure.
         biased;
         () = interrupted() => Ok(Exit::Interrupted),
         result = run_workload(context, &arguments, &addresses, &counters) => result,
@@ -191,7 +192,8 @@ async fn run_workload(
         Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
         Arc::clone(counters),
     ));
-    // Order numbers restart at 0 in each run, so the loss check must skip records from an earlier run (`--keep`).
+    // The sample orders are numbered from 0 each time the demo starts, so the check for lost records must skip those
+    // left by an earlier demo (`--keep`).
     let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
     let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
     tasks.spawn(produce(Arc::clone(&client), context.clock.clone(), arguments.rate, Arc::clone(counters)));

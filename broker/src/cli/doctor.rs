@@ -121,7 +121,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         return Ok(exit);
     }
     if let Some(reason) = found.repair_blocker() {
-        // stderr may be closed
+        // Ignore write errors: stderr may be closed.
         let _ = writeln!(io::stderr(), "nothing was changed: {reason}");
         return report(&found, "damaged", true).print(&context.terminal);
     }
@@ -143,7 +143,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     let known: HashSet<PathBuf> = found.partitions.iter().map(|partition| partition.dir.clone()).collect();
     let others = after.partitions.into_iter().filter(|partition| !known.contains(&partition.dir));
     found.partitions.extend(others);
-    // stderr may be closed
+    // Ignore write errors: stderr may be closed.
     let _ = writeln!(
         io::stderr(),
         "the directory is repaired; replaced and unusable files are in {}: delete them when no longer needed",

@@ -103,7 +103,8 @@ fn print_text(
     report.print(&context.terminal)
 }
 
-/// The clap command tree for man pages: built so that subcommands have their full names, and without `help`.
+/// The clap command tree for man pages, without the `help` subcommand. `build` is called so that subcommands have their
+/// full names.
 fn documented() -> clap::Command {
     let mut root = command_line().disable_help_subcommand(true);
     root.build();

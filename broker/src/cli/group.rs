@@ -243,7 +243,8 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
     report.print(&context.terminal)
 }
 
-/// A row for a partition of a group and its owner, for a member without partitions, or for a group with neither.
+/// Builds one row of `group describe`. A row shows a partition and the member that owns it, a member without
+/// partitions, or a group with no partitions or members.
 fn describe_row(
     group: &DescribedGroup,
     partition: Option<(&TopicPartition, &lag::Lag)>,

@@ -31,5 +31,6 @@ pub(super) async fn waiting_for<T>(what: impl Display, future: impl Future<Outpu
     future.await
 }
 
-/// Longer than Kafka's 3-second initial rebalance delay, so that a normal group join prints no note.
+/// How long `waiting_for` waits before printing its note. It is longer than Kafka's 3-second initial rebalance delay,
+/// so that a normal group join prints nothing.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);

@@ -112,7 +112,7 @@ impl Column {
     }
 }
 
-/// Version of the JSON envelope. Increment it only for changes that could break scripts.
+/// Version of the top-level object of `-O json` output. Increment it only for changes that could break scripts.
 const ENVELOPE_VERSION: u32 = 1;
 
 #[derive(Serialize)]
@@ -574,7 +574,7 @@ impl Drop for Progress {
     }
 }
 
-/// Reads an environment variable. Other code takes this lookup as a parameter, so that tests can replace it.
+/// Reads an environment variable. Other code takes this function as a parameter, so that tests can replace it.
 pub(crate) fn process_env(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }

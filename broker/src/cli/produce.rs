@@ -213,7 +213,7 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
 enum Reader {
     Json(JsonReader),
     Format(RecordReader),
-    /// The second field is the `--null` text.
+    /// CSV input: the CSV options, and the cell text that represents null (`--null`).
     Csv(CsvArgs, Option<String>),
 }
 
@@ -242,7 +242,7 @@ fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
             && cell.iter().all(|it| it.is_ascii_alphanumeric() || !it.is_ascii() || b"_- .()/%#".contains(it))
     };
     let is_header = |separator: &u8| {
-        // Require three tab-separated cells, since two could be a key and a value.
+        // A tab-separated line needs at least three cells to count as a header, since two could be a key and a value.
         let min = if *separator == b'\t' { 3 } else { 2 };
         first.split(|it| it == separator).count() >= min && first.split(|it| it == separator).all(is_name)
     };
@@ -379,9 +379,9 @@ async fn produce_values(
 /// Input line numbers of in-flight records, in send order.
 #[derive(Default)]
 struct Lines {
-    /// The delivery token of `lines[0]`.
+    /// The token (sequence number passed to `Producer::send`) of the record at `lines[0]`.
     first: u64,
-    /// `None` once the outcome of the record is known.
+    /// Each record's input line number, replaced by `None` once the record has been acknowledged or has failed.
     lines: VecDeque<Option<u64>>,
 }
 
@@ -423,7 +423,7 @@ struct DeliveryStats {
 struct FailedRecords {
     records: u64,
     first: Option<Failure>,
-    /// Their input line numbers, at most `MAX_REPORTED_LINES`.
+    /// The input line numbers of the failed records, at most `MAX_REPORTED_LINES`.
     lines: Vec<u64>,
 }
 
@@ -431,7 +431,8 @@ struct FailedRecords {
 const MAX_REPORTED_LINES: usize = 10;
 
 impl DeliveryStats {
-    /// Counts a delivery; `false` if the remaining records would fail in the same way.
+    /// Records the result of sending one record. Returns false if it failed with an error that the remaining records
+    /// would hit too.
     fn complete(&mut self, delivery: Delivery, input: &Input) -> bool {
         let line = self.in_flight.complete(delivery.token);
         let failure = match delivery.result {

@@ -119,7 +119,7 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         Column::right("START", "start"),
         Column::right("BACKLOG", "unfinished").in_csv("unfinished"),
     ];
-    // Omit the extra columns from CSV, because scripts depend on its column count.
+    // Omit the `COUNTS` columns from CSV, because scripts depend on its column count.
     columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
     let mut report = Report::new(command.name(), &columns);
     for (TopicPartition { topic, partition }, it) in queues {

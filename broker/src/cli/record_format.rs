@@ -8,7 +8,7 @@
 //! ```
 //! Modifiers follow in braces: text `{hex}`, `{base64}`; numbers `{ascii}` (default), `{big8}` `{big16}`
 //! `{big32}` `{big64}` `{little8}` .. `{little64}`, `{hex8}` .. `{hex64}`; time `{ms}` (default), `{s}`,
-//! `{rfc3339}`. The grammar is rpk's.
+//! `{rfc3339}`. The grammar is that of Redpanda's `rpk` CLI.
 //!
 //! When parsing, a text field extends to the next literal (or the end of the input), unless an earlier length field
 //! gives its size: `-f '%k\t%v\n'`, `-f '%V{big32}%v'`. If the format's only `\n` is at its end, each line is parsed on
@@ -652,8 +652,8 @@ fn parse_time(text: &[u8], style: Style) -> Option<Instant> {
     }
 }
 
-/// Reads up to and consumes `delimiter`, or reads to EOF if there is none. Returns `None` if EOF comes before the
-/// delimiter, unless this is the `last` field.
+/// Reads up to and consumes `delimiter`, or reads to EOF if `delimiter` is `None`. Returns `None` if EOF comes before
+/// the delimiter, unless this is the record's last field (`last`).
 fn read_delimited(
     input: &mut dyn BufRead,
     delimiter: Option<&[u8]>,
@@ -690,7 +690,7 @@ fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, S
 }
 
 /// Reinterprets a signed integer of `width` bytes as a length. 8-bit and 16-bit lengths are unsigned, except that all
-/// ones (-1) means null. Wider lengths never need their top bit.
+/// ones (-1) means null. Wider lengths stay signed, because no valid length is large enough to set their top bit.
 fn binary_length(number: i64, width: usize) -> i64 {
     if number < -1 && width <= 2 { number + (1 << (8 * width)) } else { number }
 }

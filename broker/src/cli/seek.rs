@@ -315,7 +315,8 @@ impl Columns {
 /// Offsets from a file, keyed by group name; `None` for rows without a group.
 type OffsetsOfGroups = BTreeMap<Option<String>, BTreeMap<TopicPartition, i64>>;
 
-/// Reads `group`'s offsets from a file. A file with only one group, or no group column, is used whatever the name.
+/// Reads `group`'s offsets from a file. A file with only one group, or no group column, is used even if it does not
+/// name `group`.
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
     let name = path.display().to_string();
     let mut text =

@@ -13,16 +13,17 @@ use rustix::net::{
 };
 use tokio::net::TcpSocket;
 
-/// The listening sockets of one broker. The settings must name the addresses that they are bound to.
+/// The listening sockets of one broker. The broker's configured listen addresses must match the addresses that these
+/// sockets are bound to.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    /// The first of `listeners`.
+    /// The socket for the first entry of the `listeners` setting.
     pub(crate) kafka: TcpListener,
-    /// `http.listen`.
+    /// The socket for the `http.listen` setting.
     pub(crate) http: TcpListener,
-    /// `admin.listen`.
+    /// The socket for the `admin.listen` setting.
     pub(crate) admin: TcpListener,
-    /// `peer.listen`; unused outside a cluster.
+    /// The socket for the `peer.listen` setting; unused outside a cluster.
     pub(crate) peer: TcpListener,
 }
 

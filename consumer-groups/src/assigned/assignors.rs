@@ -94,7 +94,8 @@ fn uniform(
     targets
 }
 
-/// Moves partitions from the most loaded members to members with at least two fewer. Returns whether any moved.
+/// Moves partitions from the most loaded members to members with at least two fewer partitions. Returns whether any
+/// moved.
 fn even_out(subscriptions: &[SubscribedTopics], targets: &mut [Target]) -> bool {
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Target::len).zip(0..).collect();
     let mut moved = false;
@@ -123,7 +124,7 @@ mod tests {
     proptest! {
         /// Each partition is assigned to exactly one subscriber, or to several in a share group.
         ///
-        /// Proves: N12, S4.
+        /// Proves: N12, S4. `tests/CODES.md` defines these requirement IDs.
         #[test]
         fn every_partition_is_read(counts in vec(1..9, 3), masks in vec(0..8_u8, 1..12)) {
             let topics = || (0..).map(Uuid::from_u128).zip(counts.iter().copied());

@@ -22,8 +22,8 @@ use crate::{
 const CONSUMER: &str = "consumer";
 
 impl AssignedGroup {
-    /// Converts a classic group to a consumer group. Returns `None` unless all members are plain consumers, because
-    /// user data that a custom assignor adds to assignments would be lost.
+    /// Converts a classic group to a consumer group. Returns `None` unless the protocol type is `consumer` and no
+    /// assignment carries a custom assignor's user data, which the conversion would lose.
     pub(crate) fn upgraded(id: Arc<str>, classic: &ClassicGroup, context: &GroupContext<'_>) -> Option<Self> {
         let GroupMetadata { protocol_type, generation, members, .. } = classic.metadata();
         let mut group = Self::new(id, Kind::Consumer, context.now_ms);

@@ -51,7 +51,7 @@ pub struct Member {
     pub(super) previous_epoch: i32,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) classic: Option<Classic>,
-    /// Catalog version and time at which the subscription regex was last evaluated.
+    /// Topic metadata version and time at which the subscription regex was last evaluated.
     #[serde(skip)]
     pub(super) matched_at: Option<(i64, i64)>,
 }
@@ -102,7 +102,8 @@ impl Stored {
         self.touched.insert(Arc::clone(member));
     }
 
-    /// Remembers a record as stored. Returns it for writing unless its value is unchanged.
+    /// Updates the in-memory copy of the stored records. Returns the record if it must be written to the log, or `None`
+    /// if its value is unchanged.
     fn put(&mut self, record: Record) -> Option<Record> {
         let before = match &record.value {
             Some(value) => self.records.insert(record.key.clone(), value.clone()),

@@ -34,7 +34,7 @@ proptest! {
     /// Members join, leave, stop heartbeating and lose responses, and the coordinator fails over. No partition ever has
     /// two consumers, and eventually every partition has one.
     ///
-    /// Proves: N3, N10, N11.
+    /// Proves: N3, N10, N11. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn no_partition_has_two_consumers(steps in vec((0..10, 0..4_usize, 0..3000_i64), 0..120)) {
         let empty = || Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));
@@ -80,7 +80,7 @@ proptest! {
 
 #[test]
 fn a_partition_that_a_classic_member_is_revoking_is_not_reassigned() {
-    // A version 1 subscription: topic "t", no user data, owned partition 6.
+    // A ConsumerProtocolSubscription v1: topic "t", no user data, owned partition 6.
     let subscription = b"\0\x01\0\0\0\x01\0\x01t\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\x06";
     let old = MemberMetadata {
         member_id: "old".into(),

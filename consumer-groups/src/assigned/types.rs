@@ -54,7 +54,7 @@ pub trait Catalog: Debug + Send + Sync {
     }
 }
 
-/// The default, empty catalog.
+/// The default `Catalog`, which has no topics.
 #[derive(Debug)]
 pub struct NoTopics;
 
@@ -82,9 +82,9 @@ pub struct Rules {
     pub assignment_interval_ms: i32,
     /// Maximum number of members.
     pub max_size: usize,
-    /// Whether a classic group with members may become a consumer group.
+    /// Whether a classic group with members may become a KIP-848 consumer group.
     pub upgrades: bool,
-    /// Whether a consumer group with only classic members becomes a classic group.
+    /// Whether a KIP-848 consumer group with only classic members becomes a classic group.
     pub downgrades: bool,
 }
 
@@ -108,8 +108,8 @@ pub struct MemberHeartbeat {
     pub names: Option<BTreeSet<String>>,
     /// Subscribed topic regex; an empty string clears it.
     pub pattern: Option<String>,
-    /// The catalog version at which the regex was evaluated, and the matching topics that the client is authorized to
-    /// see.
+    /// The topic metadata version at which the regex was evaluated, and the matching topics that the client is
+    /// authorized to see.
     pub matched: Option<(i64, BTreeSet<String>)>,
     /// The member's preferred server-side assignor.
     pub assignor: Option<Assignor>,

@@ -195,8 +195,9 @@ impl ClassicGroup {
                 if supports_skip_assignment {
                     joined.skip_assignment = self.leader.as_ref() == Some(&new_id);
                 } else {
-                    // A client without `skip_assignment` support would compute an assignment if the response named it
-                    // as leader. So the response names the previous leader ID, which may be this member's old ID.
+                    // If the restarted member is the leader, it must not compute a new assignment. Its client lacks
+                    // `skip_assignment`, so the response names the leader by its ID from before the restart, and the
+                    // client acts as a follower.
                     joined.leader = old_leader.unwrap_or_default();
                     joined.members = Vec::new();
                 }

@@ -40,7 +40,8 @@ impl ClassicGroup {
         for leaving in &request.members {
             let members = self.members.len();
             results.push(self.leave_one(leaving, context).map(|member_id| {
-                // A pending member was never part of the generation, so its departure triggers no rebalance.
+                // A pending member (given an ID, but not yet joined) is not in the generation, so its departure
+                // triggers no rebalance.
                 if self.members.len() < members {
                     cause = Some(RebalanceCause::MemberLeft { member_id, reason: leaving.reason.clone() });
                 }
@@ -80,8 +81,9 @@ impl ClassicGroup {
             self.complete_join_if_ready(context);
             return;
         }
-        // A member that is awaiting a response cannot send heartbeats, so it does not expire; the response restarts its
-        // session. New members do expire while waiting, because their client may be long gone.
+        // A member that is awaiting a JoinGroup or SyncGroup response cannot send heartbeats, so it does not expire;
+        // the response restarts its session. New members do expire while waiting, because their client may be long
+        // gone.
         let expired = self.members.get(member_id).is_some_and(|member| {
             member.is_new || (member.awaiting_join.is_none() && member.awaiting_sync.is_none())
         });
@@ -167,7 +169,8 @@ impl ClassicGroup {
         member.rebalance_timeout_ms = request.rebalance_timeout_ms;
         member.session_timeout_ms = request.session_timeout_ms;
         match member.awaiting_join.replace(token) {
-            // The member's earlier JoinGroup is still pending, on a connection that it has abandoned.
+            // Fail the member's earlier JoinGroup, which is still pending on a connection that the client has
+            // abandoned.
             Some(superseded) => context.joined(superseded, Err(GroupError::RebalanceInProgress)),
             None => self.awaiting_join += 1,
         }

@@ -54,8 +54,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether offsets may be deleted: the group must be empty or use the consumer protocol, so that its subscribed
-    /// topics are known.
+    /// Whether offsets may be deleted: the group must be empty or have the protocol type `consumer`, so that its
+    /// subscribed topics are known.
     pub(crate) fn allows_offset_deletion(&self) -> bool {
         self.state == State::Empty || self.uses_consumer_protocol()
     }

@@ -75,7 +75,8 @@ impl ClassicGroup {
         }
         for (token, member_id, assignment) in synced {
             context.synced(token, Ok(self.synced(assignment)));
-            // The member's session timer may have fired, and been ignored, while it awaited this response.
+            // Restart the session timer: if it fired while the member awaited this response, it was ignored and is no
+            // longer set.
             self.restart_session(&member_id, context);
         }
         self.cancel_sync_timeout_if_done(context);

@@ -54,8 +54,8 @@ impl Coordinator {
         response.unwrap_or(Err(GroupError::GroupNotFound))
     }
 
-    /// Returns the member's subscription regex if the caller should evaluate it and pass the matching topics with the
-    /// next heartbeat.
+    /// Returns the member's subscription regex if it needs to be evaluated. The caller then passes the matching topics
+    /// with the next heartbeat.
     pub fn pattern_to_match(&self, group: &str, member: &str, now_ms: i64) -> Option<String> {
         self.assigned(group, Kind::Consumer).ok()?.pattern_to_match(member, self.catalog.version(), now_ms)
     }
@@ -77,13 +77,13 @@ impl Coordinator {
         Ok(Description { state: self.shown_state(group, described.state), ..described })
     }
 
-    /// The state to report. A share group with no members but with active sessionless consumers is `Stable`, not
-    /// `Empty`.
+    /// The state to report. A share group with no members is `Stable` instead of `Empty` while non-member consumers,
+    /// such as HTTP workers, are active.
     pub(super) fn shown_state(&self, group: &str, state: State) -> State {
         if state == State::Empty && self.ledger.is_active(group) { State::Stable } else { state }
     }
 
-    /// Removes sessionless share consumers that have been inactive for too long.
+    /// Forgets non-member consumers of share groups, such as HTTP workers, that have been inactive for too long.
     pub fn expire_consumers(&mut self, now_ms: i64) {
         self.ledger.expire_consumers(now_ms);
     }
@@ -93,8 +93,8 @@ impl Coordinator {
         &self.ledger
     }
 
-    /// Returns the share partition state in order to modify that of `group`. With `require_empty`, the group must have no
-    /// members.
+    /// Checks that `group` is a share group, and returns the share partition state for modification. With
+    /// `require_empty`, the group must have no members.
     ///
     /// # Errors
     /// The share group does not exist, or has members although it must be empty.
@@ -198,8 +198,8 @@ impl Coordinator {
         Some(result)
     }
 
-    /// Converts an empty consumer group to a classic group. The protocol type stays `consumer`, so that its offsets do
-    /// not expire based on commit time.
+    /// Converts an empty consumer group to a classic group. The protocol type stays `consumer`: without one, offset
+    /// retention would count from each commit instead of from when the group became empty.
     pub(super) fn downgrade_if_empty(&mut self, id: &Arc<str>, now_ms: i64, outcome: &mut Outcome) {
         if self.assigned(id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
             let empty = GroupMetadata {

@@ -11,7 +11,8 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// Has no members and no stored record while `assigned` is `Some`.
+    /// The classic protocol state. Unused (no members, no stored record) while `assigned` holds a consumer or share
+    /// group.
     pub(super) classic: ClassicGroup,
     pub(super) assigned: Option<Box<AssignedGroup>>,
     pub(super) offsets: OffsetsByTopic,

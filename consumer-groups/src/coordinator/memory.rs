@@ -7,10 +7,11 @@ use crate::{
     request::{OffsetCommit, PartitionCommit, Request},
 };
 
-/// Bytes of memory per byte of state: the in-memory structures, the stored record, and a copy during a log rewrite.
+/// Bytes of memory per byte of group state. There are up to three copies: the in-memory structures, the encoded record,
+/// and a snapshot while the log is compacted.
 pub const MEMORY_PER_BYTE: usize = 3;
-/// Fixed overhead of a group or member, excluding strings. It includes an allowance for requests up to this size, so
-/// those count as no growth.
+/// Estimated fixed memory overhead of a group or member, excluding strings. An existing member's request of up to this
+/// size is assumed to fit in this estimate and to add no memory.
 pub const ENTRY_BYTES: usize = 1024;
 /// Fixed overhead of an offset, excluding its key and metadata.
 const OFFSET_BYTES: usize = 64;
@@ -21,7 +22,7 @@ fn member_growth(is_new: bool, bytes: usize) -> usize {
 }
 
 impl MemberHeartbeat {
-    /// See [`Coordinator::growth`].
+    /// Estimates how much memory this heartbeat may add to the coordinator.
     pub fn growth(&self) -> usize {
         let texts = self
             .names

@@ -35,7 +35,7 @@ fn a_commit_is_bounded_in_bytes() {
 /// Transactional offsets are unstable until the transaction commits, and then apply unless a newer offset was
 /// committed. Replaying the log or a snapshot gives the same state.
 ///
-/// Proves: T8, O8.
+/// Proves: T8, O8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn offsets_of_a_transaction_are_stored_with_its_commit() {
     let mut coordinator = Coordinator::new(GroupConfig::default());
@@ -99,9 +99,9 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
-/// The log is rewritten while open transactions hold offsets both older and newer than the committed ones. No offset
-/// may move backwards, whether the next coordinator replays the rewritten log, or the old log followed by any prefix of
-/// the new one.
+/// The log is compacted by appending a snapshot, while open transactions hold offsets both older and newer than the
+/// committed ones. No offset may move backwards, whether the next coordinator replays only the snapshot, or the old log
+/// followed by any prefix of the snapshot.
 #[test]
 fn a_log_rewrite_never_rewinds_an_offset() {
     let mut coordinator = Coordinator::new(GroupConfig::default());

@@ -4,8 +4,8 @@
 //! another lease ID or an old sequence number are rejected. Resetting or deleting the group's offsets revokes the
 //! lease.
 //!
-//! A queue *begins* (gets its start offsets) in all partitions of its topic at once. A partition added later starts at
-//! its first record.
+//! A group's start offsets are initialized for all partitions of a topic at once (`begin`). A partition added later
+//! starts at its first record.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,7 +33,7 @@ pub struct Lease {
 /// Summary of a share group's progress in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareProgressSummary {
-    /// The share partition start offset: the first unfinished record.
+    /// The share partition start offset: the first record whose delivery is not complete.
     pub start: i64,
     /// Number of offsets above `start` whose delivery is complete.
     pub finished: i64,
@@ -50,8 +50,8 @@ struct Head {
     delay_ms: i64,
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
-    /// Whether the group's start offsets for this topic are initialized. If they are, at least one partition has this
-    /// flag or a lease.
+    /// Whether the group's start offsets for this topic are initialized. Not necessarily set on every partition: the
+    /// topic counts as initialized if any partition has this flag or a lease.
     #[serde(deserialize_with = "or_default")]
     has_begun: bool,
 }
@@ -62,7 +62,8 @@ impl Head {
     }
 }
 
-/// How long a group counts as active after a sessionless consumer was last reported.
+/// How long a share group counts as active after the last reported activity of a non-member consumer, such as an HTTP
+/// worker.
 const ACTIVE_MS: i64 = 30_000;
 
 #[derive(Debug, Default)]
@@ -76,7 +77,7 @@ struct Entry {
 pub struct Ledger {
     groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
     bytes: usize,
-    /// For each group with sessionless (non-member) consumers, when it stops counting as active. Not persisted.
+    /// When each group with non-member consumers, such as HTTP workers, stops counting as active. Not persisted.
     active: BTreeMap<Arc<str>, i64>,
 }
 
@@ -106,22 +107,23 @@ impl Ledger {
         }
     }
 
-    /// Records activity by a sessionless (non-member) consumer, such as an HTTP client.
+    /// Records activity by a consumer that is not a group member, such as an HTTP worker.
     pub fn note_consumer(&mut self, group: &str, now_ms: i64) {
         self.active.insert(group.into(), now_ms + ACTIVE_MS);
     }
 
-    /// Whether the group recently had a sessionless consumer.
+    /// Whether the group recently had a non-member consumer, such as an HTTP worker.
     pub fn is_active(&self, group: &str) -> bool {
         self.active.contains_key(group)
     }
 
-    /// Marks groups as inactive if no sessionless consumer was reported within `ACTIVE_MS`.
+    /// Marks a group as inactive if no non-member consumer, such as an HTTP worker, was reported within `ACTIVE_MS`.
     pub fn expire_consumers(&mut self, now_ms: i64) {
         self.active.retain(|_, until_ms| *until_ms > now_ms);
     }
 
-    /// Grants a partition leader the lease on a queue and returns the stored state. A new queue starts at `start`.
+    /// Makes a partition leader the only writer of a share partition's state, and returns that state. A new share
+    /// partition starts at offset `start`.
     ///
     /// # Errors
     /// [`GroupError::FencedLeader`].
@@ -148,8 +150,8 @@ impl Ledger {
         })
     }
 
-    /// Persists an update. A crash may keep only a prefix of its records, so a higher end offset is written after the
-    /// pages, and a lower one before them.
+    /// Persists an update of the delivery state. A crash may keep only a prefix of the records written. So the end
+    /// offset is written after the per-offset state (`pages`) if it increases, and before that state if it decreases.
     ///
     /// # Errors
     /// [`GroupError::FencedProgress`].
@@ -176,15 +178,15 @@ impl Ledger {
         Ok(())
     }
 
-    /// The leader epoch in which the queue's state was written; `None` if no leader has loaded the queue since its
-    /// offset was set.
+    /// The leader epoch in which the share partition's state was written; `None` if no leader has loaded the state
+    /// since the start offset was set.
     pub fn leader_epoch(&self, group: &str, partition: PartitionId) -> Option<i32> {
         self.head(group, partition).filter(|head| head.lease.id != 0).map(|head| head.lease.leader_epoch)
     }
 
-    /// Discards the state from offset `end` on, because the log lost those records and will reuse their offsets. Does
-    /// nothing unless `leader_epoch` still returns `epoch`. Returns whether anything was discarded. The next leader
-    /// drops the pages beyond `end`.
+    /// Discards the delivery state from offset `end` on, because the log lost those records and will reuse their
+    /// offsets. Does nothing unless the stored leader epoch is still `epoch`. Returns whether anything was discarded.
+    /// Only the end offset is lowered here; the next leader drops the per-offset state beyond it.
     pub fn truncate(
         &mut self,
         group: &str,

@@ -9,8 +9,8 @@
 //! due time can be derived from the record, so each page (a range of offsets) caches only the waiting
 //! records that are due soonest, and is re-read from the log when the first uncached one is due.
 //!
-//! Invariant: each unfinished record below the end offset is ready, locked, waiting to be dead-lettered, cached by its
-//! page, or not due before its page is next re-read.
+//! Invariant: each record below the end offset whose delivery is not complete is either held in memory (ready, locked,
+//! waiting to be dead-lettered, or cached until due), or will be re-read from the log by the time it is due.
 
 mod backlog;
 mod pages;
@@ -29,13 +29,13 @@ use self::{backlog::Backlog, pages::Pages};
 use super::{Cause, FailedDeliveries, PAGE, Progress};
 use crate::GroupError;
 
-/// The queue stops reading new records from the log once it has this many pages, or this many unfinished records with
-/// failed deliveries.
+/// The queue stops reading new records from the log once it tracks `MAX_PAGES` ranges of 1,024 offsets, or
+/// `MAX_FAILED_RECORDS` records with failed deliveries.
 const MAX_PAGES: usize = 50_000;
 const MAX_FAILED_RECORDS: usize = 100_000;
 /// Delay before rechecking records that an open transaction blocks.
 const UNSTABLE_MS: i64 = 500;
-/// Approximate memory per tracked record and per page.
+/// Approximate memory per tracked record, and per tracked range of 1,024 offsets (page).
 pub const RECORD_BYTES: usize = 64;
 const PAGE_BYTES: usize = 512;
 
@@ -142,7 +142,8 @@ pub struct Queue {
     undelivered: i64,
     /// Consumer-supplied failure reasons of records waiting to be dead-lettered.
     reasons: BTreeMap<i64, Arc<str>>,
-    /// The lock owner of each offset recently accepted by receipt, so that a repeated acknowledgement succeeds.
+    /// The former lock owner of each offset recently accepted through `settle`, so that a retried acknowledgement
+    /// succeeds.
     accepted: BTreeMap<i64, Arc<str>>,
     /// The keys of `accepted`, oldest first.
     accepted_order: VecDeque<i64>,
@@ -175,8 +176,8 @@ impl Queue {
             accepted: BTreeMap::new(),
             accepted_order: VecDeque::new(),
         };
-        // A partly persisted update may leave pages beyond the end offset. Drop them; their records will be re-read as
-        // new.
+        // A partly persisted update may leave delivery state beyond the end offset. Drop that state; those records will
+        // be re-read as new.
         queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
         queue.configure(policy);
         queue
@@ -242,18 +243,20 @@ impl Queue {
         records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
-    /// The unfinished offsets in a range returned by `wanted`; `None` if the range has never been read.
+    /// The offsets whose delivery is not complete, in a range returned by `wanted`; `None` if the range has never been
+    /// read.
     pub fn unfinished(&self, range: &Range<i64>) -> Option<Vec<i64>> {
         (range.start < self.end).then(|| self.pages.open_in(range.clone()).collect())
     }
 
-    /// Defers the page at `base` after a failed log read, so that it does not block other records.
+    /// Defers re-reading the offset range that starts at `base` after a failed log read, so that the failure does not
+    /// block other records.
     pub fn postpone(&mut self, base: i64, until_ms: i64) {
         self.pages.postpone(base, until_ms);
     }
 
     /// Adds the records read for a range returned by `wanted`, in offset order. Offsets missing from `records` have
-    /// nothing to deliver. When a page is re-read, `range` may end early at an open transaction.
+    /// nothing to deliver. When offsets are being re-read, `range` may end early at an open transaction.
     pub fn seen(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         if range.start >= self.end {
             self.end = range.end;
@@ -293,8 +296,8 @@ impl Queue {
         !self.ready.is_empty() && self.locked.len() < self.policy.max_locks
     }
 
-    /// Total size of the batches with ready records, capped at `enough`. Also returns `enough` if the lookahead is
-    /// full, since waiting would add nothing.
+    /// Total size of the batches with records ready for delivery, capped at `enough`. Also returns `enough` if the
+    /// read-ahead window is full, because a fetch would gain nothing by waiting.
     pub fn ready_bytes(&self, enough: usize) -> usize {
         if !self.has_ready() {
             return 0;
@@ -323,7 +326,7 @@ impl Queue {
         }
     }
 
-    /// The share partition start offset: the first unfinished record.
+    /// The share partition start offset: the first record whose delivery is not complete.
     pub fn start(&self) -> i64 {
         self.pages.first_open().unwrap_or(self.end)
     }
@@ -345,7 +348,7 @@ impl Queue {
     ) -> Vec<(RecordMeta, i16)> {
         let Policy { max_locks, lock_ms, .. } = self.policy;
         let mut taken: Vec<(RecordMeta, i16)> = Vec::new();
-        // The response's record limit, if its first record is throttled after repeated failures.
+        // A reduced record limit for this response, set if its first record has failed delivery repeatedly.
         let mut throttle = None;
         while self.locked.len() < max_locks
             && let Some((&ready_key, &record)) = self.ready.first_key_value()
@@ -398,8 +401,9 @@ impl Queue {
         ((limit + 1) / 2).max(2).min(limit - 1).max(1)
     }
 
-    /// The record limit for a response that starts with this record; `None` if it is not throttled. As in Kafka, the
-    /// limit is the length of the surrounding run of failed records, halved with each further failure.
+    /// The record limit for a response that starts with this record; `None` if the record has failed too few times to
+    /// be throttled. As in Kafka, the limit is the number of consecutive failed records around `offset`, halved with
+    /// each further failure.
     fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
         let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
         if count + 1 >= self.policy.delivery_limit {
@@ -492,8 +496,8 @@ impl Queue {
         }
     }
 
-    /// Finishes a record that was waiting to be dead-lettered. It counts as dropped if no dead-letter record was
-    /// written.
+    /// Completes the delivery of a record that was waiting to be dead-lettered, and counts it as dead-lettered or
+    /// dropped.
     pub fn archive_failed(&mut self, offset: i64, was_dead_lettered: bool) {
         if self.dead.contains(&offset) {
             *if was_dead_lettered { &mut self.dead_lettered } else { &mut self.dropped } += 1;
@@ -521,12 +525,12 @@ impl Queue {
         }
     }
 
-    /// Marks the pages of an update as dirty again, because it may not have been persisted.
+    /// Marks the offset ranges in `change` as dirty again, because persisting them may have failed.
     pub fn keep_change(&mut self, change: &Progress) {
         change.pages.keys().for_each(|base| self.pages.touch(*base));
     }
 
-    /// Makes an unfinished record ready if it is due, or schedules it for later.
+    /// Makes a record available for delivery if it is due, or schedules it for later.
     fn offer(&mut self, mut record: RecordMeta, now_ms: i64) {
         record.due_ms = self.tried.get(&record.offset).map_or(record.due_ms, |tried| tried.due_ms);
         let ready_key = (Reverse(record.priority), record.offset);

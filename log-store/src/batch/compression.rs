@@ -105,7 +105,7 @@ pub enum CompressionError {
 }
 
 /// Maximum decompressed size of one batch. Kafka's producer fills batches by compressed size, so one megabyte of
-/// identical records can decompress to hundreds.
+/// identical records can decompress to hundreds of megabytes.
 pub const MAX_DECOMPRESSED: usize = 2 << 30;
 
 /// Maximum decompressed size of a block that must fit in memory: 16 times its compressed size, but at least 64 MiB.
@@ -237,15 +237,14 @@ fn decompress_lz4(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), 
     read_bounded(&mut decoder, Codec::Lz4, limit, into)
 }
 
-/// Returns `input` if it is exactly one LZ4 frame that Java's reader reads to its end. The decoder used here also accepts
-/// frames without an end mark, several frames, and blocks that refer to the one before; a Java consumer fails at each of
-/// these.
+/// Returns `input` if it is exactly one LZ4 frame that the Java client can read. `lz4_flex` is more lenient: it also
+/// accepts a missing end mark, several frames and linked blocks, each of which would make a Java consumer fail.
 fn whole_lz4_frame(input: &[u8]) -> Result<&[u8], CompressionError> {
     const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
     const UNCOMPRESSED_BIT: u32 = 1 << 31;
     let walk = || {
         let (head, flags) = (input.strip_prefix(&MAGIC)?, usize::from(*input.get(4)?));
-        // Version 01 in the top bits, then "blocks are independent".
+        // The top three bits of the LZ4 FLG byte must be version 01 followed by the block independence flag.
         if flags >> 5 != 0b011 {
             return None;
         }
@@ -278,7 +277,7 @@ fn decompress_snappy(
     SnappyBlocks::new(input)?.try_for_each(|block| decompress_snappy_block(decoder, block?, limit, into))
 }
 
-/// The blocks of snappy-java's framing; without framing, the single block.
+/// Iterates over the blocks of a snappy-java (xerial) stream. Unframed input is a single raw block.
 struct SnappyBlocks<'a> {
     rest: &'a [u8],
     framed: bool,
@@ -316,7 +315,8 @@ impl<'a> Iterator for SnappyBlocks<'a> {
         {
             self.rest = tail;
         }
-        // An incomplete header is read as the length of a block, which is negative and thus an error.
+        // A truncated stream header is not skipped above. Its first bytes then parse as a negative block length, which
+        // is an error.
         (!self.rest.is_empty()).then(|| self.read().ok_or(CompressionError::Corrupt { codec: Codec::Snappy }))
     }
 }
@@ -375,10 +375,10 @@ fn decompress_zstd(
     limit: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
-    /// `ZSTD_error_dstSize_tooSmall`, as the library returns error codes.
+    /// `ZSTD_error_dstSize_tooSmall` (70). libzstd returns error codes negated, as a `size_t`.
     const OUTPUT_FULL: usize = 70usize.wrapping_neg();
-    // Decompress in one call, so the output buffer serves as the window and a header that requests a 128 MiB window
-    // allocates nothing. The cost is a retry with a larger buffer if the guess was too small.
+    // Decompress in one call: zstd then uses the output buffer as its window, so a frame header that requests a 128 MiB
+    // window causes no allocation. The output size must be guessed, so retry with a larger buffer if needed.
     let mut capacity = input.len().saturating_mul(6).max(into.capacity()).max(16 << 10);
     loop {
         capacity = capacity.min(limit);
@@ -552,7 +552,8 @@ mod tests {
         assert_eq!(streamed(Codec::Snappy, &raw).unwrap(), text(5000));
     }
 
-    /// Proves: fault I03 (each codec stops at the limit, however large the full output would be).
+    /// Proves: fault I03 (each codec stops at the limit, however large the full output would be). `tests/CODES.md`
+    /// defines this requirement ID.
     #[test]
     fn bombs_stop_at_the_limit() {
         let zeros = vec![0; 8 << 20];
@@ -569,7 +570,8 @@ mod tests {
         }
     }
 
-    /// Proves: fault I03 (a size that the header claims is never allocated).
+    /// Proves: fault I03 (a size that the header claims is never allocated). `tests/CODES.md` defines this requirement
+    /// ID.
     #[test]
     fn claimed_sizes_are_not_trusted() {
         // A raw Snappy block that claims 4 GiB - 1 bytes, and the same block inside a frame.

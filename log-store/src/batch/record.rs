@@ -164,8 +164,8 @@ fn check_short(body: &[u8], window: &[u8; 16]) -> Option<BodyFields> {
     })
 }
 
-/// Decodes a one- or two-byte varint near the start of a record. `at` is always below 8; the masks only eliminate
-/// bounds checks.
+/// Decodes a one- or two-byte varint near the start of a record. `at` is always below 8; the `& 15` masks only
+/// eliminate bounds checks.
 #[inline(always)]
 fn short_varint(window: &[u8; 16], at: usize) -> Option<(i32, usize)> {
     let first = window[at & 15];
@@ -477,7 +477,7 @@ mod tests {
         }
     }
 
-    /// Proves: W17.
+    /// Proves: W17. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn varints_of_more_than_five_bytes_and_varlongs_of_more_than_ten_are_malformed() {
         assert_eq!(varint(&[0x80, 0x80, 0x80, 0x80, 0x01], 0), Some((1 << 27, 5)));
@@ -491,7 +491,7 @@ mod tests {
         assert_eq!(varlong(&eleven, 0), None);
     }
 
-    /// Proves: P19.
+    /// Proves: P19. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn headers_keep_order_duplicates_empty_keys_and_null_values() {
         let headers: [Header<'_>; 4] =

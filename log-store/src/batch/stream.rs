@@ -149,7 +149,7 @@ impl<'a> RecordStream<'a> {
         let null_key = body.skip_nullable(RecordField::Key)?;
         body.skip_nullable(RecordField::Value)?;
         let headers = body.number(varint, RecordField::HeaderCount)?;
-        // Each header takes two bytes at least.
+        // Each header takes at least two bytes, so reject a count that cannot fit in the rest of the record.
         if usize::try_from(headers).map_or(true, |headers| headers > body.left / 2) {
             return Err(body.stream.malformed(RecordField::HeaderCount));
         }

@@ -94,7 +94,8 @@ fn the_crc_is_castagnoli() {
     assert!(batch.is_crc_valid());
 }
 
-/// Proves: P6 (offset and epoch lie outside the CRC, no other byte changes).
+/// Proves: P6 (offset and epoch lie outside the CRC, no other byte changes). `tests/CODES.md` defines this requirement
+/// ID.
 #[test]
 fn offset_and_epoch_are_written_in_place_outside_of_the_crc() {
     let before = sent(Codec::Gzip);
@@ -124,7 +125,7 @@ fn take_first_stops_at_a_partial_batch() {
     assert_eq!((batches, bytes.len()), (2, one.len() - 1));
 }
 
-/// Proves: P11 (`producer` stores the bytes as sent, each codec), P19.
+/// Proves: P11 (`producer` stores the bytes as sent, each codec), P19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn batches_of_every_codec_are_accepted_unchanged() {
     for codec in Codec::ALL {
@@ -136,6 +137,7 @@ fn batches_of_every_codec_are_accepted_unchanged() {
 }
 
 /// Proves: P11, D25 (any other `compression.type` recompresses; records, producer and timestamps are preserved).
+/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_topic_with_a_codec_recompresses() {
     for from in Codec::ALL {
@@ -160,6 +162,7 @@ fn a_topic_with_a_codec_recompresses() {
 }
 
 /// Proves: P5 (the size limit applies to the stored batch, so it is checked again after recompression).
+/// `tests/CODES.md` defines this requirement ID.
 #[test]
 fn sizes_are_limited_before_and_after_recompression() {
     let mut builder = BatchBuilder::new(Codec::Zstd);
@@ -178,7 +181,7 @@ fn sizes_are_limited_before_and_after_recompression() {
     assert_eq!(segment, Err(BatchError::LargerThanSegment { size, limit: size - 1 }));
 }
 
-/// Proves: P11, F18 (zstd is rejected for old request versions).
+/// Proves: P11, F18 (zstd is rejected for old request versions). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn zstd_is_rejected_where_the_request_is_too_old() {
     let old = ProduceRules { zstd: false, ..rules() };
@@ -186,13 +189,13 @@ fn zstd_is_rejected_where_the_request_is_too_old() {
     assert!(check(&sent(Codec::Lz4), &old).is_ok());
 }
 
-/// Proves: P7.
+/// Proves: P7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
     let rules = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
     for codec in Codec::ALL {
         let mut builder = builder(codec);
-        // A CreateTime topic would reject this timestamp; LogAppendTime topics skip the check (P9).
+        // A CreateTime topic would reject this timestamp; LogAppendTime topics skip the check.
         builder.append(NOW + (1 << 40), None, None, &[]);
         let before = builder.build();
         let after = check(&before, &rules).unwrap();
@@ -208,7 +211,7 @@ fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
     assert_eq!(check(&set_by_producer, &rules), Err(BatchError::Rejected((0..3).map(rejected).collect())));
 }
 
-/// Proves: P8.
+/// Proves: P8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone() {
     for codec in Codec::ALL {
@@ -223,7 +226,7 @@ fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone
     assert_eq!(check(&bit, &rules()).unwrap(), sent(Codec::None));
 }
 
-/// Proves: P9 (every rejected record is reported).
+/// Proves: P9 (every rejected record is reported). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn timestamps_too_far_from_the_clock_are_rejected_record_by_record() {
     let narrow = ProduceRules { timestamp_before_max_ms: 10, timestamp_after_max_ms: 4, ..rules() };
@@ -257,7 +260,7 @@ fn timestamps_too_far_from_the_clock_are_rejected_record_by_record() {
     );
 }
 
-/// Proves: P10 (the error lists the records without a key).
+/// Proves: P10 (the error lists the records without a key). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_compacted_topic_names_the_records_without_key() {
     let compacted = ProduceRules { compacted: true, ..rules() };
@@ -282,6 +285,7 @@ fn reported_record_errors_are_capped() {
 }
 
 /// Proves: fault I04, P3, P4, W17 (at the log layer, each kind of malformed batch is rejected with its own error).
+/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn malformed_batches_are_rejected() {
     type MalformedCase = (&'static str, RecordBatch, fn(&BatchError) -> bool);
@@ -624,7 +628,8 @@ fn unknown_attribute_bits_pass() {
     }
 }
 
-/// Proves: fault I04, fault I05 (a batch truncated at any byte, or with any bit flipped, is rejected).
+/// Proves: fault I04, fault I05 (a batch truncated at any byte, or with any bit flipped, is rejected). `tests/CODES.md`
+/// defines these requirement IDs.
 #[test]
 fn every_truncation_and_bit_flip_is_detected() {
     for codec in [Codec::None, Codec::Zstd] {
@@ -642,7 +647,7 @@ fn every_truncation_and_bit_flip_is_detected() {
     }
 }
 
-/// One record whose value is `size` zero bytes, in a zstd frame of a few bytes for each 128 KiB.
+/// A zstd batch with one record whose value is `size` zero bytes. Each 128 KiB of the value compresses to a few bytes.
 fn zeros(size: usize) -> RecordBatch {
     const BLOCK: usize = 128 << 10;
     let mut one = BatchBuilder::new(Codec::None);
@@ -677,7 +682,7 @@ fn zeros(size: usize) -> RecordBatch {
 /// Kafka's producer fills batches by compressed size, so a batch of similar records can decompress to hundreds of
 /// megabytes or more.
 ///
-/// Proves: fault I03 (through the full produce validation).
+/// Proves: fault I03 (through the full produce validation). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn highly_compressed_records_are_accepted_up_to_a_limit() {
     for codec in Codec::ALL {
@@ -701,7 +706,7 @@ fn highly_compressed_records_are_accepted_up_to_a_limit() {
     let error = check(&zeros(MAX_DECOMPRESSED - 20), &rules()).map(|batch| batch.size());
     assert_eq!(error, Ok(zeros(MAX_DECOMPRESSED - 20).size()));
     let too_large = CompressionError::TooLarge { codec: Codec::Zstd, limit: MAX_DECOMPRESSED };
-    // A record is limited to 2^31 - 1 bytes, so exceeding the limit takes a second record.
+    // One record holds at most 2^31 - 1 bytes, so exceeding `MAX_DECOMPRESSED` takes a second record.
     let mut beyond = zeros(MAX_DECOMPRESSED - 20);
     beyond = with_records(&beyond, [&beyond.records[..], &zeros(100).records].concat());
     assert_eq!(check(&beyond, &rules()), Err(BatchError::Compression(too_large)));

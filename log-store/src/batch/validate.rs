@@ -20,7 +20,8 @@ pub struct ProduceRules {
     pub max_message_bytes: u64,
     /// `segment.bytes`: no batch is larger than a segment.
     pub segment_bytes: u64,
-    /// `compression.type` with its level; `None` is `producer`: batches are stored as sent.
+    /// The topic's `compression.type` and level. `None` stands for `compression.type=producer`, which stores batches as
+    /// sent.
     pub compression: Option<(Codec, Option<i32>)>,
     /// Whether the topic is compacted: every record needs a key.
     pub compacted: bool,
@@ -52,7 +53,8 @@ impl ProduceRules {
         }
     }
 
-    /// The codec and level for storing a batch of `codec`; `None` if it is stored as it is.
+    /// The codec and level to recompress with, for a batch compressed with `codec`; `None` if no recompression is
+    /// needed.
     fn recompress_from(&self, codec: Codec) -> Option<(Codec, Option<i32>)> {
         self.compression.filter(|(target, _)| *target != codec)
     }
@@ -340,7 +342,8 @@ fn check_walk(
     let (smallest, largest) = (timestamp(walk.min_timestamp_delta)?, timestamp(walk.max_timestamp_delta)?);
     let in_range = rules.timestamp_type == TimestampType::LogAppendTime
         || (smallest >= earliest_allowed(rules, now_ms) && largest <= latest_allowed(rules, now_ms));
-    // Being out of range is not an error yet: a record without timestamp, -1, is always allowed.
+    // An out-of-range minimum or maximum only triggers the per-record check, because it may be -1 (no timestamp), which
+    // is always allowed.
     Ok(!in_range || header.is_log_append_time() || (rules.compacted && walk.null_key))
 }
 

@@ -31,7 +31,7 @@ const SECTOR: usize = 512;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OverlayFaults {
-    /// With this seed, some unsynced writes reach the disk early; with 0, none do.
+    /// Random seed that selects which unsynced writes reach the disk early; 0 means that none do.
     pub write_back_seed: u64,
     /// The Nth sync since process start (1-based) fails and loses its data.
     pub fail_sync: Option<u64>,
@@ -44,7 +44,7 @@ pub struct OverlayFaults {
 
 /// Duration of a slow sync.
 pub const SLOW_SYNC: Duration = Duration::from_secs(2);
-/// The free space of a disk that is switched to `full`.
+/// Free bytes reported while the `full` fault is active.
 const NEARLY_FULL: u64 = 2 << 20;
 
 impl OverlayFaults {
@@ -89,7 +89,8 @@ enum Node {
 
 #[derive(Debug, Default)]
 struct FileNode {
-    /// Kept open only while there are handles, so that the process needs no more descriptors than on a real disk.
+    /// The underlying file. Kept open only while `handles` is nonzero, so that the process needs no more descriptors
+    /// than on a real disk.
     real: Option<Arc<File>>,
     handles: usize,
     /// The synced bytes of a file that has no durable directory entry.
@@ -112,7 +113,7 @@ enum NameChange {
 #[derive(Debug)]
 struct State {
     nodes: Vec<Node>,
-    /// Directory and name of each node on the real disk, once durable.
+    /// Parent directory and name of each file or directory on the real disk; `None` until its entry is durable.
     places: Vec<Option<(NodeId, OsString)>>,
     changes: Vec<NameChange>,
     /// Synced changes in directories that are not yet durable themselves.
@@ -238,7 +239,7 @@ impl State {
         Ok((dir, absolute.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned()))
     }
 
-    /// The real file behind a node, if its directory entry is durable.
+    /// Opens the file on the real disk that backs `id`; `None` if its directory entry is not durable yet.
     fn real(&mut self, id: NodeId) -> io::Result<Option<Arc<File>>> {
         if let Some(real) = &self.file(id)?.real {
             return Ok(Some(Arc::clone(real)));
@@ -376,7 +377,8 @@ impl State {
         self.syncs += 1;
         let real = self.real(id)?;
         if self.faults.fail_sync == Some(self.syncs) {
-            // On Linux the pages stay in the cache but never reach the disk. This simulation drops them from both.
+            // After a failed sync, Linux keeps the pages readable in the page cache but never writes them. This
+            // simulation discards them entirely.
             let file = self.file(id)?;
             file.pages.clear();
             return Err(io::Error::other("simulated failure of a sync"));
@@ -517,7 +519,7 @@ impl Disk for OverlayDisk {
         let node = state.find(from)?;
         let (from_dir, old) = state.place(from)?;
         let (to_dir, new) = state.place(to)?;
-        // loads the node that is about to be replaced
+        // Load the rename target, if it exists on the real disk, so that its replacement is tracked.
         _ = state.child(to_dir, &new)?;
         state.names(from_dir)?.remove(&old);
         state.names(to_dir)?.insert(new.clone(), node);
@@ -606,7 +608,7 @@ impl Disk for OverlayDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        // a lock must work against other processes at once, so its directories are created on the real disk
+        // Other processes must see the lock file immediately, so create its parent directories on the real disk.
         let absolute = std::path::absolute(path)?;
         let mut dirs: Vec<_> = absolute.ancestors().skip(1).collect();
         dirs.reverse();
@@ -676,7 +678,7 @@ impl DiskFile for OverlayFile {
         let mut state = self.disk.state();
         state.sync(self.node)?;
         let slow = state.faults.slow_sync == Some(state.syncs);
-        // other operations continue meanwhile, as on a real disk
+        // Unlock before sleeping, so that other operations continue during a slow sync, as on a real disk.
         drop(state);
         if slow {
             thread::sleep(SLOW_SYNC);
@@ -746,7 +748,7 @@ mod tests {
         };
         for run in 0..80 {
             let (over, real) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            // in every other run some writes reach the files early, which must not be visible
+            // In every second iteration, some unsynced writes reach the real files early. That must not affect reads.
             let faults = OverlayFaults { write_back_seed: run % 2 * run, ..OverlayFaults::default() };
             let overlay = OverlayDisk::new(faults);
             let disks: [(&dyn Disk, &Path); 2] = [(&overlay, over.path()), (&RealDisk, real.path())];

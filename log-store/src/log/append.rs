@@ -24,7 +24,8 @@ impl Log {
         for entry in entries {
             let log_id = entry.log_id();
             if let Some(last) = state.last {
-                // openraft's storage suite leaves gaps between control entries
+                // Index gaps are allowed before non-batch entries, because openraft's storage test suite leaves such
+                // gaps.
                 let is_next = match entry {
                     Entry::Control { .. } => log_id.index > last.index,
                     Entry::Batch { .. } | Entry::Copy { .. } => log_id.index == last.index + 1,

@@ -26,8 +26,9 @@ use crate::{
 /// File that stores the offset up to which the log is compacted.
 pub(crate) const CLEANED: &str = "cleaner-offset-checkpoint";
 
-/// Suffix after the offset in the `CLEANED` file. Without it the log is compacted again from the start, because older
-/// versions left the codec set in emptied batches, which stalls some clients.
+/// Version suffix that follows the offset in `cleaner-offset-checkpoint`. If the suffix is missing, the log is
+/// compacted again from the start: older Alluvium versions left the codec bits set in emptied batches, which stalls
+/// some clients.
 const CLEANED_VERSION: &str = "\nversion 2\n";
 
 /// Read size in bytes.
@@ -58,7 +59,7 @@ pub struct CompactionJob<'a> {
     pub rules: Rules<'a>,
     /// Memory limit of the offset map, in bytes.
     pub memory: usize,
-    /// Whether the directory still belongs to this log; locked while files are replaced.
+    /// Whether the partition directory still belongs to this log. Compaction holds this mutex while it replaces files.
     pub owns_directory: &'a Mutex<bool>,
     /// Called with the size of each batch read; may block to throttle. Returning `false` aborts the compaction.
     pub should_continue: &'a mut dyn FnMut(usize) -> bool,
@@ -98,7 +99,8 @@ impl Log {
         if let Some(known) = self.state().cleaned {
             return known;
         }
-        // The file is only a cache: without it, the next compaction just reads more than necessary.
+        // `cleaner-offset-checkpoint` is only a cache: if it is unreadable, the next compaction just reads more than
+        // necessary.
         let read = || {
             let file = self.pool.disk().open(&self.dir.join(CLEANED), Access::Read).ok()?;
             String::from_utf8(file.read_all().ok()?).ok()?.strip_suffix(CLEANED_VERSION)?.parse().ok()
@@ -428,8 +430,8 @@ impl<'a> Output<'a> {
                 }
                 Ok(true)
             })?;
-            // End the gap at the segment boundary: if the next old segment survives a crash, recovery truncates the new
-            // file here.
+            // Do not merge emptied batches across old segments. If the next old segment survives a crash, recovery
+            // truncates the new file at this offset, so a batch must end here.
             self.end_gap(appended_ms)?;
             if completed.is_none() {
                 return Ok(false);
@@ -443,7 +445,7 @@ impl<'a> Output<'a> {
         self.add(batch, appended_ms)
     }
 
-    /// Adds a fully removed batch to the current gap.
+    /// Merges a batch whose records were all removed into the pending range of emptied batches (`gap`).
     fn add_to_gap(&mut self, header: &BatchHeader, appended_ms: i64) -> Result<(), LogStoreError> {
         let gap = Gap::of(header);
         let both = match self.gap {

@@ -63,8 +63,9 @@ struct VerifiedLog {
 
 impl Log {
     /// Opens a log at the durable end recorded in `state`: truncates later bytes, deletes segments with no surviving
-    /// entry, and scans the headers that are not indexed. Batches at or after `unchecked`, the lowest log end since the
-    /// checkpoint that recovery started from, are CRC-checked; `None` checks the whole active segment.
+    /// entry, and scans the headers that are not indexed. Verifies the CRCs of batches from `unchecked` on, or of the
+    /// whole active segment if that is `None`. Recovery passes the lowest position that the log end has had since the
+    /// last checkpoint.
     ///
     /// # Errors
     /// `LogStoreError::Corrupt` if durable data is missing or corrupt (nothing is truncated in that case); I/O errors.
@@ -152,7 +153,7 @@ impl Log {
         Ok(VerifiedLog { log, names, kept, opened })
     }
 
-    /// The segments that hold batches above the purge floor.
+    /// Base offsets of the segments that hold unpurged batches.
     fn required_segments(&self, state: &GroupState, bases: &[i64]) -> Result<Vec<i64>, LogStoreError> {
         let floor = state.floor.map_or(0, |(_, offset)| offset);
         if state.end.next_offset <= floor {
@@ -197,7 +198,7 @@ impl Log {
         let mut stats = SegmentStats::empty(base_offset);
         let mut index = SegmentIndex::default();
         if let Some(summary) = summary {
-            // an intact sealed segment is not verified further until it is read
+            // If a closed segment's size and end offset match its `.raft` file, defer further checks until it is read.
             if target.bytes.is_none()
                 && summary.sealed
                 && summary.stats.end_offset == target.end_offset
@@ -240,7 +241,7 @@ impl Log {
             }
             index.add(&mut stats, base_offset, &found.head, &found.header, interval, now_ms);
         }
-        // Compare with the statistics recorded at sealing, unless the segment has been rewritten since.
+        // Compare with the statistics recorded when the segment was closed, unless it has been rewritten since.
         let sealed = raft.summary.filter(|summary| {
             summary.sealed && target.bytes.is_none() && summary.stats.bytes <= target.unchecked
         });
@@ -253,7 +254,8 @@ impl Log {
         Ok(Opened { slot, len, stale_indexes })
     }
 
-    /// Checks that the scanned batches end at `target` and match the sealed statistics.
+    /// Checks that the scanned batches end at `target` and match `sealed`, the statistics recorded when the segment was
+    /// closed.
     fn check_end(
         &self,
         path: &Path,
@@ -284,8 +286,8 @@ impl Log {
         }
     }
 
-    /// Computes the Raft index of each segment's first batch, starting at the purge floor. Batches and control entries
-    /// together must fill the range from the floor to the last entry.
+    /// Computes the Raft index of each segment's first batch, counting from the last purged entry. Batches and
+    /// non-batch entries together must account for every index from there to the end of the log.
     fn number(&self, state: &GroupState, opened: &mut [Opened]) -> Result<(), LogStoreError> {
         let Some(last) = state.end.last.filter(|_| !opened.is_empty()) else { return Ok(()) };
         let (first_index, floor_offset) = match state.floor {
@@ -336,7 +338,7 @@ impl Log {
         row.map_or(0, |row| row.term)
     }
 
-    /// How many batches of a segment are below the purge floor.
+    /// Counts a segment's purged batches: those below `floor_offset`.
     fn batches_below(&self, slot: &Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
         if floor_offset <= slot.base_offset() {
             return Ok(0);
@@ -346,7 +348,8 @@ impl Log {
             .reading(HEADER_SCAN_CHUNK_BYTES);
         while let Some(found) = walk.next_waiting()? {
             if found.header.last_offset() >= floor_offset {
-                // In a batch merged by compaction, each entry takes one offset; see `BatchHeader::entry`.
+                // A batch merged by compaction stands for several Raft entries, one per offset; see
+                // `BatchHeader::entry`.
                 let within = u32::try_from(floor_offset - found.header.base_offset).unwrap_or(0);
                 return Ok(found.ordinal + within.min(found.header.entries() - 1));
             }
@@ -354,9 +357,10 @@ impl Log {
         Ok(slot.stats.batches)
     }
 
-    /// Whether a segment outside the log may hold the only copy of some records. That is the case if it is neither
-    /// purged nor marked as this replica's, or if it lies past the log's `end` (e.g. after a backup was restored over
-    /// newer files). A segment that starts exactly at `end` and has no summary is treated as an unacknowledged roll.
+    /// Whether a segment file that is not part of the log may hold the only copy of some records. True if the segment
+    /// is neither purged nor marked as this replica's, or lies past the log's `end` (e.g. a backup was restored over
+    /// newer files). A segment that starts exactly at `end` and has no statistics in its `.raft` file is assumed to
+    /// hold only unacknowledged writes.
     fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
@@ -366,7 +370,7 @@ impl Log {
             Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
-        // after a power cut, an unacknowledged segment may have only zeros
+        // After a power failure, an unsynced segment may contain only zeros. Such a file holds no records to preserve.
         let (path, mut head) = (segment.path(), [0; 64]);
         let file = self.pool.disk().open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
         file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
@@ -411,9 +415,9 @@ impl Log {
     }
 }
 
-/// Checks that the file has the batches that its summary describes, because it may be a different file with the same
-/// name. Checking the headers after the last index entry is enough: in another file hardly any of them would be at the
-/// right position.
+/// Checks that the `.log` file has the batches that its `.raft` file describes, since it may have been replaced by
+/// another file of the same name. Checking the headers after the last index entry is enough: another file is very
+/// unlikely to have headers at those positions.
 fn check_last_batches(
     path: &Path,
     open: &OpenSegment,

@@ -26,8 +26,8 @@ use crate::{
 
 /// Non-blocking reads within this many bytes of a segment's written end are served from the memory map; older data goes
 /// through `sendfile`. A larger value does not help: `sendfile` avoids a copy, whereas mapped pages must be faulted in
-/// and copied. It would also treat almost all data of small partitions as tail, even data just read from disk. With 16
-/// MiB, cold and hot reads of 64 partitions of 11 MB each cost 50% more CPU per byte.
+/// and copied. Small partitions would also be served almost entirely from the map, even data just read from disk. With
+/// a value of 16 MiB, reading 64 partitions of 11 MB took 50% more CPU per byte, with a cold or a warm cache.
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
@@ -54,7 +54,7 @@ pub(super) struct View {
 enum SeekTarget {
     /// The batch that holds an offset, or the next one.
     Offset(i64),
-    /// The batch with this ordinal in the segment.
+    /// The Nth batch of the segment, counting from 0.
     Ordinal(u32),
     /// The last batch boundary at or before a position.
     Position(u64),
@@ -68,8 +68,8 @@ impl View {
         }
     }
 
-    /// The index of the segment, whose open file is `open`. If the index has to be loaded or rebuilt first, a
-    /// non-blocking caller gets [`WalkError::WouldWait`].
+    /// Returns the segment's offset and time indexes. If they must first be loaded or rebuilt, a non-blocking caller
+    /// gets `WalkError::WouldWait`.
     fn index_for(&self, open: &OpenSegment, waiting: Waiting) -> Result<Arc<SegmentIndex>, WalkError> {
         match (waiting, &self.index) {
             (Waiting::Never, None) => open.index_in_memory(&self.stats).ok_or(WalkError::WouldWait),
@@ -184,7 +184,7 @@ impl State {
         }
     }
 
-    /// The Raft index of a batch.
+    /// The Raft index of a batch, given its zero-based number within the segment (`ordinal`).
     fn index_of(&self, slot: &Slot, ordinal: u32) -> u64 {
         let (first_ordinal, first_index) = slot.anchor;
         let mut index = first_index + u64::from(ordinal.saturating_sub(first_ordinal));
@@ -198,7 +198,8 @@ impl State {
         index
     }
 
-    /// Finds the first batch at or after Raft index `index`. Returns its segment and its ordinal there.
+    /// Finds the first batch at or after Raft index `index`. Returns its segment and its zero-based number within that
+    /// segment.
     fn slot_from(&self, index: u64) -> Option<(&Slot, u32)> {
         let filled = self.segments.iter().filter(|slot| slot.anchor.0 < slot.stats.batches);
         let mut found = None;
@@ -218,12 +219,12 @@ impl State {
     }
 }
 
-/// Consecutive Raft entries to read from one segment, with the control entries between its batches.
+/// Consecutive Raft entries to read: batches from one segment, and the non-batch entries between them.
 struct IndexRun {
     view: View,
     ordinal: u32,
     controls: Vec<ControlEntry>,
-    /// The Raft index after this run of consecutive batches.
+    /// The Raft index at which to stop reading (exclusive).
     end: u64,
 }
 
@@ -278,15 +279,15 @@ impl Log {
         }
     }
 
-    /// The control entries up to an index.
+    /// The non-batch Raft entries up to and including `index`.
     pub fn controls_upto(&self, index: u64) -> Vec<ControlEntry> {
         let state = self.state();
         let end = state.controls.partition_point(|control| control.log_id.index <= index);
         state.controls.range(..end).cloned().collect()
     }
 
-    /// Total size of the batches after Raft index `index`. If the boundary is no longer in memory, its position within
-    /// the segment is estimated from the batch count.
+    /// Total size of the batches after Raft index `index`. If the first of them is no longer in memory, its file
+    /// position is estimated from the segment's average batch size.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state();
         let Some((slot, ordinal)) = state.slot_from(index + 1) else { return 0 };
@@ -453,7 +454,7 @@ impl Log {
             drop(state);
             return self.at(found, end, records);
         }
-        // the run ends with its segment, or where the batches in memory begin
+        // Read from the file up to the end of the segment, or up to the first batch that is served from memory.
         let behind = state.index_of(slot, slot.stats.batches.saturating_sub(1)) + 1;
         let in_memory = match state.tail.front() {
             Some(batch) if !records => batch.log_id.index,
@@ -493,7 +494,8 @@ impl Log {
                     Ok(Some(next)) => offset = next,
                     Ok(None) => return Ok(read),
                     Err(WalkError::WouldWait) => {
-                        // return what was found; if that is nothing, the caller has to repeat the read
+                        // Return the data read so far. If there is none, the caller must retry on a thread that may
+                        // block.
                         read.would_wait = read.bytes == 0;
                         read.is_cut_short = true;
                         return Ok(read);
@@ -603,7 +605,7 @@ impl Log {
             if let Some(found) = in_tail(limit) {
                 return Ok(found);
             }
-            // the first batch is in the tail, and larger than the limit
+            // No in-memory batch ends within the limit. So if the first batch is in memory, it alone exceeds the limit.
             let first =
                 state.tail.iter().find(|batch| batch.segment == base_offset && batch.position >= start);
             if let Some(batch) = first
@@ -620,7 +622,8 @@ impl Log {
         match view.seek(handle, SeekTarget::Position(limit), waiting) {
             Ok(SeekResult { position, offset, .. }) if position > start => return Ok((position, offset)),
             Ok(_) => {}
-            // an index entry is a batch boundary, too, and needs no read from the disk
+            // Scanning headers would block. Use an offset index entry instead, which gives a batch boundary without
+            // disk I/O.
             Err(WalkError::WouldWait) => {
                 let index = view.index_for(handle, waiting)?;
                 if let Some(entry) = index.offsets.floor_by_position(limit)
@@ -676,9 +679,9 @@ impl Log {
             let failed = |operation| move |error| LogStoreError::io(operation, view.segment.path())(error);
             let handle = handle(view, open)?;
             let len = (in_file - start) as usize;
-            // Bytes that were just written are in the page cache. For older ones this is not certain: both ends of the
-            // range may be cached because a header was read or because of read-ahead, and then this thread would wait for
-            // the pages between them.
+            // Use the memory map only for recently written bytes, which are in the page cache. `is_resident` is not
+            // enough for older bytes: header reads or read-ahead may have cached just the two ends of the range, and
+            // this thread would block on the pages in between.
             let resident = waiting == Waiting::Never
                 && view.written - start <= TAIL_BYTES
                 && handle.is_resident(start, len).map_err(failed("read"))?;
@@ -811,7 +814,7 @@ impl Log {
                     }
                     walk.body(&found).map(drop)
                 }
-                // without this header it is unknown where the next batch begins
+                // Stop at an unreadable header, because the position of the next batch is unknown.
                 Err(error) => {
                     keep_going = false;
                     Err(error)

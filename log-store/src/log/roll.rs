@@ -1,4 +1,4 @@
-//! Rolls the active segment, seals rolled segments, and writes their indexes.
+//! Rolls the active segment, and writes the indexes and final statistics of rolled segments.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -29,8 +29,8 @@ impl Log {
         self.rolled.load(Ordering::SeqCst)
     }
 
-    /// Writes the index files and the sealed part of `.raft` for segments that are closed and completely written. A worker
-    /// calls this.
+    /// For each closed and fully written segment, writes the index files and records the final statistics in its
+    /// `.raft` file. Called by a background worker.
     ///
     /// # Errors
     /// After an I/O error, the next call retries the remaining segments.
@@ -44,7 +44,8 @@ impl Log {
         finished.map(|_| ())
     }
 
-    /// Seals the rolled segments that are fully written. Returns how many still have pending writes.
+    /// Writes the index files of rolled segments that are fully written. Returns how many rolled segments still have
+    /// pending writes.
     fn finish_closed(&self) -> Result<usize, LogStoreError> {
         let mut waiting = 0;
         let closed: Vec<_> = {
@@ -89,7 +90,8 @@ impl Log {
             let rows = leader_epochs::rows(&state.terms, state.log_start, state.next_offset);
             let epochs = (state.epochs.as_ref() != Some(&rows)).then(|| rows.clone());
             state.epochs = Some(rows);
-            // The segment summary covers every appended batch, so it cannot be written while writes are pending.
+            // The statistics in the `.raft` file include every appended batch, so they can be saved only when no batch
+            // is waiting to be written.
             let written = state.unwritten_from().is_none();
             let slot = state.active();
             let active = slot

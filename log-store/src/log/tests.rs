@@ -16,7 +16,7 @@ use crate::{
     segment::PoolLimits,
 };
 
-/// An entry in the model. `records` holds the record timestamps and is empty for a control entry.
+/// An entry in the model. `records` holds the record timestamps and is empty for a non-batch Raft entry.
 #[derive(Clone, Debug, PartialEq)]
 struct Known {
     log_id: LogId,
@@ -97,7 +97,7 @@ impl Node {
         self.entries.last().map(|entry| entry.log_id).or(self.floor)
     }
 
-    /// Appends a batch with these timestamps, or a control entry if there are none.
+    /// Appends a batch with these timestamps, or a non-batch Raft entry if there are none.
     fn append(&mut self, timestamps: &[i64], padding: usize) {
         self.append_batch(timestamps, batch_of(timestamps, padding, Codec::None));
     }
@@ -290,7 +290,7 @@ impl Node {
         assert_eq!(some.len(), 1, "at least one entry, and no more than fit");
     }
 
-    /// Proves: F5, L11.
+    /// Proves: F5, L11. `tests/CODES.md` defines these requirement IDs.
     fn compare_reads(&self) {
         let batches: Vec<&Known> = self.entries.iter().filter(|entry| !entry.records.is_empty()).collect();
         let start = self.floor_offset;
@@ -326,7 +326,7 @@ impl Node {
         assert!(matches!(beyond, Err(LogStoreError::OffsetOutOfRange { .. })));
     }
 
-    /// Proves: L2.
+    /// Proves: L2. `tests/CODES.md` defines this requirement ID.
     fn compare_times(&self) {
         let records: Vec<(i64, i64, i32)> = self
             .entries
@@ -412,7 +412,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Proves: F5, L2, L11: append, write, truncate, purge, roll, checkpoint and reopening against a model, with every
-    /// read by offset, index and time compared.
+    /// read by offset, index and time compared. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn a_log_matches_the_model(ops in prop::collection::vec(op(), 1..40)) {
         run(&ops);
@@ -486,7 +486,7 @@ fn query_results(node: &Node) -> Vec<String> {
     query_results
 }
 
-/// Proves: fault D15.
+/// Proves: fault D15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
@@ -531,7 +531,8 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
                 None => remove_file(&RealDisk, path).unwrap(),
             }
         }
-        // First with the log open. The pool keeps only two segments open, so indexes are reloaded repeatedly.
+        // Query the corrupted indexes without reopening the log. The pool keeps only two segments open, so the index
+        // files are reloaded repeatedly.
         assert_eq!(query_results(&node), expected, "{name} while the log is open");
         for (path, original) in &originals {
             match corruption(original) {
@@ -551,7 +552,7 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     }
 }
 
-/// Proves: fault D08.
+/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn every_flipped_byte_of_a_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -569,8 +570,8 @@ fn every_flipped_byte_of_a_segment_is_found() {
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     let bytes = std::fs::read(&path).unwrap();
     assert!(bytes.len() >= 64 << 10);
-    // Both the scrub and startup must detect each flip. Treat the whole segment as written since the checkpoint, so
-    // that startup verifies it.
+    // Both `Log::scrub` and startup must detect each flipped bit. Treat the whole segment as written since the
+    // checkpoint, so that startup verifies it.
     let unchecked = LogEnd { segment: 0, position: 0, last: None, next_offset: 0 };
     for (position, byte) in bytes.iter().enumerate() {
         let flipped = [byte ^ (1 << (position % 8))];
@@ -586,7 +587,8 @@ fn every_flipped_byte_of_a_segment_is_found() {
     node.compare_entries();
 }
 
-/// Proves: fault D12, fault D13: well-formed but stale or misplaced batches are detected.
+/// Proves: fault D12, fault D13: well-formed but stale or misplaced batches are detected. `tests/CODES.md` defines
+/// these requirement IDs.
 #[test]
 fn an_older_content_of_a_sealed_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -609,7 +611,7 @@ fn an_older_content_of_a_sealed_segment_is_found() {
     assert!(matches!(node.log.scrub(0, |_| true), Err(LogStoreError::Corrupt { .. })));
 }
 
-/// Proves: fault D26.
+/// Proves: fault D26. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn slices_of_a_purged_segment_keep_their_bytes() {
     let dir = tempfile::tempdir().unwrap();
@@ -639,8 +641,8 @@ fn the_pool_closes_deleted_segments() {
         node.log.state().segments.iter().map(|slot| Arc::clone(&slot.segment)).collect();
     let (_, files) = node.log.purge(node.last().unwrap()).unwrap();
     assert_eq!(node.pool.open_segments(), 0);
-    // the purge's WAL record is not durable yet, so a checkpoint still syncs these segments, possibly while a worker
-    // unpins one
+    // Until the purge is durable in the WAL, a checkpoint may still sync these segments and a worker may unpin them.
+    // Neither may leave a file open.
     for segment in &gone {
         segment.sync().unwrap();
         segment.unpin();
@@ -679,7 +681,7 @@ fn a_closed_log_holds_nothing_open() {
     assert_eq!(node.pool.open_segments(), 0);
 }
 
-/// Proves: fault D20.
+/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn leftovers_do_not_stop_a_log_from_opening() {
     let dir = tempfile::tempdir().unwrap();
@@ -706,7 +708,7 @@ fn leftovers_do_not_stop_a_log_from_opening() {
 
 /// A missing segment in the middle of the log is corruption, and no files are deleted.
 ///
-/// Proves: fault D16 (the log fails to open).
+/// Proves: fault D16 (the log fails to open). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_missing_segment_is_damage() {
     let dir = tempfile::tempdir().unwrap();
@@ -737,7 +739,7 @@ fn the_files_of_another_replica_are_rejected() {
     assert!(matches!(opened, Err(LogStoreError::Corrupt { .. })), "{opened:?}");
 }
 
-/// Proves: D19.
+/// Proves: D19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn segments_close_by_size_by_record_time_and_by_full_indexes() {
     let dir = tempfile::tempdir().unwrap();
@@ -808,8 +810,8 @@ fn the_tail_is_read_before_and_after_it_is_written() {
     assert_eq!((slices, &written), (1, &unwritten), "contiguous batches are one slice");
 }
 
-/// A consumer that is behind reads from the file, because its bytes may have to come from the disk, even if the ends of the
-/// range are cached.
+/// A lagging consumer gets a file range for `sendfile` instead of mapped memory, because the data may need disk I/O
+/// even if both ends of the range are cached.
 #[test]
 fn data_before_the_tail_is_sent_from_the_file() {
     let dir = tempfile::tempdir().unwrap();

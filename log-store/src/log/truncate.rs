@@ -6,8 +6,9 @@ use super::{Boundary, Hint, Log, Slot, State};
 use crate::{LogEnd, LogId, LogStoreError, partition_files::remove_file, segment::Segment};
 
 impl Log {
-    /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned end into a
-    /// `Cut` record. Once that is durable, and before anything is appended, it calls [`Log::truncate_files`].
+    /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned log end
+    /// into a WAL truncation record (`Cut`). Once that is durable, and before anything is appended, the caller must
+    /// call `Log::truncate_files`.
     ///
     /// # Errors
     /// An I/O error or `LogStoreError::Corrupt` while reading segments to find the truncation point.
@@ -117,7 +118,7 @@ impl Log {
             {
                 remove_file(&**self.pool.disk(), &path)?;
             }
-            // syncing the segment also syncs its directory, and with it the removal
+            // Mark the deleted segment as dirty: syncing it also syncs its directory, which makes the deletion durable.
             if segment.discard_indexes().is_ok() && segment.make_dirty() {
                 dirty.push(segment);
             }
@@ -131,12 +132,12 @@ impl Log {
         Ok(())
     }
 
-    /// Raises the purge floor to `upto`, in memory. Returns the offset after it (for the `Purge` record) and the files
-    /// that can be removed once that record is durable. Reads nothing from the disk if `upto` is the last entry, in
-    /// memory, or the last one before a segment.
+    /// Purges the entries up to `upto`, in memory. Returns the offset after `upto` (for the WAL's `Purge` record) and
+    /// the files to remove once that record is durable. Needs no disk read if `upto` is still in memory, or is the last
+    /// entry of the log or before a segment boundary.
     ///
     /// # Errors
-    /// The segment that contains the new floor cannot be read.
+    /// The segment that contains `upto` cannot be read.
     pub fn purge(&self, upto: LogId) -> Result<(i64, Vec<PathBuf>), LogStoreError> {
         let mut guard = self.state();
         let state = &mut *guard;
@@ -175,9 +176,9 @@ impl Log {
         Ok((offset, files_of(&obsolete)))
     }
 
-    /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is `next_offset`.
-    /// If the log already has the entry `last`, the entries after it are kept. Returns the files to remove, after the
-    /// `Installed` record is durable and before anything is appended.
+    /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is
+    /// `next_offset`. If the log already has the entry `last`, the entries after it are kept. Returns the files to
+    /// remove, after the WAL's `Installed` record is durable and before anything is appended.
     ///
     /// # Errors
     /// See [`Log::purge`].

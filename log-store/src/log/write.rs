@@ -9,7 +9,7 @@ use crate::{LogId, LogStoreError, RecordBatch, segment::Segment};
 /// An appended entry waiting for the flusher to write it to the segment and the WAL.
 #[derive(Clone, Debug)]
 pub enum QueuedWrite {
-    /// Written only to the WAL.
+    /// A non-batch Raft entry, written only to the WAL.
     Control {
         log_id: LogId,
         /// The log's end offset when the entry was appended.

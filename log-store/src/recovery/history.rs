@@ -16,10 +16,10 @@ pub(super) struct History {
     pub(super) last_round: u64,
     /// Total size of the batches whose data is stored in the WAL.
     pub(super) batch_bytes: u64,
-    /// (round number, bytes) for each WAL round since the checkpoint. The bytes include batches that the round only
-    /// refers to.
+    /// (sequence number, bytes) of each group commit since the checkpoint. The bytes include batches written only to
+    /// their segment, with a pointer in the WAL.
     pub(super) uncovered: VecDeque<(u64, u64)>,
-    /// The WAL contains the empty marker round of an earlier recovery.
+    /// Whether the WAL contains an empty group commit, which shows that an earlier recovery resumed it.
     pub(super) marked: bool,
     /// Replicas with WAL records since the checkpoint.
     pub(super) in_wal: HashSet<ReplicaId>,
@@ -31,11 +31,14 @@ pub(super) struct History {
 /// Per-replica information collected during WAL replay.
 #[derive(Default)]
 pub(super) struct ReplicaHistory {
-    /// The replica was created after the checkpoint, so the WAL contains or refers to all of its batches.
+    /// The replica was created after the checkpoint, so each of its batches has a WAL record, with either the data or a
+    /// pointer to it.
     pub(super) new: bool,
-    /// The WAL refers to batches stored only in this replica's segments, which implies that its directory is durable.
+    /// Some batch was written only to this replica's segments, with a pointer in the WAL. The replica's directory is
+    /// synced before such a pointer is written, so the directory is durable.
     pub(super) placed: bool,
-    /// The lowest log end since the checkpoint. All data after it is newer than the checkpoint.
+    /// The lowest position that the log end has had since the checkpoint, allowing for truncations. Data after it is
+    /// newer than the checkpoint and must be verified.
     pub(super) unchecked: Option<LogEnd>,
     /// Truncations as (WAL record number, first Raft index removed).
     pub(super) cuts: Vec<(u64, u64)>,
@@ -172,7 +175,7 @@ impl ReplicaHistory {
         }
     }
 
-    /// Whether a segment still has batches above the purge floor. If not, its file may have been removed.
+    /// Whether a segment still has unpurged batches. If not, its file may have been removed.
     pub(super) fn is_needed(&self, state: &GroupState, segment: i64) -> bool {
         let next = self.closed.range(segment + 1..).next().map_or(state.end.segment, |(base, _)| *base);
         let end = if next > segment { next } else { state.end.next_offset };

@@ -237,7 +237,7 @@ impl<'a> Redo<'a> {
         }
     }
 
-    /// Calls `take` with the surviving batches in the WAL, grouped by round and segment.
+    /// Calls `take` with the WAL's batches that were not truncated later, once per group commit and segment.
     fn each_run(
         &mut self,
         rounds: &mut WalReader,
@@ -290,7 +290,7 @@ impl<'a> Redo<'a> {
         })
     }
 
-    /// Writes the surviving batches of these replicas from the WAL into their segments.
+    /// Copies these replicas' batches from the WAL to their segments, except batches that were truncated later.
     pub(super) fn write_batches(
         &mut self,
         replicas: &BTreeSet<ReplicaId>,
@@ -366,7 +366,7 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Whether all replicas recovered normally, so the existing WAL ring can be resumed.
+    /// Whether all replicas recovered normally, so the node can keep appending to the existing WAL.
     pub(super) fn is_ordinary(&self, groups: &[RecoveredGroup]) -> bool {
         self.rescued.is_empty()
             && self.obsolete.is_empty()
@@ -389,7 +389,7 @@ impl<'a> Redo<'a> {
             .collect()
     }
 
-    /// Syncs everything, writes a checkpoint and starts a new WAL ring.
+    /// Syncs everything, writes a checkpoint and starts an empty WAL.
     pub(super) fn end(
         &self,
         directory: &mut DataDirectory,
@@ -424,7 +424,8 @@ impl<'a> Redo<'a> {
         Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
     }
 
-    /// Finds the replicas with a `.rescued` file that the next startup can apply.
+    /// Finds the replicas with batches that an earlier recovery saved in a `.rescued` file and that the next startup
+    /// can write to their segments.
     fn compare_rescued(&mut self) -> Vec<ReplicaId> {
         let mut different = Vec::new();
         for state in self.history.states.iter() {
@@ -515,8 +516,8 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Durably deletes the applied `.rescued` files. Their batches are in their segments now, and the next recovery
-    /// must not write them over newer ones.
+    /// Durably deletes the `.rescued` files whose batches have been written to their segments. Otherwise the next
+    /// recovery could write those batches again, over newer data.
     fn forget_rescued(&self) -> Result<(), LogStoreError> {
         for path in &self.obsolete {
             self.disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
@@ -527,8 +528,9 @@ impl<'a> Redo<'a> {
         self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
     }
 
-    /// Redoes truncations, whose file changes may not have been durable: truncates segments closed since then to their
-    /// final size, and deletes stale segments between them. The active segment is truncated when its log is opened.
+    /// Repeats the truncations in the WAL, whose file changes may not have been durable. Truncates each segment closed
+    /// since the checkpoint to its final size, and deletes stale segment files between those segments. The active
+    /// segment is truncated when its log is opened.
     fn redo_truncations(&mut self) {
         let mut failed = Vec::new();
         for state in self.history.states.iter().filter(|state| !self.unwritable.contains(&state.replica)) {
@@ -554,7 +556,8 @@ impl<'a> Redo<'a> {
                 continue;
             }
             let path = dir.join(&entry.name);
-            // No truncation reached below the lowest log end since the checkpoint.
+            // `unchecked` is the lowest log end since the checkpoint, so only later segments can be left over from a
+            // truncation.
             let since = known.unchecked.is_none_or(|end| base > end.segment);
             if since && base != state.end.segment && !known.closed.contains_key(&base) {
                 self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
@@ -583,7 +586,8 @@ impl<'a> Redo<'a> {
             let name = state.directory();
             match writer_of(self.disk, dir)? {
                 Some(writer) if writer == state.replica => {}
-                // A former replica of the same topic would have left its replica ID in a `.raft` file.
+                // Keep the directory. If it belonged to an earlier replica of this topic, a `.raft` file would name
+                // that replica.
                 None if is_directory_of(self.disk, dir, state.topic_id) => {}
                 Some(_) if !self.was_dropped(&name) => {
                     set_aside(self.disk, self.data, &name)?;
@@ -595,10 +599,10 @@ impl<'a> Redo<'a> {
         write_partition_metadata(self.disk, dir, state.topic_id)
     }
 
-    /// Deletes a dropped replica's files from the directory of its successor. Dropping renames the directory without
-    /// syncing, so a power failure can bring it back under its old name. The successor loses nothing, because all its
-    /// batches are in the WAL. Not called once the WAL refers to batches stored only in the successor's segments, since
-    /// the directory and the rename are durable by then.
+    /// Deletes a dropped replica's files from a directory whose name a new replica now uses. Dropping renames the
+    /// directory without syncing, so a power failure can bring it back under its old name. The new replica loses
+    /// nothing, because all its batches are in the WAL. Not called if any of its batches was written only to a segment,
+    /// because the rename is made durable before the WAL points to such a batch.
     fn empty_directory(&self, dir: &Path) -> Result<(), LogStoreError> {
         let mut emptied = false;
         for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
@@ -707,8 +711,8 @@ impl<'a> Redo<'a> {
         }
         let unchecked = self.unchecked(state, options.mutation);
         let dir = &self.dirs[&state.replica];
-        // The truncation must be synced before the new checkpoint, which no longer records it. The log may roll without
-        // ever writing to this segment again.
+        // Recovery must sync a truncated segment itself: the new checkpoint does not record the truncation, and the log
+        // may roll without ever writing or syncing this segment again.
         let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
         if cut {

@@ -8,7 +8,7 @@ use crate::{
     wal::{NewWalFile, WalFile, WalOptions, WalReader},
 };
 
-/// The files of the WAL ring, as found before recovery writes its checkpoint.
+/// The WAL files, as found before recovery writes its checkpoint.
 pub(super) struct Ring {
     /// WAL files of the expected size. They can be reused once the next checkpoint is durable.
     usable: Vec<(u32, PathBuf)>,
@@ -17,7 +17,7 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// Makes sure that at least one file exists durably, before a checkpoint refers to it.
+    /// Makes sure that at least one WAL file exists durably, before a checkpoint refers to it.
     pub(super) fn prepare(disk: &dyn Disk, options: &mut WalOptions) -> Result<Self, LogStoreError> {
         let mut ring = Self { usable: Vec::new(), surplus: Vec::new() };
         let mut next = 0;
@@ -58,9 +58,9 @@ impl Ring {
         self.usable[0].0
     }
 
-    /// Whether the WAL ring can be resumed: there are no surplus files, every file with live rounds is usable, and
-    /// there is room for another round. A single file must be at most half full; otherwise the node would soon need a
-    /// second one, which cannot be created on a full disk.
+    /// Whether the node can keep appending to the existing WAL: there are no surplus files, every file with records
+    /// since the checkpoint is usable, and there is room for another group commit. If there is only one file, it must
+    /// be at most half full; otherwise the node would soon need a second one, which cannot be created on a full disk.
     pub(super) fn can_resume(&self, rounds: &WalReader, options: &WalOptions) -> bool {
         let used: BTreeSet<u32> = rounds.used_files().collect();
         let position = rounds.end().position;

@@ -1,9 +1,9 @@
 //! `<data>/<replica>.rescued`: batches that recovery could not write into their partition, because it could not use the
-//! partition's directory. Recovery's checkpoint releases the WAL rounds that contained them, so this file is their only
-//! copy.
+//! partition's directory. Recovery's checkpoint allows the WAL to be overwritten, so this file is the only copy of
+//! these batches.
 //!
 //! ```text
-//!   records as in a round of the write-ahead log | CRC-32 of them 4
+//!   records, encoded as in the WAL | CRC-32 of the records (4 bytes)
 //! ```
 
 use std::path::{Path, PathBuf};

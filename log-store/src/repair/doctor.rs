@@ -58,7 +58,7 @@ pub const REPLACE_NODE: &str = "this node belongs to a cluster, and repairing it
 pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged records. Start \
  the node: the cluster replaces a corrupt replica automatically if the partition has three or more replicas";
 
-/// The data directory to check or repair, with callbacks for the metadata and Raft logic of higher crates.
+/// The data directory to check or repair, with callbacks for the metadata and Raft logic that other crates implement.
 pub struct RepairTarget<'a> {
     pub disk: Arc<dyn Disk>,
     pub data: PathBuf,
@@ -153,7 +153,7 @@ fn examine_locked(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
     let (disk, data) = (&*target.disk, &*target.data);
     let mut found = Found::default();
     let mut expected = DurableState::default();
-    // the lock keeps the node from starting meanwhile
+    // Keep the directory locked, so that the node cannot start during the check.
     let (_directory, rejected) = match target.open() {
         Ok(directory) => {
             let rejected = expected.read(target).err();
@@ -286,7 +286,8 @@ impl DurableState {
     }
 }
 
-/// Batches from `held` onwards are in the WAL, so they need not be intact in the segments.
+/// Checks one partition's files. `held` locates its first batch in the WAL; batches from there on need not be intact in
+/// the segments.
 fn examine_partition(
     disk: &dyn Disk,
     data: &Path,
@@ -437,8 +438,8 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         repaired.insert(rebuild(target, &backup_dir, &metadata)?);
         named.extend(orphaned_replicas);
     }
-    // A replica missing from the checkpoint was created later. A replica in the checkpoint may have been replaced
-    // since.
+    // The checkpoint may be older than the metadata log. It can lack replicas that were created later, and list
+    // replicas that have since been replaced.
     let still_there: HashSet<_> = named.iter().map(|state| state.replica).collect();
     let unknown = named.iter().filter(|state| states.get(state.replica).is_none());
     let known = states.iter().filter(|state| position.is_some() || still_there.contains(&state.replica));
@@ -525,8 +526,8 @@ fn rebuild(
     Ok(repaired.state(state, (target.snapshot)(state, floor, repaired.start)))
 }
 
-/// Writes the batches that recovery rescued from the WAL to their segment positions, then moves the rescue file aside.
-/// Missing data before a batch leaves a hole.
+/// Writes the batches that recovery saved in the replica's `.rescued` file to their segment positions, then moves that
+/// file aside. If a segment ends before a batch's position, the write leaves a hole.
 fn restore_rescued(
     target: &RepairTarget<'_>,
     backup_dir: &Path,
@@ -586,7 +587,7 @@ fn create_empty_wal(target: &RepairTarget<'_>, backup_dir: &Path) -> Result<WalP
     for entry in disk.list(&dir).map_err(LogStoreError::io("list", &dir))? {
         let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
         next = next.max(number + 1);
-        // renamed in place, because the write-ahead log may be on another disk than the data
+        // Rename within the WAL directory, because the backup directory may be on another file system.
         let (from, to) = (dir.join(&entry.name), dir.join(format!("{number}.wal.damaged")));
         disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
     }

@@ -219,7 +219,7 @@ mod tests {
         let (batches, fault) = read(&zeros, 0);
         assert_eq!(batches.len(), 2);
         assert!(matches!(fault, Some(SegmentFault::NoBatch { bytes: 4096, .. })));
-        // A length that claims two gigabytes is compared with the file before anything is allocated.
+        // A batch length of 2 GiB is checked against the file size before anything is allocated.
         let mut claim = bytes.clone();
         claim[8..12].copy_from_slice(&i32::MAX.to_be_bytes());
         assert!(matches!(read(&claim, 0).1, Some(SegmentFault::NoBatch { position: 0, .. })));

@@ -40,7 +40,7 @@ pub struct Run {
     pub positions: Range<u64>,
     pub offsets: Range<i64>,
     pub batches: u64,
-    /// (leader epoch, ordinal of its first batch, start offset) for each epoch in the run.
+    /// (leader epoch, number of batches before its first one, start offset) for each leader epoch in these batches.
     epochs: Vec<(i32, u64, i64)>,
 }
 
@@ -212,9 +212,9 @@ impl SegmentScan {
         for base in &changed {
             set_aside(disk, &dir.join(log_name(*base)), backup_dir)?;
         }
-        // Copy each run to its new file before truncating the source file.
+        // Copy each sequence of intact batches (`run`) to its new file before truncating the source file.
         let mut kept: BTreeMap<i64, u64> = BTreeMap::new();
-        // Go in reverse order, because a file's first run may reuse that file's name.
+        // Go in reverse order: the copy of a file's first intact batches may get that file's name and so replace it.
         for run in self.runs.iter().rev() {
             let bytes = run.positions.end - run.positions.start;
             kept.insert(run.offsets.start, bytes);
@@ -311,7 +311,7 @@ pub struct RepairedLog {
 }
 
 impl RepairedLog {
-    /// The entry before the first one of the log. The caller makes a snapshot as of this entry.
+    /// The log ID just before the repaired log's first entry. The caller creates a Raft snapshot at this ID.
     pub fn floor(&self, before: &GroupState) -> LogId {
         let last = before.end.last.map_or(0, |last| last.term);
         LogId { term: self.epochs.first().map_or(last, |(epoch, ..)| epoch.unsigned_abs().into()), index: 1 }

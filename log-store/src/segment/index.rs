@@ -122,7 +122,7 @@ impl Segment {
         sealed: bool,
     ) -> Result<(), LogStoreError> {
         let mut persisted = lock(&self.persisted);
-        // the file names may belong to another log by now
+        // The segment is being deleted, and another log may already be reusing its file names.
         if self.is_gone() {
             return Ok(());
         }
@@ -203,7 +203,7 @@ impl Segment {
         Ok(RaftFile { head: Some(head), summary: RaftSummary::decode(&bytes), ordinals })
     }
 
-    /// Reads the index files that belong to a summary; `None` if they do not match it.
+    /// Reads the index files; `None` if they do not match the checksums in the `.raft` file's summary.
     pub(crate) fn read_index(&self, raft: &RaftFile) -> Result<Option<SegmentIndex>, LogStoreError> {
         let Some(summary) = &raft.summary else { return Ok(None) };
         let sums = summary.sums;

@@ -51,8 +51,9 @@ impl fmt::Debug for OpenSegment {
 
 impl OpenSegment {
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Arc<Self> {
-        // Without this advice, reading a header would read megabytes ahead, and the `fdatasync` of the next commit
-        // would wait for them. Code that sends a range gives its own advice. If the call fails, reads are only slower.
+        // Disable read-ahead. Otherwise reading a batch header would read megabytes, and delay the next commit's
+        // `fdatasync`. Code that sends a file range requests its own read-ahead. If this call fails, reads are only
+        // slower.
         _ = file.advise(0..1, Advice::Random);
         Arc::new(Self {
             file,

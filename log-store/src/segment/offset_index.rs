@@ -21,7 +21,7 @@ pub struct OffsetIndexEntry {
 
 /// Size of an entry in the `.index` file.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
-/// Size of an entry's ordinal in the `.raft` file.
+/// Size of an ordinal (an indexed batch's number within its segment) in the `.raft` file.
 pub const ORDINAL_BYTES: usize = 4;
 
 /// The in-memory offset index of one segment.
@@ -31,7 +31,8 @@ pub struct OffsetIndex {
 }
 
 impl OffsetIndex {
-    /// Reads the content of an `.index` file and the ordinals that belong to it.
+    /// Decodes an `.index` file. `ordinals`, from the `.raft` file, gives each indexed batch's number within the
+    /// segment.
     ///
     /// # Errors
     /// Describes why the data is not a valid index for a segment of `segment_bytes` bytes.
@@ -64,7 +65,8 @@ impl OffsetIndex {
         Ok(Self { entries })
     }
 
-    /// Encodes the entries from `first` onwards. Returns (`.index` bytes, ordinal bytes).
+    /// Encodes the entries from `first` onwards. Returns the bytes for the `.index` file and the batch numbers for the
+    /// `.raft` file.
     pub fn encode_from(&self, first: usize) -> (Vec<u8>, Vec<u8>) {
         let entries = self.entries.get(first..).unwrap_or_default();
         let mut index = Vec::with_capacity(entries.len() * OFFSET_ENTRY_BYTES);
@@ -109,7 +111,7 @@ impl OffsetIndex {
         self.floor(|entry| u64::from(entry.position) <= position)
     }
 
-    /// The last entry whose ordinal is at or below the given one.
+    /// The last index entry whose batch number within the segment is at most `ordinal`.
     pub fn floor_by_ordinal(&self, ordinal: u32) -> Option<&OffsetIndexEntry> {
         self.floor(|entry| entry.ordinal <= ordinal)
     }

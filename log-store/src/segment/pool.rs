@@ -50,7 +50,7 @@ impl SegmentPool {
 
     /// Enables a deliberate bug for mutation testing.
     pub(crate) fn plant(&self, bug: Mutation) {
-        // only the first recovery of a node sets it
+        // Only the node's first recovery sets the mutation; later calls are ignored.
         _ = self.mutation.set(bug);
     }
 

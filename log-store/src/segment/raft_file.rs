@@ -41,7 +41,7 @@ use crate::{LogId, ReplicaId};
 
 /// Size of the `.raft` file header.
 pub const RAFT_HEAD_BYTES: usize = 68;
-/// Position of the ordinals.
+/// Byte position in the `.raft` file of the ordinals: each indexed batch's number within the segment.
 pub const RAFT_ORDINALS_AT: usize = 160;
 const MAGIC: [u8; 8] = *b"ALVMRAFT";
 const VERSION: u16 = 1;
@@ -114,7 +114,7 @@ impl SegmentStats {
 /// Entry counts and checksums of the index files when the summary was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IndexSums {
-    /// Number of `.index` entries, which is also the number of ordinals.
+    /// Number of `.index` entries. The `.raft` file stores one batch number for each.
     pub offset_entries: u32,
     /// CRC-32 of the `.index` entries.
     pub offset_crc: u32,
@@ -122,7 +122,7 @@ pub struct IndexSums {
     pub time_entries: u32,
     /// CRC-32 of the `.timeindex` entries.
     pub time_crc: u32,
-    /// CRC-32 of the ordinals.
+    /// CRC-32 of the ordinals: the batch numbers that the `.raft` file stores for the `.index` entries.
     pub ordinal_crc: u32,
 }
 
@@ -131,7 +131,7 @@ pub struct IndexSums {
 pub struct RaftSummary {
     /// Whether the summary covers the whole segment, which no longer changes.
     pub sealed: bool,
-    /// Statistics of the covered part of the segment.
+    /// Statistics of the segment at the time the summary was written.
     pub stats: SegmentStats,
     /// Checksums of the indexes.
     pub sums: IndexSums,
@@ -180,7 +180,7 @@ impl RaftHead {
 }
 
 impl RaftSummary {
-    /// Encodes the summary, which is stored between the header and the ordinals.
+    /// Encodes the summary, which follows the header in the `.raft` file.
     pub fn encode(&self) -> [u8; RAFT_ORDINALS_AT - RAFT_HEAD_BYTES] {
         let mut bytes = Vec::with_capacity(RAFT_ORDINALS_AT - RAFT_HEAD_BYTES);
         bytes.extend_from_slice(&(if self.sealed { SEALED } else { 0 }).to_be_bytes());

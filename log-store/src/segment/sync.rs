@@ -39,9 +39,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Syncs the data written so far and all directory entries from the data directory down to the file, so the next
-    /// WAL round can refer to these batches instead of copying them. Returns `false` if the segment is being deleted;
-    /// the round must then contain the batches.
+    /// Syncs the data written so far and all directory entries from the data directory down to the file, so that the
+    /// WAL can store pointers to these batches instead of copies. Returns `false` if the segment is being deleted; the
+    /// batches must then be copied into the WAL.
     ///
     /// # Errors
     /// I/O errors are fatal (durability rule 6).
@@ -153,7 +153,8 @@ impl Segment {
         self.make_dirty();
     }
 
-    /// Whether recovered batches still need to be rewritten before a sync.
+    /// Whether batches that recovery found in the file must still be rewritten before a sync, because they may exist
+    /// only in the page cache.
     pub fn needs_rewrite(&self) -> bool {
         !lock(&self.found).is_empty()
     }
@@ -178,14 +179,15 @@ impl Segment {
         Ok(())
     }
 
-    /// Rewrites the next chunk of recovered batches. Returns `false` if none remain that start before `end`.
+    /// Rewrites the next chunk of the batches that recovery found in the file. Returns `false` if every such batch that
+    /// starts before byte `end` has already been rewritten.
     fn rewrite_recovered_chunk(&self, end: u64) -> Result<bool, LogStoreError> {
         let mut found = lock(&self.found);
         if found.start >= found.end.min(end) || planted!(self.pool.mutation(), EqualBytesSkipped) {
             return Ok(false);
         }
         let path = self.path();
-        // As in `sync`, do this even if the segment is being deleted. If another segment has reused the file name, this
+        // Rewrite the batches even if the segment is being deleted. If another segment has reused the file name, this
         // harmlessly rewrites that segment's own bytes.
         let file = match self.pool.disk.open(&path, Access::Existing) {
             Ok(file) => file,
@@ -201,7 +203,7 @@ impl Segment {
             let batch = match walk.next_waiting() {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
-                // The file now belongs to another segment.
+                // This segment is being deleted, and another segment may have reused its file name.
                 Err(_) if self.is_gone() => return Ok(false),
                 Err(error) => return Err(error),
             };

@@ -49,7 +49,8 @@ pub(crate) struct HeaderWalk<'a> {
 }
 
 impl<'a> HeaderWalk<'a> {
-    /// Scans from the batch at `position`, which has the given `ordinal`, up to byte `end`.
+    /// Scans from byte `position` up to byte `end`. `ordinal` is the number of Raft entries in the segment before
+    /// `position`.
     pub(crate) fn new(path: PathBuf, open: &'a OpenSegment, position: u64, ordinal: u32, end: u64) -> Self {
         Self {
             path,

@@ -65,7 +65,7 @@ pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Re
         return Ok(());
     }
     match io::Error::last_os_error() {
-        // not supported here: the next sync writes the pages
+        // `sync_file_range` is not supported here; the next sync writes the pages.
         error if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::ESPIPE)) => Ok(()),
         error => Err(error),
     }
@@ -148,7 +148,7 @@ pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
         }
         Ok(_) => Err(Errno::FAULT.into()),
         Err(_) => match io::Error::last_os_error() {
-            // some sandboxes block this call
+            // Some sandboxes block `process_vm_readv`; fall back to a plain copy.
             error if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
                 to.extend_from_slice(from);
                 Ok(())
@@ -167,7 +167,7 @@ pub(super) fn use_huge_pages(pages: &MmapMut) {
 /// request faults them in again.
 pub fn keep_free_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: the calls take no pointers and lock the heap.
+    // SAFETY: `mallopt` takes no pointers and is thread-safe, because it locks the heap.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);

@@ -58,16 +58,16 @@ pub const CHECKPOINT: &str = "checkpoint";
 /// File name of the checkpoint's redundant copy.
 pub const CHECKPOINT_COPY: &str = "checkpoint.copy";
 
-/// The state of all local replicas as of one WAL round.
+/// The state of all local replicas as of one group commit in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Salt of the WAL rounds that follow the checkpoint.
+    /// The salt (a random WAL identifier) in the group commits that follow the checkpoint.
     pub salt: u64,
-    /// The last WAL round included in the checkpoint, and its end position.
+    /// The last group commit included in the checkpoint, and its end position.
     pub position: WalPosition,
     pub groups: GroupStates,
-    /// Raft groups whose state is corrupt in both files. Later checkpoints carry the bytes forward so that the groups'
-    /// files are not deleted.
+    /// Raft groups whose state is corrupt in both the checkpoint and its copy. Later checkpoints carry the bytes
+    /// forward so that the groups' files are not deleted.
     pub damaged: Vec<DamagedGroup>,
 }
 
@@ -104,9 +104,9 @@ impl Checkpoint {
         Self::load_matching(disk, data, None)
     }
 
-    /// `Checkpoint::load` for recovery. After a crash the two files may differ; either is valid, because WAL rounds are
-    /// released only after both are written. One file may also be stale or from another node, so prefer the one that
-    /// matches `recorded_round`, the last round this node recorded.
+    /// `Checkpoint::load` for recovery. After a crash the checkpoint and its copy may differ; either is valid, because
+    /// WAL files are reused only after both are written. One of the two may also be stale or from another node, so
+    /// prefer the one whose salt matches `recorded_round`, the last group commit this node recorded.
     ///
     /// # Errors
     /// As [`Checkpoint::load`].
@@ -128,8 +128,8 @@ impl Checkpoint {
             (File::Whole(main), File::Whole(copy)) if fits(&copy) > fits(&main) => (copy, Some(main)),
             (File::Whole(main), File::Whole(copy)) => (main, Some(copy)),
             (File::Whole(main), _) => (main, None),
-            // Rounds are released only after the copy is durable too, so the WAL still has every round after the copy's
-            // position.
+            // WAL files are reused only after the checkpoint's copy is durable too, so the WAL still has everything
+            // after the copy's position.
             (_, File::Whole(copy)) => (copy, None),
             _ => {
                 return Err(LogStoreError::Rejected(format!(
@@ -139,7 +139,8 @@ impl Checkpoint {
                 )));
             }
         };
-        // A copy from a different round cannot supply a group's state: the rounds in between may have been overwritten.
+        // A checkpoint copy from a different WAL position cannot supply a Raft group's state: the WAL between the two
+        // positions may have been overwritten.
         let copy = copy.filter(|copy| (copy.salt, copy.position) == (main.salt, main.position));
         let mut loaded = Self {
             salt: main.salt,
@@ -208,7 +209,7 @@ impl Checkpoint {
     }
 }
 
-/// Syncs the segments written up to the checkpoint's WAL round, and the data directory that lists the partition
+/// Syncs the segments written up to the checkpoint's WAL position, and the data directory that lists the partition
 /// directories. Must be called before writing a checkpoint. Calls `before_sync` on each segment first.
 ///
 /// # Errors
@@ -248,7 +249,8 @@ impl Row {
     }
 }
 
-/// A checkpoint file with a valid header and table; its groups may be damaged.
+/// A checkpoint file with a valid header and table of contents. The states of individual Raft groups may still be
+/// corrupt.
 struct Parsed {
     salt: u64,
     position: WalPosition,

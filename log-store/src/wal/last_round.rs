@@ -1,9 +1,9 @@
 //! Stores the number of the last durable WAL round (group commit) outside the WAL.
 //!
-//! Recovery reads rounds until there are no more. The rounds alone do not show whether the log really ended there or
-//! whether its next file is missing, empty, or an old copy; in that case acknowledged records would be lost silently. So
-//! the node writes the number of each durable round into this file, and recovery refuses to start when it finds fewer
-//! rounds.
+//! Recovery reads group commits until there are no more. The WAL alone does not show whether it really ended there or
+//! whether its next file is missing, empty, or an old copy, which would silently lose acknowledged records. So the node
+//! writes the number of each durable group commit to the `last-round` file, and recovery refuses to start if the WAL
+//! ends before that number.
 //!
 //! ```text
 //!   <data>/last-round
@@ -35,16 +35,17 @@ const MAGIC: [u8; 8] = *b"ALVMLAST";
 const VERSION: u16 = 1;
 const CHECKSUMMED_BYTES: usize = 42;
 
-/// A WAL round recorded as durable.
+/// The last durable group commit, according to the `last-round` file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordedRound {
-    /// Salt of the WAL ring that holds the round.
+    /// The salt (random identifier) of the WAL that holds the group commit.
     pub salt: u64,
     pub round: u64,
 }
 
 impl RecordedRound {
-    /// Reads the last recorded round; `None` if the file is missing, corrupt or belongs to another data directory.
+    /// Reads the last recorded group commit; `None` if the file is missing, corrupt or belongs to another data
+    /// directory.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a newer version wrote the file.
@@ -66,7 +67,7 @@ impl RecordedRound {
     }
 }
 
-/// Records each durable WAL round in the `last-round` file.
+/// Records the number of each durable group commit in the `last-round` file.
 #[derive(Debug)]
 pub struct LastRound {
     file: Arc<dyn DiskFile>,
@@ -85,7 +86,7 @@ impl LastRound {
         Ok(Self { file, directory_id, salt })
     }
 
-    /// Records that `round` is durable.
+    /// Records that group commit number `round` is durable.
     pub fn note(&self, round: u64) {
         let bytes = encode(self.directory_id, RecordedRound { salt: self.salt, round });
         // On failure the old number remains: recovery may then miss a loss, but never reports a false one.
@@ -106,7 +107,7 @@ fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; CHECKSUMMED
     bytes
 }
 
-/// Returns (format version, directory ID, round).
+/// Returns (format version, directory ID, last durable group commit).
 fn decode(bytes: &[u8]) -> Option<(u16, Uuid, RecordedRound)> {
     let (summed, mut crc) = bytes.get(..CHECKSUMMED_BYTES + 4)?.split_at(CHECKSUMMED_BYTES);
     let mut fields = summed.strip_prefix(&MAGIC)?;

@@ -1,4 +1,4 @@
-//! Reads the WAL rounds after a checkpoint, up to the last durable one.
+//! Reads the WAL's group commits (rounds) after a checkpoint, up to the last durable one.
 
 use std::{
     ops::Range,
@@ -22,7 +22,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Round {
     pub number: u64,
-    /// The position just past the round.
+    /// The WAL position just past this group commit.
     pub end: WalPosition,
     /// Size in the file, including padding.
     pub padded_len: u64,
@@ -35,13 +35,13 @@ pub struct Round {
 }
 
 impl Round {
-    /// Whether this is the empty marker round that recovery writes when it resumes the WAL.
+    /// Whether this is the empty group commit that recovery writes as a marker when it resumes the WAL.
     pub(crate) fn marks_recovery(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Decodes every record. A batch whose payload is in the round is returned as [`WalRecord::Placed`], together with
-    /// the location of that payload for [`WalReader::payload`].
+    /// Decodes every WAL record of this group commit. Batches are returned without their payload, as
+    /// [`WalRecord::Placed`]. If the WAL holds the payload, its location is returned too, for [`WalReader::payload`].
     ///
     /// # Errors
     /// [`LogStoreError::Rejected`]: the round's checksum is right, so a record that does not decode was written by another
@@ -95,7 +95,7 @@ struct ReadFile {
     number: u32,
     file: Arc<dyn DiskFile>,
     len: u64,
-    /// The header of the first round in the file.
+    /// The header of the first group commit in the file.
     first: Bytes,
 }
 
@@ -113,7 +113,7 @@ impl Window {
     }
 }
 
-/// Reads the WAL rounds that were written with a given salt.
+/// Reads the WAL's group commits. Only those with the given salt (the WAL's random identifier) are accepted.
 #[derive(Debug)]
 pub struct WalReader {
     dir: PathBuf,
@@ -122,26 +122,25 @@ pub struct WalReader {
     files: Vec<ReadFile>,
     window: Option<Window>,
     expected: u64,
-    /// CRC of the round before the expected one; `None` for the first round after the checkpoint, whose predecessor was not
-    /// read.
+    /// CRC of the previous group commit; `None` until the first one after the checkpoint has been read.
     pub(super) before: Option<u32>,
-    /// (file index, byte position) of the next round, unless that round starts a new file.
+    /// (file index, byte position) of the next group commit, unless it starts a new file.
     at: (usize, u64),
     /// The initial values of `at` and `expected`, for `WalReader::rewind`.
     start: ((usize, u64), u64),
-    /// The location of each round found in the first pass. Later passes read only these.
+    /// The location of each group commit found in the first pass over the WAL. Later passes read only these.
     found: Vec<(usize, u64)>,
-    /// The first pass has reached the end.
+    /// Whether the first pass over the WAL has reached its end.
     is_read: bool,
-    /// Padded size of the last round.
+    /// Padded size of the last group commit.
     last_len: u64,
-    /// (file number, last round number) for each file that contains rounds.
+    /// (file number, number of its last group commit) for each WAL file that contains any.
     pub(super) written: Vec<(u32, u64)>,
 }
 
 impl WalReader {
-    /// Opens the WAL directory. Syncs the files and the directory first: after kill -9, a round or a directory entry
-    /// may exist only in the page cache, and a power failure may follow.
+    /// Opens the WAL directory. Syncs the files and the directory first: after kill -9, a group commit or a directory
+    /// entry may exist only in the page cache, and a power failure may follow.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if the file that `after` points to is missing.
@@ -207,13 +206,13 @@ impl WalReader {
         })
     }
 
-    /// Starts over after the checkpoint. The end is already known from the first pass.
+    /// Restarts reading at the checkpoint's position. The end of the WAL is already known from the first pass.
     pub fn rewind(&mut self) {
         (self.at, self.expected) = self.start;
         self.before = None;
     }
 
-    /// The files that contain rounds, and the file into which the next round goes.
+    /// The numbers of the WAL files that contain group commits, and of the file that the next one goes to.
     pub(crate) fn used_files(&self) -> impl Iterator<Item = u32> {
         self.written.iter().map(|(number, _)| *number).chain([self.end().file])
     }
@@ -224,16 +223,17 @@ impl WalReader {
         self.files[file].number
     }
 
-    /// The end position of the last round read.
+    /// The end position of the last group commit read.
     pub(crate) fn end(&self) -> WalPosition {
         let (index, position) = self.at;
         WalPosition { round: self.expected - 1, file: self.files[index].number, position }
     }
 
-    /// The next round, or `None` after the last one.
+    /// The next group commit, or `None` after the last one.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a later round exists after a corrupt or missing one.
+    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a later group commit exists after a corrupt or missing
+    /// one.
     pub fn next_round(&mut self) -> Result<Option<Round>, LogStoreError> {
         if self.is_read {
             return self.reread_next();
@@ -259,7 +259,7 @@ impl WalReader {
         Ok(None)
     }
 
-    /// Reads the next round after a rewind.
+    /// Reads the next group commit after a rewind.
     fn reread_next(&mut self) -> Result<Option<Round>, LogStoreError> {
         let number = usize::try_from(self.expected - self.start.1).unwrap_or(usize::MAX);
         let Some(at) = self.found.get(number).copied() else { return Ok(None) };
@@ -281,7 +281,7 @@ impl WalReader {
         self.at = (round.file, round.end.position);
     }
 
-    /// Candidate locations of round `number`: right after the previous round, or at the start of another file.
+    /// Candidate locations of group commit `number`: right after the previous one, or at the start of another file.
     fn candidate_locations(&self, here: (usize, u64), number: u64) -> Vec<(usize, u64)> {
         let begins = |file: &ReadFile| {
             RoundHeader::decode(&file.first, self.salt).is_some_and(|header| header.number == number)
@@ -291,7 +291,8 @@ impl WalReader {
         std::iter::once(here).chain(file_starts).collect()
     }
 
-    /// Reads the expected round at this location, if its header and records are intact. The payload is not verified.
+    /// Reads the next expected group commit at this location, if its header and records are intact. The payload is not
+    /// verified.
     fn round_at(&mut self, (file, position): (usize, u64)) -> Result<Option<Round>, LogStoreError> {
         let head = self.read(file, position, ROUND_HEADER)?;
         let Some(header) = RoundHeader::decode(&head, self.salt) else { return Ok(None) };
@@ -320,7 +321,7 @@ impl WalReader {
         Ok(Some(Round { number: header.number, end, padded_len, records, crc: header.crc, file, payload }))
     }
 
-    /// Whether the round was completely written: either its successor exists or its payload is intact.
+    /// Whether the group commit (`round`) was completely written: either its successor exists or its payload is intact.
     fn is_durable(&mut self, round: &Round) -> Result<bool, LogStoreError> {
         for (file, position) in self.candidate_locations((round.file, round.end.position), round.number + 1) {
             let head = self.read(file, position, ROUND_HEADER)?;
@@ -359,7 +360,7 @@ impl WalReader {
         Ok((batch.records.len() == len && batch.is_crc_valid()).then_some(batch))
     }
 
-    /// The start position and raw bytes of the last round.
+    /// The start position and raw bytes of the last group commit.
     pub(super) fn last_round(&mut self) -> Result<Option<(u64, Bytes)>, LogStoreError> {
         let (file, end) = self.at;
         let Ok(len) = usize::try_from(self.last_len) else { return Ok(None) };
@@ -398,9 +399,9 @@ impl WalReader {
         Ok(part)
     }
 
-    /// Fails if a later round with this salt exists beyond the last intact one. It could only have been written after
-    /// the missing round was durable, so acknowledged data is corrupt. Its header is sufficient evidence: clients do
-    /// not know the salt, and a header cannot tear.
+    /// Fails if this WAL has a later group commit beyond the last intact one. It could only have been written after the
+    /// missing one was durable, so acknowledged data is corrupt. A header is sufficient evidence: client data cannot
+    /// imitate one, because clients do not know the random salt, and a header cannot be torn.
     fn check_nothing_later(&mut self) -> Result<(), LogStoreError> {
         for index in 0..self.files.len() {
             let mut position = 0;

@@ -18,7 +18,7 @@ pub enum WalRecord {
     Dropped { replica: ReplicaId },
     /// The replica voted.
     Vote { replica: ReplicaId, vote: Vote },
-    /// An entry without records was appended.
+    /// A Raft entry that holds no Kafka records was appended.
     Control {
         replica: ReplicaId,
         log_id: LogId,
@@ -119,8 +119,8 @@ impl WalRecord {
         }
     }
 
-    /// Turns a batch into [`WalRecord::Placed`], for a batch that is durable in its segment; returns any other record
-    /// unchanged.
+    /// Replaces a batch with a pointer to it ([`WalRecord::Placed`]). The batch must be durable in its segment. Other
+    /// WAL records are returned unchanged.
     #[must_use]
     pub fn placed(self) -> Self {
         match self {
@@ -230,7 +230,7 @@ impl WalRecord {
     }
 
     /// Decodes one record without its payload. A batch is returned as `WalRecord::Placed`, with its payload length if
-    /// the round stores the payload.
+    /// the WAL stores the payload.
     pub(super) fn decode_head(bytes: &mut Bytes) -> Option<(Self, Option<u32>)> {
         let kind = bytes.try_get_u8().ok()?;
         let replica = ReplicaId(bytes.try_get_u64().ok()?);

@@ -32,7 +32,7 @@ fn files_of_the_ring_are_whole_blocks() {
     assert_eq!(WalOptions::new(dir.path().to_owned(), u64::MAX, 0).file_bytes, u64::MAX - 4095);
 }
 
-/// A WAL ring that failed to allocate a file requests checkpoints sooner, and resumes growing when it can.
+/// A WAL that failed to allocate a file requests checkpoints sooner, and resumes growing when it can.
 #[test]
 fn a_ring_that_cannot_grow_checkpoints_sooner() {
     let dir = tempfile::tempdir().unwrap();
@@ -212,7 +212,7 @@ proptest! {
         prop_assert!(bytes.is_empty());
     }
 
-    /// Proves: fault I09 (malformed WAL records).
+    /// Proves: fault I09 (malformed WAL records). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn arbitrary_bytes_decode_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), kind in 0u8..12) {
         let mut bytes = bytes;
@@ -228,7 +228,7 @@ proptest! {
         }
     }
 
-    /// Proves: fault I09 (malformed WAL files).
+    /// Proves: fault I09 (malformed WAL files). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn hostile_files_end_the_log(bytes in prop::collection::vec(any::<u8>(), 0..20_000), header in any::<bool>()) {
         let dir = tempfile::tempdir().unwrap();
@@ -288,8 +288,8 @@ fn a_full_ring_waits_for_a_checkpoint() {
     assert_eq!(writer.write_round(&mut round).unwrap(), 4);
 }
 
-/// A WAL ring that shrank after a checkpoint is still readable from that checkpoint, with or without new files, even if
-/// the checkpoint points to the end of a free file.
+/// A WAL that shrank after a checkpoint is still readable from that checkpoint, with or without new files, even if the
+/// checkpoint points to the end of a file that was released for reuse.
 #[test]
 fn a_ring_that_shrank_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -311,7 +311,7 @@ fn a_ring_that_shrank_is_read_back() {
         "the checkpoint says that its last round ended in one, the next round is in the other"
     );
     assert_eq!(read(dir.path(), SALT, covered).unwrap(), [(3, 1)]);
-    // the remaining free file is overwritten, and the next checkpoint no longer needs it
+    // The remaining reusable WAL file is overwritten, and the next checkpoint no longer needs it.
     for term in 0..9 {
         write(&mut writer, &[control(60_000), vote(term)]);
         let covered = writer.position();
@@ -324,7 +324,7 @@ fn a_ring_that_shrank_is_read_back() {
     }
 }
 
-/// The WAL ring grows only as much as the last write burst needed, not to its maximum size.
+/// The WAL grows only as much as the last write burst needed, not to its maximum size.
 #[test]
 fn a_ring_is_as_large_as_the_load_that_is_expected() {
     let dir = tempfile::tempdir().unwrap();
@@ -340,8 +340,8 @@ fn a_ring_is_as_large_as_the_load_that_is_expected() {
     assert_eq!(writer.wanted, 40);
 }
 
-/// A torn last round is the end of the log; a torn round before others is corruption.
-/// Proves: fault P04.
+/// A torn last group commit is the end of the WAL; a torn earlier one is corruption.
+/// Proves: fault P04. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
     let dir = tempfile::tempdir().unwrap();
@@ -452,8 +452,8 @@ fn held(bytes: usize) -> WalRecord {
     WalRecord::Batch { replica: ReplicaId(7), index: 0, segment: 0, position: 0, batch }
 }
 
-/// The last round is torn, and the round that reuses its number starts in the next file. The torn round must never be
-/// read as valid again, even after a rewind.
+/// The last group commit is torn, and the one that reuses its number starts in the next file. The torn one must never
+/// be read as valid again, even after a rewind.
 #[test]
 fn a_torn_round_is_ignored_after_its_number_is_reused() {
     let dir = tempfile::tempdir().unwrap();
@@ -491,7 +491,7 @@ fn a_torn_round_is_ignored_after_its_number_is_reused() {
     }
 }
 
-/// A round that another version wrote after the checkpoint is rejected, not skipped.
+/// A group commit that another version wrote after the checkpoint is rejected, not skipped.
 #[test]
 fn rounds_of_another_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
@@ -509,7 +509,7 @@ fn rounds_of_another_version_are_rejected() {
         panic!("not rejected")
     };
     assert!(reason.contains("another version"), "{reason}");
-    // a round in another format version is ignored if it precedes the checkpoint
+    // a group commit in another format version is ignored if it precedes the checkpoint
     bytes[BLOCK..2 * BLOCK].fill(0);
     fs::write(&path, &bytes).unwrap();
     assert_eq!(read(dir.path(), SALT, covered).unwrap(), []);

@@ -34,7 +34,7 @@ pub struct RoundBuilder {
     pub(super) len: usize,
     /// The encoded records, which are written after the payload.
     records: Vec<u8>,
-    /// Total size of the batches that this WAL round refers to by segment position instead of containing them.
+    /// Total size of the batches that are written only to their segments, with just a pointer in this group commit.
     placed: u64,
 }
 
@@ -48,7 +48,7 @@ impl RoundBuilder {
     /// The initial buffer size. It is small because most nodes write little.
     const INITIAL: usize = 256 << 10;
 
-    /// Creates an empty round. `salt` must match the writer's.
+    /// Creates an empty group commit. `salt` must match the writer's.
     pub fn new(salt: u64) -> Self {
         Self { salt, buffer: sys::pages(Self::INITIAL), len: ROUND_HEADER, records: Vec::new(), placed: 0 }
     }
@@ -67,7 +67,7 @@ impl RoundBuilder {
         self.len().next_multiple_of(BLOCK)
     }
 
-    /// Total size of the batches that this WAL round refers to by segment position instead of containing them.
+    /// Total size of the batches that are written only to their segments, with just a pointer in this group commit.
     pub fn placed_bytes(&self) -> u64 {
         self.placed
     }
@@ -84,7 +84,7 @@ impl RoundBuilder {
         }
     }
 
-    /// Grows the buffer to the size of the round.
+    /// Grows the buffer to fit the group commit, including its padding.
     fn ensure_space(&mut self) {
         let padded = self.padded_len();
         if padded > self.buffer.len() {
@@ -106,7 +106,8 @@ impl RoundBuilder {
         }
     }
 
-    /// Writes the records, the padding and the header into the buffer; returns the round's CRC and the bytes to write.
+    /// Writes the records, the padding and the header into the buffer; returns the group commit's CRC and the bytes to
+    /// write.
     pub(super) fn seal(&mut self, number: u64, before: u32) -> (u32, &[u8]) {
         let (len, padded) = (self.len(), self.padded_len());
         let round = &mut self.buffer[..padded];
@@ -148,7 +149,7 @@ impl NewWalFile {
     /// Creates the file and syncs it and its directory. See [`DiskFile::preallocate`] for `wants_zeros`.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; the ring continues without the file until another one is requested.
+    /// [`LogStoreError::Io`]; the WAL continues without the file until another one is requested.
     pub fn make(self, disk: &dyn Disk, wants_zeros: &dyn Fn() -> bool) -> Result<WalFile, LogStoreError> {
         let temporary = temporary_name(&self.path);
         if let Err(error) = self.create_as(disk, &temporary, wants_zeros) {
@@ -189,7 +190,7 @@ pub struct WalFile {
 }
 
 impl WalFile {
-    /// Opens an existing file, which must have the ring's file size.
+    /// Opens an existing WAL file, which must have the configured size.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -199,7 +200,7 @@ impl WalFile {
     }
 }
 
-/// The state of the most recent WAL round.
+/// The state of the most recent group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Durable,
@@ -207,7 +208,7 @@ enum Phase {
     Failed,
 }
 
-/// Writes rounds (group commits) to the WAL ring.
+/// Writes group commits (rounds) to the WAL files.
 ///
 /// ```text
 ///   write(round k) -> sync -> callbacks of round k -> write(round k + 1) ...
@@ -218,14 +219,14 @@ enum Phase {
 pub struct WalWriter {
     pub(super) options: WalOptions,
     salt: u64,
-    /// The file being written, and where the next round goes.
+    /// The file being written. The next group commit goes to `position` in it.
     current: WalFile,
     position: u64,
-    /// The last round written, and its CRC.
+    /// Sequence number of the last group commit written; `crc` is its checksum.
     round: u64,
     crc: u32,
     phase: Phase,
-    /// Full files, each with the number of its last round, oldest first.
+    /// Full files, each with the number of its last group commit, oldest first.
     full: VecDeque<(WalFile, u64)>,
     /// Files that may be overwritten from their start.
     free: VecDeque<WalFile>,
@@ -236,24 +237,25 @@ pub struct WalWriter {
     growth_failed: bool,
     /// Number of files needed to absorb another write burst like the last one.
     pub(super) wanted: usize,
-    /// The free file that the latest checkpoint points to. Recovery starts reading there, so it may be overwritten but
-    /// not deleted.
+    /// The WAL file that the latest checkpoint points to, if it has been released for reuse. Recovery starts reading
+    /// there, so it may be overwritten but not deleted.
     named_by_checkpoint: Option<u32>,
-    /// (round number, bytes) for each round since the last checkpoint. The bytes are what recovery would read: the
-    /// round and the batches it refers to.
+    /// (sequence number, bytes) for each group commit since the last checkpoint. The bytes are what recovery would
+    /// read: the group commit and the batches in segments that it points to.
     uncovered: VecDeque<(u64, u64)>,
     uncovered_bytes: u64,
-    /// Writes the number of each durable round to the file `last-round`.
+    /// Writes the number of each durable group commit to the file `last-round`.
     last_round: Option<LastRound>,
-    /// Length of the current file's prefix that a checkpoint covers.
+    /// Number of bytes at the start of the current file that precede the last checkpoint, so recovery no longer needs
+    /// them.
     covered: u64,
     /// Number of files started since the last call to `WalWriter::needs_wiping`.
     files_begun: usize,
 }
 
 impl WalWriter {
-    /// Creates a writer that starts after round `round`. `files` must be free and durable, including their directory
-    /// entries.
+    /// Creates a writer that starts after group commit number `round`. `files` must be safe to overwrite, and they and
+    /// their directory entries must be synced.
     ///
     /// # Panics
     /// If `files` is empty.
@@ -284,15 +286,15 @@ impl WalWriter {
         }
     }
 
-    /// Creates a writer that continues after the rounds that recovery read. `files` are all files of the ring. Rewrites
-    /// the last round, because part of it may exist only in the page cache; earlier rounds were durable before it was
-    /// written. Then writes an empty marker round, which tells the next recovery that the ring was resumed.
+    /// Creates a writer that continues where recovery stopped reading. `files` are all the WAL files. Rewrites the last
+    /// group commit, because part of it may exist only in the page cache; earlier ones were durable before it was
+    /// written. Then writes an empty group commit as a marker, which tells the next recovery that the WAL was resumed.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::WalFull`] if the marker round does not fit.
+    /// [`LogStoreError::Io`]; [`LogStoreError::WalFull`] if the empty group commit does not fit.
     ///
     /// # Panics
-    /// If a file that contains rounds is not in `files`.
+    /// If a file that contains group commits is not in `files`.
     pub(crate) fn resume(
         options: WalOptions,
         reader: &mut WalReader,
@@ -334,7 +336,7 @@ impl WalWriter {
             writer.full.iter().map(|(file, _)| file.number + 1).fold(writer.next_number, u32::max);
         writer.uncovered_bytes = uncovered.iter().map(|(_, bytes)| bytes).sum();
         writer.uncovered = uncovered;
-        // No marker is needed if the checkpoint covers every round.
+        // Mark the restart with an empty group commit, unless the WAL has nothing after the checkpoint.
         if writer.uncovered_bytes > 0 {
             let mut mark = writer.builder();
             writer.write_round(&mut mark)?;
@@ -342,19 +344,19 @@ impl WalWriter {
         Ok(writer)
     }
 
-    /// Starts recording each durable round in `last_round`, beginning with the current one, which is durable or covered
-    /// by the checkpoint.
+    /// Starts recording the number of each durable group commit in `last_round`, beginning with the current one, which
+    /// is already durable in the WAL or the checkpoint.
     pub(crate) fn record_rounds(&mut self, last_round: LastRound) {
         last_round.note(self.round);
         self.last_round = Some(last_round);
     }
 
-    /// Creates an empty round with this writer's salt.
+    /// Creates an empty group commit with this writer's salt.
     pub fn builder(&self) -> RoundBuilder {
         RoundBuilder::new(self.salt)
     }
 
-    /// The random salt that identifies rounds of this WAL ring.
+    /// The random value that distinguishes this WAL's group commits from stale bytes.
     pub fn salt(&self) -> u64 {
         self.salt
     }
@@ -363,13 +365,14 @@ impl WalWriter {
         &self.options
     }
 
-    /// The end of the last WAL round. A checkpoint must capture this atomically with the replica states as of that
-    /// round.
+    /// The end of the last group commit. A checkpoint must capture this position and the matching replica states
+    /// atomically.
     pub fn position(&self) -> WalPosition {
         WalPosition { round: self.round, file: self.current.number, position: self.position }
     }
 
-    /// Whether a round of this many bytes can be written now. If not, a new file or a checkpoint is needed first.
+    /// Whether a group commit of this many bytes can be written now. If not, a new file or a checkpoint is needed
+    /// first.
     pub fn has_room(&self, padded_len: usize) -> bool {
         self.fits(padded_len) || !self.free.is_empty()
     }
@@ -378,16 +381,16 @@ impl WalWriter {
         self.position + padded_len as u64 <= self.options.file_bytes
     }
 
-    /// A checkpoint is due when recovery would have to read two thirds of the ring's capacity, or two thirds of its
+    /// A checkpoint is due when recovery would have to read two thirds of the WAL's capacity, or two thirds of the WAL
     /// files are in use. The last third absorbs writes during the checkpoint, when each byte goes to both the WAL and a
-    /// segment. A ring that failed to grow counts only its existing files.
+    /// segment. If creating a WAL file failed, only the existing files count as capacity.
     pub fn checkpoint_due(&self) -> bool {
         let files = if self.growth_failed { self.files() } else { self.files().max(self.baseline_files()) };
         let used = 1 + self.full.len();
         3 * self.uncovered_bytes >= 2 * self.options.file_bytes * files as u64 || 3 * used > 2 * files.max(2)
     }
 
-    /// Baseline number of files that the WAL ring grows to on demand.
+    /// Number of files that the WAL grows to on demand, not counting extra files for write bursts.
     fn baseline_files(&self) -> usize {
         self.options.files.min(RING_FILES)
     }
@@ -397,7 +400,7 @@ impl WalWriter {
         self.options.file_bytes
     }
 
-    /// Bytes that a baseline-size WAL ring can absorb before a checkpoint is due.
+    /// Bytes that a WAL of `baseline_files` files can absorb before a checkpoint is due.
     pub fn baseline_bytes(&self) -> u64 {
         self.options.file_bytes * self.baseline_files() as u64 / 3 * 2
     }
@@ -407,19 +410,20 @@ impl WalWriter {
         1 + self.full.len() + self.free.len()
     }
 
-    /// Sets the ring's target size so that it can absorb a burst of `bytes` before a checkpoint is due.
+    /// Sets the WAL's target size so that it can absorb a burst of `bytes` before a checkpoint is due.
     /// `WalWriter::is_whole` reports when that size is reached.
     pub fn expect_load(&mut self, bytes: u64) {
         let files = bytes.saturating_add(bytes / 2).div_ceil(self.options.file_bytes) + 1;
         self.wanted = usize::try_from(files).unwrap_or(usize::MAX).min(self.options.files);
     }
 
-    /// Whether the WAL ring has reached the size set by `expect_load`.
+    /// Whether the WAL has reached the size set by `expect_load`.
     pub fn is_whole(&self) -> bool {
         self.files() >= self.wanted
     }
 
-    /// Whether `percent` of the current file is used and no other file is free.
+    /// Whether at least `percent` percent of the current WAL file is used and no other file is ready to be written
+    /// next.
     pub fn needs_reserve(&self, percent: u64) -> bool {
         self.free.is_empty() && self.position * 100 >= self.options.file_bytes * percent
     }
@@ -429,18 +433,19 @@ impl WalWriter {
         self.creating_file
     }
 
-    /// Whether there are full files, which a checkpoint could free.
+    /// Whether there are full WAL files, which a checkpoint would make reusable.
     pub fn has_full_file(&self) -> bool {
         !self.full.is_empty()
     }
 
-    /// Bytes that recovery would have to read: the rounds since the last checkpoint and the batches they refer to.
+    /// Bytes that recovery would have to read: the WAL since the last checkpoint, and the batches in segments that it
+    /// points to.
     pub fn uncovered_bytes(&self) -> u64 {
         self.uncovered_bytes
     }
 
-    /// The next WAL file to create, if any. Normally the ring grows only while it is below its baseline size and has no
-    /// free file; with `whole`, it grows to the size set by `expect_load`.
+    /// The next WAL file to create, if any. Normally the WAL grows only while it has fewer than `baseline_files` files
+    /// and none is ready for reuse. If `whole` is set, it grows to the size set by `expect_load`.
     pub fn next_file(&mut self, whole: bool) -> Option<NewWalFile> {
         let files = if whole { self.wanted } else { self.baseline_files() };
         if self.creating_file || self.files() >= files || !(whole || self.free.is_empty()) {
@@ -450,7 +455,7 @@ impl WalWriter {
         Some(NewWalFile::new(&self.options, self.next_number))
     }
 
-    /// Adds a newly created file to the ring; `None` reports that creation failed.
+    /// Adds a newly created file to the WAL; `None` reports that creation failed.
     pub fn add(&mut self, file: Option<WalFile>) {
         self.creating_file = false;
         self.growth_failed = file.is_none();
@@ -460,21 +465,22 @@ impl WalWriter {
         }
     }
 
-    /// Writes the round and resets the builder; [`WalWriter::sync`] makes it durable. Returns the round's number.
+    /// Writes a group commit and resets its builder, `round`. Returns its sequence number. [`WalWriter::sync`] makes it
+    /// durable.
     ///
     /// # Errors
     /// [`LogStoreError::Io`], which is fatal. [`LogStoreError::WalFull`] if [`WalWriter::has_room`] is false; then
     /// nothing was changed.
     ///
     /// # Panics
-    /// If the previous round is not durable yet (durability rule 1).
+    /// If the previous group commit is not durable yet (durability rule 1).
     pub fn write(&mut self, round: &mut RoundBuilder) -> Result<u64, LogStoreError> {
         self.check_alive()?;
         assert_eq!(self.phase, Phase::Durable, "a round is written while the one before it is not durable");
         self.write_now(round)
     }
 
-    /// For mutation testing: `WalWriter::write` without checking that the previous round is durable.
+    /// For mutation testing: `WalWriter::write` without checking that the previous group commit is durable.
     ///
     /// # Errors
     /// As [`WalWriter::write`].
@@ -502,7 +508,7 @@ impl WalWriter {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("write", &self.current.path)(source));
         }
-        // recovery reads both the round and the batches that it refers to
+        // Recovery reads both the group commit and the batches in segments that it points to (`placed`).
         let uncovered = padded as u64 + round.placed;
         round.reset();
         (self.round, self.crc) = (number, crc);
@@ -513,7 +519,7 @@ impl WalWriter {
         Ok(number)
     }
 
-    /// Makes the round just written durable.
+    /// Makes the group commit just written durable.
     ///
     /// # Errors
     /// [`LogStoreError::Io`], which is fatal.
@@ -537,8 +543,8 @@ impl WalWriter {
         Ok(number)
     }
 
-    /// Frees the files that contain no round after `round`. Call only once both copies of the checkpoint at `round` are
-    /// durable.
+    /// Allows reuse of the WAL files that contain nothing after group commit number `round`. Call only once both copies
+    /// of the checkpoint at `round` are durable.
     pub fn release(&mut self, round: u64) {
         self.named_by_checkpoint = None;
         while let Some((_, last)) = self.full.front()
@@ -558,9 +564,9 @@ impl WalWriter {
         }
     }
 
-    /// Removes free files from the ring until only `files` remain or none is free. Returns their paths; the caller may
-    /// delete them at any time, since no checkpoint needs them. A deleted file that reappears after a power failure
-    /// simply counts as free.
+    /// Removes unused files from the WAL until only `files` remain or all are in use. Returns their paths; the caller
+    /// may delete them at any time, since no checkpoint needs them. A deleted file that reappears after a power failure
+    /// simply counts as unused.
     pub fn shrink_to(&mut self, files: usize) -> Vec<PathBuf> {
         let mut removed = Vec::new();
         while self.files() > files

@@ -19,7 +19,7 @@ use crate::{
 const A: ReplicaId = ReplicaId(1);
 const B: ReplicaId = ReplicaId(2);
 
-/// Runs a node with two Raft groups for a few WAL rounds. Returns its disk after a power cut, and the acknowledged
+/// Runs a node with two Raft groups for a few group commits. Returns its disk after a power cut, and the acknowledged
 /// state.
 fn after_power_cut() -> (RecordingDisk, ModelState) {
     let (disk, model_state) = running();
@@ -54,17 +54,17 @@ fn again(disk: &RecordingDisk) -> RecordingDisk {
     RecordingDisk::new(Some(disk.files()), Allowed::default())
 }
 
-/// Corrupts each sector of the WAL rounds in turn. Only corruption in the last round may be treated as a torn write. If
-/// an earlier round holds a batch that is missing from its segment, that replica goes offline and keeps its
+/// Corrupts each sector of the WAL in turn. Only corruption in the last group commit may be treated as a torn write. If
+/// a corrupt earlier one holds a batch that is missing from its segment, that replica goes offline and keeps its
 /// acknowledged log end.
 ///
-/// Proves: fault D13 (the write-ahead log).
+/// Proves: fault D13 (the write-ahead log). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
     let (disk, model_state) = after_power_cut();
     let (mut rejected, mut offline, mut ended) = (0, 0, 0);
-    // WAL rounds 1 and 2 created the groups, and the checkpoint covers round 3. Rounds 4 to 6 follow it, one block
-    // each; 5 and 6 are in the second file.
+    // Group commits 1 and 2 created the Raft groups, and the checkpoint was taken after number 3. Numbers 4 to 6 take
+    // one 4 KiB block each; 5 and 6 are in the second WAL file.
     for sector in (3 * 4096..6 * 4096).step_by(512) {
         let (file, at) = (sector / 16384, sector % 16384);
         let wal = Path::new("/data/wal").join(format!("{file}.wal"));
@@ -104,10 +104,10 @@ fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
     assert!(rejected > 1 && offline > 0 && ended > 0, "{rejected} refused, {offline} offline, {ended} ended");
 }
 
-/// After a kill -9, erases each WAL block in turn, alone and with all later blocks. If the block held a round, startup
-/// must fail without changing anything, even though the remaining rounds cannot reveal that the WAL's tail is missing.
+/// After a kill -9, erases each WAL block in turn, alone and with all later blocks. If the block held a group commit,
+/// startup must fail without changing anything, even though the rest of the WAL cannot reveal that its tail is missing.
 ///
-/// Proves: fault D13 (the write-ahead log as a whole).
+/// Proves: fault D13 (the write-ahead log as a whole). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn loss_of_durable_wal_rounds_is_detected() {
     let (disk, model_state) = running();
@@ -149,7 +149,7 @@ fn loss_of_durable_wal_rounds_is_detected() {
 /// Corrupts the checkpoint at every 16th byte in turn; recovery uses the backup copy. If both files are corrupt, at
 /// most one Raft group is lost, and none of its files are removed.
 ///
-/// Proves: fault D25 (the vote and the snapshot live in the checkpoint).
+/// Proves: fault D25 (the vote and the snapshot live in the checkpoint). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn one_corrupt_checkpoint_loses_nothing_and_two_lose_one_group() {
     let (disk, model_state) = after_power_cut();
@@ -189,10 +189,10 @@ fn one_corrupt_checkpoint_loses_nothing_and_two_lose_one_group() {
     assert!(rejected > 0 && lost > 0, "{rejected} refused, {lost} with a lost group");
 }
 
-/// A truncated batch may reappear intact on disk if the write that replaced it was lost. Recovery overwrites it with
-/// the batch from the WAL.
+/// A batch removed by log truncation may reappear intact on disk if the write that replaced it was lost. Recovery
+/// overwrites it with the batch from the WAL.
 ///
-/// Proves: fault C02 (in recovery).
+/// Proves: fault C02 (in recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_intact_stale_batch_is_overwritten() {
     let disk = RecordingDisk::new(None, Allowed::default());
@@ -215,8 +215,8 @@ fn an_intact_stale_batch_is_overwritten() {
     }
 }
 
-/// Recovery resumes the existing WAL ring at most once per checkpoint; a second recovery starts a new ring. Otherwise
-/// crashes in quick succession would fill the ring, and a full ring blocks all acknowledgements.
+/// Recovery continues the existing WAL at most once per checkpoint; a second recovery starts a new WAL. Otherwise
+/// crashes in quick succession would fill the WAL files, which blocks all acknowledgements.
 #[test]
 fn recovery_resumes_the_wal_ring_once_per_checkpoint() {
     let (disk, model_state) = after_power_cut();
@@ -247,9 +247,9 @@ fn recovery_resumes_the_wal_ring_once_per_checkpoint() {
 }
 
 /// After a failed WAL sync nothing more is written. A restart recovers the acknowledged state, with or without the
-/// failed round.
+/// failed group commit.
 ///
-/// Proves: fault D01 (the log store's part).
+/// Proves: fault D01 (the log store's part). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn nothing_follows_a_failed_sync() {
     let (disk, model_state) = after_power_cut();
@@ -269,7 +269,7 @@ fn nothing_follows_a_failed_sync() {
 /// The disk fills up during segment writes. The write fails with "out of space", and all acknowledged data survives,
 /// with or without a power cut.
 ///
-/// Proves: fault D04, fault D07 (partial writes).
+/// Proves: fault D04, fault D07 (partial writes). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_full_disk_loses_no_acknowledged_data() {
     for space in (0..1500).step_by(37) {
@@ -292,7 +292,7 @@ fn a_full_disk_loses_no_acknowledged_data() {
 /// One partition's directory cannot be read: only this partition is offline. Once the directory is readable again nothing
 /// is missing, even after a power cut in between.
 ///
-/// Proves: fault D22.
+/// Proves: fault D22. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
     let (disk, model_state) = after_power_cut();
@@ -328,7 +328,7 @@ fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
 /// The disk corrupts data that recovery writes, which the header and CRC checks detect. Only that partition goes
 /// offline, until the data is restored. It keeps its acknowledged log end, and nothing is truncated or deleted.
 ///
-/// Proves: fault D12, fault D13 (what recovery itself writes).
+/// Proves: fault D12, fault D13 (what recovery itself writes). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_corrupt_acknowledged_batch_takes_only_its_partition_offline() {
     let (disk, model_state) = after_power_cut();
@@ -365,7 +365,7 @@ fn a_corrupt_acknowledged_batch_takes_only_its_partition_offline() {
 
 /// Corrupts every byte of every index file in turn. Reads must still return the same results.
 ///
-/// Proves: fault D15 (corruption, across a recovery).
+/// Proves: fault D15 (corruption, across a recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_corrupt_index_is_rebuilt() {
     let disk = RecordingDisk::new(None, Allowed::default());
@@ -375,7 +375,7 @@ fn a_corrupt_index_is_rebuilt() {
     for fill in 0..14 {
         node.append(&[(A, vec![9000, 0], false)], fill).unwrap();
     }
-    // a batch that is not covered by any index file
+    // Append after the checkpoint, so that no index file includes these batches.
     node.checkpoint().unwrap();
     node.append(&[(A, vec![350, 360], false)], 9).unwrap();
     let model_state = node.model_state.clone();

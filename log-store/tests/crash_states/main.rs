@@ -78,14 +78,16 @@ enum Step {
     BeginCheckpoint,
     Proceed,
     Checkpoint,
-    /// Appends a batch whose payload imitates a later WAL round header, aligned to a WAL block boundary.
+    /// Appends a batch whose payload imitates the header of a later group commit, aligned to a WAL block boundary.
     Forged(usize),
     /// A sync fails during a checkpoint, and the process aborts and restarts. The page cache then holds pages that are
     /// marked clean but are not on disk.
     FailedSync(usize),
-    /// Like `FailedSync`, but for the sync of a WAL round that appends a batch of this size.
+    /// The WAL sync fails for a group commit that appends a batch, and the process aborts and restarts. Holds (Raft
+    /// group, batch size).
     FailedRound(usize, usize),
-    /// A batch of this size becomes durable in its segment, and the process is killed before its WAL round is written.
+    /// A batch becomes durable in its segment, and the process is killed before the WAL records it. Holds (Raft group,
+    /// batch size).
     NoRound(usize, usize),
     Kill,
     PowerCut,
@@ -222,7 +224,8 @@ fn focused() -> Vec<Vec<Step>> {
             Create("a"),
             Append(vec![(0, vec![100], false), (1, vec![0, 300], false)]),
         ],
-        // kill -9, recovery, power cut. Then the WAL ring wraps around, leaving stale rounds past the write position.
+        // kill -9, recovery, power cut. Then the WAL reuses its files, leaving stale group commits past the write
+        // position.
         vec![Create("a"), a(&[800]), Kill, a(&[900]), PowerCut, a(&[700]), Vote(0), Kill, PowerCut, a(&[10])],
         vec![
             Create("a"),
@@ -352,7 +355,7 @@ fn focused() -> Vec<Vec<Step>> {
             Kill,
             a(&[90]),
         ],
-        // Client records that look like WAL round headers.
+        // Client records that look like the WAL's group commit headers.
         vec![Create("a"), Forged(0), a(&[900]), Forged(0), Kill, Forged(0)],
         // Votes and appends of two Raft groups in one group commit.
         vec![
@@ -369,7 +372,8 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(1),
             Checkpoint,
         ],
-        // A checkpoint declares batches durable that recovery found only in the page cache, with no append since.
+        // Recovery finds batches that exist only in the page cache. With no append in between, a checkpoint then
+        // declares them durable.
         vec![Create("a"), a(&[800, 900]), Kill, Checkpoint, Vote(0)],
     ]
 }
@@ -413,7 +417,7 @@ fn random_script(random: &mut Random) -> Vec<Step> {
     script
 }
 
-/// The settings of one enumeration, and the states it has seen.
+/// The settings of one search through crash states, and the states it has seen.
 struct Enumeration {
     bug: Bug,
     mutation: Mutation,
@@ -422,7 +426,7 @@ struct Enumeration {
     distinct: HashSet<u64>,
     checked_states: HashSet<u64>,
     random: Random,
-    /// Whether some WAL rounds reference batches in segments instead of containing them. Off for some scripts, because
+    /// Whether some batches are written only to their segment, with a pointer in the WAL. Off for some scripts, because
     /// the extra segment syncs hide other bugs.
     references_batches: bool,
     salt: u64,
@@ -458,9 +462,9 @@ impl Enumeration {
         disk: &RecordingDisk,
         allowed: &Allowed,
     ) -> Result<(Started, Arc<ModelState>), String> {
-        // WAL salts are sequential, to expose bugs that confuse them, and never repeat.
+        // Give each recovery a new salt (WAL identifier). The salts are sequential, to expose bugs that confuse them.
         self.salt += 1;
-        // Changing the WAL file size makes recovery start a new WAL ring.
+        // Changing the WAL file size makes recovery start a new WAL instead of continuing the old one.
         let wal_file_bytes = if self.random.one_in(4) { OTHER_WAL_FILE_BYTES } else { WAL_FILE_BYTES };
         let mut started = start_with(disk, wal_file_bytes, self.salt, self.mutation)
             .map_err(|error| format!("recovery: {error}"))?;
@@ -823,8 +827,9 @@ fn compare_lookups(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
     Ok(())
 }
 
-/// Checks that the log start offset is that of the last trim. The checkpointed start may be lower while the trim entry
-/// or a snapshot exists, but never higher. A purge alone leaves unspecified how much below it stays readable.
+/// Checks that the log start offset is the one set by the last trim entry (a Raft entry that advances it). The
+/// checkpointed offset may be lower while that entry or a snapshot exists, but never higher. After a Raft log purge
+/// without a trim entry, it is unspecified how many purged records stay readable.
 fn compare_start(
     log: &log_store::Log,
     state: &log_store::GroupState,
@@ -910,7 +915,8 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
         };
         total.wanted = wanted.min(total.distinct.len() + turn);
         total.checked_states.clear();
-        // Enabled for every other script; the next seed covers the other half.
+        // In every other script, the WAL stores only pointers to some batches. The next seed does so in the remaining
+        // scripts.
         total.references_batches = (seed as usize + number).is_multiple_of(2);
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| total.run(&script)));
         let failure = match run {
@@ -933,7 +939,7 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
 /// creation and deletion, and recovery itself. Covers kill -9 followed by a power cut, writes torn at 512 bytes and 4
 /// KiB, and lost or reordered directory updates.
 ///
-/// Proves: fault K07, fault P03, fault P04, fault P05.
+/// Proves: fault K07, fault P03, fault P04, fault P05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn every_crash_state_recovers_legally() {
     let wanted = setting("ALLUVIUM_CRASH_STATES", 4000);
@@ -948,7 +954,7 @@ fn every_crash_state_recovers_legally() {
 
 /// The suite detects every planted violation of the durability and checkpoint rules.
 ///
-/// Proves: fault C02 (at the disk).
+/// Proves: fault C02 (at the disk). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn every_planted_bug_of_the_node_is_found() {
@@ -982,7 +988,7 @@ fn every_planted_bug_of_the_node_is_found() {
 
 /// The suite detects every planted recovery bug. Rules that matter only on a faulty disk are tested in `faults`.
 ///
-/// Proves: fault C02 (in recovery).
+/// Proves: fault C02 (in recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn every_planted_bug_of_recovery_is_found() {
@@ -995,8 +1001,8 @@ fn every_planted_bug_of_recovery_is_found() {
         Mutation::CheckpointBeforeSegments,
         Mutation::OnlyAfterTheLastCut,
         Mutation::CutTailsKept,
-        // No mutation skips the sync of a truncation: opening a log truncates closed and active segments, so a lost
-        // truncation is always redone.
+        // No planted bug skips the sync after a truncation, because that would be harmless: opening a log truncates its
+        // closed and active segments again.
         Mutation::ForeignDirectoriesKept,
         Mutation::NewDirectoriesKept,
         Mutation::DirectoriesNotSynced,

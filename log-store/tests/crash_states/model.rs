@@ -52,7 +52,7 @@ impl ModelGroup {
         self.entries.last().map(|entry| entry.log_id).or(self.floor)
     }
 
-    /// The log start offset: the highest set by the remaining trim entries or the snapshot. No checkpoint may record a
+    /// The log start offset: the highest set by a remaining Raft entry or the snapshot. No checkpoint may record a
     /// higher one.
     pub(crate) fn log_start(&self) -> i64 {
         let trims = self.entries.iter().filter_map(ModelEntry::trim);
@@ -70,7 +70,7 @@ pub(crate) struct ModelState {
     pub(crate) groups: BTreeMap<ReplicaId, ModelGroup>,
 }
 
-/// The states that recovery may produce: the acknowledged state, with or without the in-flight WAL round.
+/// The states that recovery may produce: the acknowledged state, with or without the in-flight group commit.
 #[derive(Clone, Default)]
 pub(crate) struct Allowed(pub(crate) Vec<Arc<ModelState>>);
 

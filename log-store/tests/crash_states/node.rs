@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub(crate) const DATA: &str = "/data";
-/// Small, so that scripts wrap around the WAL ring.
+/// Small, so that the test scripts fill the WAL files and reuse them.
 pub(crate) const WAL_FILE_BYTES: u64 = 16 << 10;
 /// A second WAL file size, for restarts with a changed setting.
 pub(crate) const OTHER_WAL_FILE_BYTES: u64 = 20 << 10;
@@ -43,9 +43,9 @@ pub(crate) enum Bug {
     None,
     /// Durability rule 1: callbacks run before the sync.
     AckBeforeSync,
-    /// Durability rule 1: the bytes of WAL round k+1 are written before round k is durable.
+    /// Durability rule 1: the bytes of group commit k+1 are written before group commit k is durable.
     RoundBeforeRound,
-    /// Durability rule 1: a WAL round refers to batches in segments that are not synced.
+    /// Durability rule 1: the WAL points to batches in segments that are not synced.
     RoundBeforeItsSegments,
     /// Durability rule 2: a vote is acknowledged although it is only queued.
     VotePastTheQueue,
@@ -66,7 +66,8 @@ pub(crate) enum Bug {
     CheckpointBeforeNames,
     /// Checkpoint: WAL files are reused before the checkpoint is durable.
     ReleaseBeforeCheckpoint,
-    /// Durability rule 4: the log start offset advances and is checkpointed while its trim entry is still queued.
+    /// Durability rule 4: the log start offset advances and is checkpointed while the Raft entry that advances it is
+    /// still queued.
     TrimBeforeItsEntry,
 }
 
@@ -141,10 +142,10 @@ pub(crate) fn start_with(
     Ok(Started { directory, recovered, pool })
 }
 
-/// A WAL round that has not been written yet.
+/// A group commit that has not been written yet.
 struct Pending {
     records: Vec<WalRecord>,
-    /// Logs to notify when the WAL round is durable, and up to which entry.
+    /// Logs to notify when the group commit is durable, and up to which entry.
     durable: Vec<(ReplicaId, LogId)>,
     next: ModelState,
 }
@@ -172,7 +173,7 @@ pub(crate) struct Node {
     unlinks: Vec<Vec<PathBuf>>,
     dying: Vec<PathBuf>,
     pub(crate) model_state: ModelState,
-    /// The model state if the in-flight WAL round becomes durable.
+    /// The model state if the in-flight group commit becomes durable.
     pub(crate) in_flight: Option<ModelState>,
     pub(crate) bug: Bug,
     checkpointing: Option<Checkpointing>,
@@ -242,13 +243,13 @@ impl Node {
         self.in_flight = None;
     }
 
-    /// Writes and syncs a WAL round, then records it as acknowledged in the model.
+    /// Writes and syncs a group commit, then records it as acknowledged in the model.
     fn round(&mut self, pending: Pending) -> Result<(), LogStoreError> {
         for record in &pending.records {
             self.builder.push(record);
         }
         self.ensure_space()?;
-        // Once the write starts, recovery may find this WAL round.
+        // Once the write starts, recovery may find this group commit.
         self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.in_flight = Some(pending.next.clone());
         self.wal.write(&mut self.builder)?;
@@ -284,9 +285,9 @@ impl Node {
         Ok(())
     }
 
-    /// Appends to several logs in one WAL round. Each item is (replica, batch sizes with 0 for a control entry, whether
-    /// to start a new term). The high bits of `fill` select which batches the WAL references instead of containing:
-    /// none, the first log's, or all.
+    /// Appends to several logs in one group commit. Each item is (replica, batch sizes with 0 for a control entry,
+    /// whether to start a new term). The high bits of `fill` select which batches are written only to their segment,
+    /// with a pointer in the WAL: none, the first log's, or all.
     pub(crate) fn append(
         &mut self,
         appends: &[(ReplicaId, Vec<usize>, bool)],
@@ -359,13 +360,13 @@ impl Node {
         Ok(())
     }
 
-    /// Appends a batch whose payload imitates a later WAL round header, aligned to a WAL block boundary.
+    /// Appends a batch whose payload imitates the header of a later group commit, aligned to a WAL block boundary.
     pub(crate) fn append_forged(&mut self, replica: ReplicaId) -> Result<(), LogStoreError> {
         let log = Arc::clone(&self.logs[&replica]);
         let last = log.last_log_id();
         let log_id =
             LogId { term: last.map_or(1, |last| last.term), index: last.map_or(0, |last| last.index + 1) };
-        // A WAL round header is 40 bytes.
+        // Pad to the next 4 KiB block, allowing for the real group commit's 40-byte header.
         let mut bytes = vec![0; 4096 - 40];
         bytes.extend_from_slice(b"ALVMWAL\x02");
         bytes.extend_from_slice(&7u64.to_be_bytes());
@@ -388,8 +389,8 @@ impl Node {
         self.round(pending)
     }
 
-    /// Planted bug: writes a second WAL round before the first is durable, each with one append. A power cut may then
-    /// keep only the second.
+    /// Planted bug: writes a second group commit before the first is durable, each with one append. A power cut may
+    /// then keep only the second.
     fn overtaken_round(&mut self, pending: Pending) -> Result<(), LogStoreError> {
         for record in &pending.records {
             self.builder.push(record);
@@ -529,7 +530,7 @@ impl Node {
         if self.committed.get(&replica).is_none_or(|committed| *committed < floor) {
             return Ok(());
         }
-        // If a trim entry is purged, a snapshot must preserve its log start offset.
+        // If an entry that advanced the log start offset is purged, a snapshot must preserve that offset.
         let trimmed = group.entries[..=keep].iter().any(|entry| entry.trim().is_some());
         let snapshot = trimmed.then(|| trim_to(group.log_start()));
         self.purge_to(replica, keep, snapshot, amid_checkpoint)

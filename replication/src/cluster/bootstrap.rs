@@ -116,8 +116,8 @@ impl Bootstrap<'_> {
                     let response = peer_transport
                         .send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                         .await;
-                    // Keep polling a node that was force-recovered separately (split brain): the fault is reported for
-                    // as long as it responds.
+                    // Keep polling a peer that was force-recovered independently of this node (split brain), so that
+                    // the split is reported for as long as the peer responds.
                     let has_responded = match &response {
                         Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
                         response => response.is_ok(),

@@ -35,8 +35,8 @@ pub(crate) struct Dispatcher {
     pub(crate) repair: Arc<Repair>,
     pub(crate) registration: Arc<Registration>,
     pub(crate) clients: std::sync::OnceLock<ClientHandler>,
-    /// Held while forwarding another node's registration to the controller. Prevents a forwarding loop between two
-    /// nodes that each believe the other is the controller.
+    /// This mutex is held while forwarding another node's registration to the controller. Prevents a forwarding loop
+    /// between two nodes that each believe the other is the controller.
     pub(crate) registering: tokio::sync::Mutex<()>,
 }
 
@@ -111,7 +111,8 @@ impl Dispatcher {
                 let to = bytes.try_get_i32().map_err(unreachable)?;
                 let known = self.context.metadata().topics_by_id.get(&topic).cloned();
                 let known = known.ok_or_else(|| unreachable("there is no such topic"))?;
-                // Forward the request at most once.
+                // A peer already forwarded this request, so fail instead of forwarding it again if this node is not the
+                // leader.
                 match self.membership.leader(&known, partition) {
                     Some(leader) if leader.node == self.context.node_id() => {
                         self.elections

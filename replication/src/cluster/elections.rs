@@ -55,8 +55,9 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(600);
 /// too. Without backoff, replicas on slow disks or overloaded nodes could split the vote forever, or depose each new
 /// leader before it is announced.
 const MAX_BACKOFF: u32 = 16;
-/// The election rank of a node that no peer can reach, if the peers can elect a leader without it. It does not see
-/// their elections and would disrupt them. It still campaigns eventually, because one of their replicas may be offline.
+/// The position in the campaign order of a node that no peer can reach, if the peers can elect a leader without it.
+/// Such a node campaigns late because it does not see their elections and would disrupt them. It still campaigns
+/// eventually, because one of their replicas may be offline.
 const UNREACHABLE_RANK: usize = 40;
 /// Maximum concurrent elections per node. Thousands at once would time out and restart.
 const MAX_CONCURRENT_ELECTIONS: usize = 256;
@@ -198,8 +199,8 @@ impl Elections {
             .filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            // Right after startup, no heartbeat has confirmed that peers can reach this node. Fall back to any willing
-            // replica rather than wait.
+            // Right after startup, no heartbeat has confirmed that peers can reach this node. Rather than wait, fall
+            // back to in-sync replicas whose nodes may not reach it.
             let to = self
                 .any_successors(&partition, topic)
                 .chain(self.willing_successors(&partition, topic))
@@ -234,8 +235,8 @@ impl Elections {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
-    /// `Self::successors`, followed by replicas whose nodes are on probation after a stall. For a leader that must step
-    /// down.
+    /// Transfer targets for a leader that must step down: `Self::successors`, then replicas on nodes that are normally
+    /// avoided because they stalled recently.
     pub(crate) fn any_successors<'a>(
         &'a self,
         partition: &Partition,
@@ -339,7 +340,7 @@ impl Elections {
             if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
                 // After a transfer attempt, openraft rejects writes until the next election.
                 match is_unreachable {
-                    // The target may have won but be unable to reach this node.
+                    // The transfer target may have won but be unable to reach this node, so do not campaign against it.
                     true => partition.step_down().await,
                     false => partition.step_down_and_campaign().await,
                 }
@@ -410,7 +411,8 @@ impl ElectionQueue {
         let _turn = self.turns.acquire().await;
         lock(&self.waiting).remove(&partition.replica());
         let is_needed = || {
-            // While the local disk is still flushing the leader's entries, the delay is not the leader's fault.
+            // Do not campaign against a live leader while the local disk is still flushing its entries: the delay is
+            // then this node's fault.
             let is_due = |need| need == ElectionReason::Gone || !partition.is_flushing();
             partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };

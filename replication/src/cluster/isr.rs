@@ -109,8 +109,9 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
             let moves = topic.is_moving(partition.index());
             let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
-            // Also compare periodically: cancelling a reassignment just as it completes can leave a Raft membership
-            // that differs from the metadata.
+            // Compare the Raft membership with the assignment periodically, even if no reassignment is in progress:
+            // cancelling a reassignment just as it completes can leave a Raft membership that differs from the
+            // metadata.
             let is_compared = moves || !has_one && round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD);
             if has_one && !moves || partition.offsets().is_err() {
                 continue;
@@ -152,8 +153,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             };
             let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
                 let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-                // A joining replica is filtered out when the ISR is reported. Set its bit early anyway, so that no node
-                // sees it out of sync when the reassignment completes.
+                // A replica that a reassignment is adding is left out of the reported ISR. Set its in-sync bit once it
+                // has caught up anyway, so that no node sees it out of sync when the reassignment completes.
                 let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
                 **replica == partition.replica()
                     || has >= expected.unwrap_or(unknown) && isr.membership.is_alive(**it)

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use crate::{FetchWaiter, ReplicationError, context::NodeContext};
 
-/// When at least this many replicas hibernate at once, free memory is returned to the OS.
+/// When at least this many replicas hibernate (stop their idle Raft tasks) at once, free memory is returned to the OS.
 const RELEASE_MEMORY_THRESHOLD: usize = 100;
 
 /// Retry interval after a replica could not be created.
@@ -47,7 +47,7 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
     }
 }
 
-/// Hibernates idle followers until the node is dropped.
+/// Hibernates idle followers (stops their Raft tasks). Runs until the node is dropped.
 pub(crate) async fn hibernate_followers(context: Weak<NodeContext>) {
     let Some(interval) = context.upgrade().map(|context| context.options.tuning.hibernate_after) else {
         return;

@@ -228,7 +228,7 @@ impl Placement {
         Ok(PlanOutcome::Busy)
     }
 
-    /// Records that remove the decommissioning nodes that have no replicas left.
+    /// Builds the metadata records that remove decommissioning nodes with no replicas left.
     fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let leaves = image.brokers.values().filter(|it| image.node_state(it.id) == NodeState::Leaves);
         let voters = self.context.metadata.voters();

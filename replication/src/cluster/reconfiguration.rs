@@ -153,8 +153,8 @@ pub struct QuorumReplica {
 /// A completed reassignment: (topic ID, partition, voters).
 pub(crate) type Settled = (Uuid, i32, BTreeSet<u64>);
 
-/// Encodes completed reassignments. `as_of` is the next offset of the image that they were checked against. It is sent
-/// as an entry with a nil topic ID, which older versions ignore.
+/// Encodes completed reassignments. `as_of` is the next offset of the metadata image that they were checked against. It
+/// is sent as an entry with a nil topic ID, which older versions ignore.
 pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
     settled.push((Uuid::nil(), -1, BTreeSet::from([as_of.unsigned_abs()])));
     put_settled(&settled)
@@ -205,8 +205,8 @@ impl MetadataImage {
             nodes.retain(|_| stays.next() == Some(&true));
             let mut stays = stay.iter();
             replicas.retain(|_| stays.next() == Some(&true));
-            // The Raft group now exists. Mark all replicas as added, so that one created late does not initialize a
-            // second group.
+            // The Raft group now exists. Put all replicas in `added`, so that one created late waits for the leader
+            // instead of initializing a second group.
             moves.added.extend(&*replicas);
             replicas.iter().for_each(|it| _ = moves.joining.remove(it));
         }
@@ -422,8 +422,8 @@ impl Reconfiguration {
         Some(Quorum { epoch: offsets.epoch, high_watermark: offsets.high_watermark, replicas })
     }
 
-    /// Reports completed reassignments to the controller. `as_of` is the next offset of the image that they were
-    /// checked against.
+    /// Reports completed reassignments to the controller. `as_of` is the next offset of the metadata image that they
+    /// were checked against.
     pub(crate) async fn report_reassigned(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
         // Confirm leadership first: a deposed leader may have a stale voter set.
         let confirmed = settled.into_iter().map(|(partition, voters)| async move {

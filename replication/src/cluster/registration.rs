@@ -131,7 +131,8 @@ impl Registration {
             .request_controller(peer_transport, NodeRequest::Register, registration.clone(), TIMEOUT)
             .await;
         let own = peer_transport.registry.own();
-        // a node that has rejoined does not know its registered address
+        // A node that rejoined after losing data has discarded its metadata, so it does not know its registered
+        // address.
         let may_have_moved = self
             .context
             .metadata()

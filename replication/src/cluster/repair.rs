@@ -119,7 +119,7 @@ impl Repair {
         });
         let voter_sets = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
         serves
-            // Do not replace a replica that is being removed: its replacement would stay.
+            // Do not replace a replica that a reassignment is removing: its replacement would not be removed.
             && !topic.moves.leaving.contains(&lost)
             && voter_sets.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
             && voter_sets[0].iter().any(|it| counts(it) && survey.is_intact(*it))
@@ -197,7 +197,8 @@ impl Repair {
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         if image.moves_are_paused() {
-            // While paused, the corrupt replica would be removed but its replacement would never catch up.
+            // While reassignments are paused, the corrupt replica would be removed but its replacement would never
+            // catch up.
             return Ok(());
         }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());

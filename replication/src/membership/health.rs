@@ -1,4 +1,4 @@
-//! The cluster health assessment shared by `cluster health`, `/healthz`, the metrics and the console.
+//! The cluster health check shared by `cluster health`, `/healthz`, the metrics and the console.
 
 use std::{fmt, sync::Arc};
 
@@ -19,7 +19,7 @@ pub enum NodeFault {
     StalledDisk,
     /// Replicas are corrupt, or have stopped after an error.
     OfflineReplicas,
-    /// Files in `unclaimed/` need an operator's attention.
+    /// Files that no replica owns were quarantined in `unclaimed/` and need an operator's attention.
     UnclaimedFiles,
     /// The node is the controller, and a metadata follower is lagging.
     MetadataLags,
@@ -89,7 +89,7 @@ impl TopicInfo {
 }
 
 impl Membership {
-    /// Assesses cluster health. Scans every partition and lists a directory.
+    /// Checks the cluster's health. This is not cheap: it scans every partition and lists the quarantine directory.
     pub(crate) fn assess(&self) -> Assessment {
         let (image, own) = (self.context.metadata(), self.context.node_id());
         let mut found = Assessment { controller: self.active_controller(), ..Assessment::default() };

@@ -26,13 +26,13 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// A node counts as down after this long without a heartbeat.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(700);
 // Heartbeat flags are encoded as negative IDs in the list of reachable nodes, where older versions ignore them.
-/// The node declines leadership: its disk is full, it is shutting down, or it is on probation after a stall.
+/// Heartbeat flag: the node declines leadership because its disk is full, it is shutting down, or it stalled recently.
 const DECLINES_LEADERSHIP: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
 const DISK_IS_SLOW: i32 = -3;
-/// The node declines leadership only because it is on probation after a stall.
+/// Heartbeat flag: the node declines leadership only because its disk or one of its leaders stalled recently.
 const ONLY_ON_PROBATION: i32 = -4;
-/// The flags of the faults that fail the cluster's health check.
+/// The heartbeat flags of the faults that fail the cluster's health check.
 const FAULTS: [(NodeFault, i32); 7] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
@@ -78,8 +78,8 @@ impl PeerStatus {
 }
 
 impl ClusterView {
-    /// Uses a mutex rather than an `RwLock`, so that recursive locking deadlocks in every test, not only when a writer
-    /// intervenes.
+    /// Locks the peers' status. This is a mutex rather than an `RwLock`, so that accidental recursive locking deadlocks
+    /// in every test, not only when a writer happens to be waiting.
     fn peer_status(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
         crate::lock(&self.peer_status)
     }
@@ -108,7 +108,8 @@ impl ClusterView {
 }
 
 impl Membership {
-    /// Encodes this node's heartbeat. Receivers ignore an empty heartbeat, which a starting node also sends.
+    /// Encodes this node's heartbeat. While heartbeats are suspended because of a disk stall, returns an empty one, as
+    /// a starting node does; receivers ignore those.
     pub(crate) fn node_heartbeat(&self) -> Bytes {
         if self.has_withdrawn() {
             return Bytes::new();
@@ -172,7 +173,8 @@ impl Membership {
         }
         let mut node_heartbeat = response?;
         if requested.elapsed() > LIVENESS_TIMEOUT {
-            // This process was paused, so the response is stale.
+            // The response took longer than the request's timeout, so this process must have been paused. Discard the
+            // stale response.
             return Ok(());
         }
         // A starting node sends an empty heartbeat.
@@ -295,7 +297,7 @@ impl Membership {
         self.peer_reports(node, |reaches| !reaches.contains(&DECLINES_LEADERSHIP))
     }
 
-    /// Whether probation after a stall is the only reason that another node declines leadership.
+    /// Whether another node declines leadership only because it stalled recently.
     pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
         self.peer_reports(node, |reaches| {
             reaches.contains(&ONLY_ON_PROBATION) && reaches.contains(&self.context.node_id())
@@ -369,7 +371,8 @@ impl Membership {
         working >= 2 && 2 * working > others.len()
     }
 
-    /// Whether a partition lacks a majority of live replicas with free disk space.
+    /// Whether a partition needs reserved disk space to commit, because it lacks a majority of live replicas with free
+    /// space.
     pub(crate) fn needs_reserve(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };

@@ -105,7 +105,7 @@ struct Watch {
     /// When each node went silent, and whether that was logged.
     silent: BTreeMap<i32, (Instant, bool)>,
     controller: Option<Option<i32>>,
-    /// The node's change counter at the last check for offline replicas.
+    /// This node's counter of leadership and ISR changes at the last check for offline replicas.
     changes: Option<u64>,
     /// On the controller: a committed index that some node lacks, and when that was first seen.
     awaited: Option<(u64, Instant)>,

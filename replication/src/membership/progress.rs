@@ -34,12 +34,12 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A disk is stalled after this many checks without a completed WAL write.
+/// A disk is stalled after this many watchdog checks without a completed WAL write.
 const STALLED_CHECKS: u32 = 4;
-/// A leader is stuck after this many checks without a commit.
+/// A leader is stuck after this many watchdog checks without a commit.
 const STUCK_CHECKS: u32 = 5;
-/// Leadership is transferred away after this many checks in which no peer could reach this node. Its outbound
-/// connections would otherwise keep its leaders in place.
+/// Leadership is transferred away after this many checks in which no peer could reach this node. Its leaders would
+/// otherwise never be replaced, since they still replicate over outbound connections.
 const UNREACHABLE_CHECKS: u32 = 3;
 /// A node counts as cut off after this many checks without reaching a majority.
 const CUT_OFF_CHECKS: u32 = 2;
@@ -49,7 +49,7 @@ const PROBATION: Duration = Duration::from_secs(30);
 /// The progress watchdog's current findings.
 #[derive(Debug, Default)]
 pub(crate) struct NodeProgress {
-    /// Consecutive checks at which the flusher had work and had completed none.
+    /// Consecutive watchdog checks at which WAL writes were queued and none had completed.
     disk_checks: AtomicU32,
     has_withdrawn: AtomicBool,
     /// Consecutive checks at which this node reached no majority or was unreachable.
@@ -57,7 +57,8 @@ pub(crate) struct NodeProgress {
     /// Consecutive checks at which no peer could reach this node.
     unreachable_checks: AtomicU32,
     has_stuck_leaders: AtomicBool,
-    /// Whether a stuck leader was replaced, and the other leaders were not transferred yet.
+    /// Whether a local leader was deposed for failing to commit, and this node's other leaderships have not been
+    /// transferred yet.
     was_replaced: AtomicBool,
     probation_ends: Mutex<Option<Instant>>,
 }
@@ -86,7 +87,7 @@ impl NodeProgress {
             || lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)
     }
 
-    /// Whether a stuck leader was replaced since the last call.
+    /// Whether a local leader was deposed for failing to commit since the last call.
     pub(crate) fn take_was_replaced(&self) -> bool {
         self.was_replaced.swap(false, Ordering::Relaxed)
     }
@@ -100,12 +101,13 @@ impl NodeProgress {
 struct Uncommitted {
     partition: Weak<Partition>,
     applied: Option<LogId>,
-    /// The number of checks without a commit; see `count`.
+    /// The number of watchdog checks at which the leader could have committed but did not.
     checks: u32,
 }
 
-/// Counts checks at which the leader could have committed but did not. Other checks do not reset the count, because a
-/// bad link may flap. They do cap it below the threshold: a leader counts as stuck only while others can take over.
+/// Counts the watchdog checks at which a leader could have committed but did not. If it could not have, the count is
+/// not reset, because a bad link may flap. It is capped below `STUCK_CHECKS` instead: a leader counts as stuck only
+/// while other replicas can take over.
 fn count(checks: u32, could_commit: bool) -> u32 {
     if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
 }
@@ -193,8 +195,8 @@ impl Membership {
     }
 
     /// Transfers metadata leadership if this node holds it but cannot act as controller. openraft lets a leader that
-    /// was demoted to learner send heartbeats forever. A transfer stops them, so the voters hold an election even if
-    /// the target does not exist.
+    /// was demoted to learner send heartbeats forever. A transfer stops those heartbeats, so the voters hold an
+    /// election even if the transfer's target does not exist.
     fn check_controller(&self, is_stalled: bool) {
         let (own, raft_handle) = (self.context.metadata.replica(), self.context.metadata.raft_handle());
         let is_intact = |replica| {
@@ -225,7 +227,8 @@ impl Membership {
         if let Some((best, index)) = candidates
             .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
         {
-            // A target that lacks entries would wait for them, and reject other candidates meanwhile.
+            // If the best target lacks entries, transfer to a nonexistent replica to force an election. A lagging
+            // target would wait for the entries, and reject other candidates meanwhile.
             let is_caught_up =
                 self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
@@ -237,7 +240,7 @@ impl Membership {
 
 /// Runs the progress checks until the node is dropped. Never blocks on a disk, a peer or a Raft task.
 pub(crate) async fn watch_progress(membership: Weak<Membership>) {
-    // The number of completed WAL rounds at the last check, and whether work was queued.
+    // The number of completed group commits at the last check, and whether work was queued.
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
     // If the controller has uncommitted entries: its last applied entry, and the number of checks without progress.

@@ -25,7 +25,7 @@ use crate::{ReplicationError, context::NodeContext, membership::Membership};
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Metadata changes. Each runs to completion even if its caller is cancelled.
+/// Makes metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
     pub(super) context: Arc<NodeContext>,
     membership: Arc<Membership>,
@@ -121,7 +121,8 @@ impl Controller {
         if let Some(other) = planned.colliding(&new.name) {
             return Err(MetadataError::NameCollision(new.name, other.name.to_string()));
         }
-        // The two topics would share their partition directories.
+        // On a case-insensitive file system, topics whose names differ only in case would share their partition
+        // directories.
         if log_store::sys::MAY_IGNORE_CASE
             && let Some(other) = planned.topics.keys().find(|name| name.eq_ignore_ascii_case(&new.name))
         {
@@ -259,7 +260,7 @@ impl Controller {
     }
 
     /// The feature record, if any, that must precede a topic record with these configs. Older versions would ignore all
-    /// of a topic's configs, including retention, if one of them is a queue config.
+    /// of a topic's configs, including retention, if one of them is a queue (share group) config.
     fn required_feature_record(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
         let is_queue =
             log_store::config::QUEUE_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));

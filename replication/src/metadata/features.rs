@@ -29,7 +29,8 @@ pub const GROUPS: &str = "group.version";
 /// Enables share groups.
 pub const QUEUES: &str = "share.version";
 
-/// Ends the message of `MetadataError::FeatureUnconfirmed`. An older controller reports that error by this text alone.
+/// The suffix of the `MetadataError::FeatureUnconfirmed` message. When an older controller reports that error, this
+/// text is the only way to recognize it.
 pub const SILENT: &str = "which does not answer";
 
 /// All supported features.
@@ -180,7 +181,7 @@ impl Controller {
         for change in changes {
             after.levels = after.changed(change, &nodes)?;
         }
-        // The metadata offset serves as the epoch because it only increases.
+        // Use the metadata offset as the feature epoch, because that offset only increases.
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
     }
 
@@ -201,7 +202,7 @@ impl Controller {
 mod tests {
     use super::*;
 
-    /// Proves: A18, V12.
+    /// Proves: A18, V12. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn level_is_raised_only_if_all_nodes_support_it() {
         let none = FeatureLevels::default();

@@ -105,7 +105,7 @@ impl MetadataRecord {
         batch.build()
     }
 
-    /// Kind and version.
+    /// The record's type code and format version.
     fn head(&self) -> (u16, u16) {
         match self {
             Self::Cluster { .. } => (1, 0),

@@ -22,9 +22,10 @@ pub(crate) type ChangeGuard<'a> = tokio::sync::MutexGuard<'a, i32>;
 pub(crate) struct MetadataStore {
     metadata: Arc<Partition>,
     image: ArcSwap<MetadataImage>,
-    /// Locked while the image is replaced by a newer one.
+    /// This mutex is held while `image` is replaced by a newer one.
     advancing: Mutex<()>,
-    /// The change lock. Holds this node's metadata leader epoch at the time of locking, or -1 if it was not the leader.
+    /// The mutex that serializes metadata changes. Its value is this node's metadata leader epoch at the time of
+    /// locking, or -1 if this node was not the leader.
     changing: tokio::sync::Mutex<i32>,
     taking_producer_ids: tokio::sync::Mutex<()>,
     /// Moving average of the commit latency, in microseconds.
@@ -105,7 +106,7 @@ impl MetadataStore {
 
     /// Compacts a long metadata log by appending the whole image and deleting everything before it.
     async fn compact_metadata_log(&self, change_lock: &ChangeGuard<'_>) {
-        // the change itself is committed, even if this fails
+        // Only log a failure: the metadata change that triggered this compaction is already committed.
         if let Err(error) = self.rewrite_if_long(**change_lock).await {
             tracing::warn!(%error, "failed to compact the metadata log; will retry after the next change");
         }

@@ -93,7 +93,8 @@ impl Unopened {
         let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
         let is_superseded = options.cluster.is_some() && recover::is_superseded(&options);
         let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
-        // `recover --new-cluster` changes the directory's cluster ID before the metadata's
+        // `alluvium recover --new-cluster` changes the directory's cluster ID before the one in the metadata log, so
+        // the two may differ during a recovery.
         let is_recovering = recover::is_interrupted(&options) || recover::is_superseded(&options);
         let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
         let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
@@ -220,7 +221,8 @@ impl Unopened {
         self.drop_superseded().await
     }
 
-    /// Moves superseded metadata aside once the recovered cluster has assigned this node a new metadata replica.
+    /// After `alluvium recover` chose another node's metadata: moves the old local metadata replica aside, once the
+    /// recovered cluster has assigned this node a new one.
     async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
         match self.superseded.take() {
             // The original cluster responded and still relies on this replica's votes, so keep it.
@@ -243,7 +245,7 @@ impl Unopened {
             peer_transport.stop();
         }
         let flusher = self.flusher;
-        // a panic was logged where it happened
+        // Ignore a join error: the panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || flusher.stop()).await;
         if let Err(error) = self.directory.undo_first_start() {
             tracing::warn!(%error, "failed to remove the files of a rejected first start");
@@ -475,7 +477,7 @@ impl Node {
         if !records.is_empty() {
             self.context.store.commit(&change_lock, &records).await?;
         }
-        // a topic may be in the metadata although the node stopped before its groups were created
+        // a topic may be in the metadata although the node stopped before the topic's Raft groups were created
         if let Err(error) = self.context.replicas.reconcile(&self.metadata()).await.serve().await {
             tracing::error!(%error, "failed to finish creating a topic; will retry at the next start unless it is deleted");
         }

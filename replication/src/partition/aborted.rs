@@ -89,7 +89,7 @@ impl Partition {
         let Some(first) = first.and_then(|segment| segment.first_index) else {
             return Err(ReplicationError::Storage(format!("no segment begins at offset {end} any more")));
         };
-        // The term is unused.
+        // `producers_at` ignores the Raft term, so 0 is a placeholder.
         let at = Boundary { log_id: LogId { term: 0, index: first - 1 }, next_offset: end };
         let mut state = producers_at(at, &self.directory(), &log, &self.files, self.now_ms())?;
         let read = Closed::take(&mut state);

@@ -124,7 +124,7 @@ impl Ticket {
         self.in_flight = Some(place);
     }
 
-    /// Extracts the completion without reporting a result, so that another ticket can complete it.
+    /// Extracts the completion without reporting a result, so that it can be completed elsewhere.
     pub(crate) fn into_completion(mut self) -> Completion {
         self.done = true;
         std::mem::replace(&mut self.completion, Completion::Discard)

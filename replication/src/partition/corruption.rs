@@ -31,8 +31,8 @@ impl RepeatedReads {
 }
 
 impl Partition {
-    /// Queues a background CRC check of a range that a consumer could not decode. If it is corrupt, the replica gives
-    /// up leadership and is replaced.
+    /// Queues a background CRC check of a range that a consumer could not decode. If the range is corrupt, the replica
+    /// gives up leadership and is replaced.
     pub fn check_read(self: &Arc<Self>, offset: i64, bytes: usize) {
         self.files.check(self, Check::Read { offset, bytes });
     }

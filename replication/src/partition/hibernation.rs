@@ -20,7 +20,8 @@ use crate::{lock, storage::flusher::Work};
 /// A replica's hibernation state.
 #[derive(Default)]
 pub(super) struct Hibernation {
-    /// While hibernating: the setup for restarting the Raft task. Locked while the task stops or starts.
+    /// The setup for restarting the Raft task; `Some` only while the replica hibernates. This mutex is held while the
+    /// task stops or starts.
     next: Mutex<Option<RaftSetup>>,
     /// The number of requests using the Raft task.
     users: AtomicUsize,

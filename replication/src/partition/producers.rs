@@ -1,4 +1,5 @@
-//! Producer state in two layers: the committed state, which only `apply` changes, and the batches in flight.
+//! Idempotent producer state in two layers: the committed state, which only `apply` changes, and the batches in flight
+//! (accepted but not yet applied).
 //!
 //! ```text
 //!   append ── admit ──> in flight (producer -> batches, each with the waiters of its duplicates)
@@ -7,8 +8,8 @@
 //!                        committed (five batches each)      dropped; the waiters get an error
 //! ```
 //!
-//! A batch is checked against the newer of both layers. If it duplicates a batch in flight, its completion joins that
-//! batch's waiters: it is not appended, and gets the offset of the original. Batches in flight are not committed, so
+//! A new batch is checked against its producer's latest state, in flight or committed. A duplicate of an in-flight
+//! batch is not appended: it waits for the original and gets the same offset. Batches in flight are not committed, so
 //! losing them only causes a retry, and truncating the log never requires rebuilding this state.
 //!
 //! A transactional batch is accepted only if its transaction is open in this partition, or the coordinator has verified
@@ -33,7 +34,8 @@ use tokio::time::Instant;
 use super::completion::Completion;
 use crate::ReplicationError;
 
-/// How long after an election batches may still arrive that were pipelined behind ones rejected before the election.
+/// How long a new leader accepts only sequence 0 from unknown producers. During this time, a batch may still arrive
+/// whose predecessor was rejected before the election.
 const ELECTION_GRACE: Duration = Duration::from_secs(1);
 /// How long the partition waits for the retry of a producer's rejected first batch.
 const RETRY_WINDOW: Duration = Duration::from_secs(30);
@@ -51,7 +53,8 @@ pub(crate) enum Admission {
     Duplicate {
         /// The base offset of the batch that this one duplicates.
         base_offset: i64,
-        /// The original's max timestamp. Kafka returns it for duplicates regardless of the topic's timestamp type.
+        /// The original batch's max timestamp. Kafka returns it for duplicates regardless of the topic's timestamp
+        /// type.
         timestamp: i64,
     },
     /// The batch duplicates an in-flight one and will share its result.
@@ -70,15 +73,16 @@ struct InFlight {
 /// Transaction verification state (KIP-890): which producers may start a transaction in this partition.
 #[derive(Debug, Default)]
 struct VerificationState {
-    /// Producers with a marker in flight. Their transactions accept no more batches.
+    /// Producers with a commit or abort marker in flight. Their transactions accept no more batches.
     ending: HashSet<i64>,
-    /// The pending verification number for each (producer ID, epoch) without an open transaction.
+    /// The number of the pending `VerificationGuard` of each (producer ID, epoch) that has no open transaction.
     verifications: BTreeMap<(i64, i16), u64>,
-    /// The epoch of each producer whose open transaction began with an unsequenced batch.
+    /// The epoch of each producer whose open transaction began with a batch without sequence numbers, as written by
+    /// coordinators.
     unsequenced: HashMap<i64, i16>,
     next: u64,
-    /// Verifications up to this number may have been dropped through expiry or loss of leadership, rather than by a
-    /// marker.
+    /// Verification guards numbered up to this value may have been invalidated by expiry or loss of leadership, rather
+    /// than by a transaction marker.
     forgotten: u64,
     /// When verifications were last expired, and the value of `next` at that time.
     swept: Option<(Instant, u64)>,
@@ -118,8 +122,8 @@ impl VerificationState {
         let verified = verification
             .filter(|verification| self.verifications.get(&(producer, epoch)) == Some(&verification.number));
         let Some(verification) = verified.filter(|_| header.is_transactional()) else {
-            // INVALID_TXN_STATE is fatal to a producer. If the verification was merely dropped, return a retriable
-            // error, so that the retry is verified again.
+            // INVALID_TXN_STATE is fatal to a producer. If the verification only expired or was lost in a leader
+            // change, return a retriable error instead, so that the retry is verified again.
             return Err(
                 match verification.is_some_and(|verification| verification.number <= self.forgotten) {
                     true => ReplicationError::NotLeader,
@@ -160,19 +164,20 @@ pub(crate) struct Producers {
     entries: VerificationState,
     /// The lowest rejected sequence of each unknown (producer ID, epoch), and when it was rejected.
     rejected: HashMap<(i64, i16), (i32, Instant)>,
-    /// The latest time at which batches may have been rejected without being tracked.
+    /// The latest time at which a batch may have been rejected without having an entry in `rejected`.
     untracked_until: Option<Instant>,
 }
 
 impl Producers {
-    /// Records that this replica became leader, and may have untracked rejections from before.
+    /// Records that this replica became leader. It may not know which batches were rejected before the election.
     pub(crate) fn elected(&mut self) {
         self.untracked_until = Some(Instant::now());
     }
 
     /// Records that a batch was rejected with a retriable error.
     pub(crate) fn rejected(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
-        // A marker-only entry may expire at any time, so it cannot be relied on to enforce the sequence.
+        // Treat a producer that is known only from a transaction marker as unknown: its state may expire at any time,
+        // so it cannot be relied on to enforce the sequence.
         if producer < 0 || sequence < 0 || self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
         {
             return;
@@ -203,8 +208,8 @@ impl Producers {
         Some(VerificationGuard { number, requires_zero_sequence: false })
     }
 
-    /// Validates a marker before it is appended, and closes the transaction to further batches. `bumped` means that the
-    /// marker has a higher epoch than the transaction's batches (KIP-890).
+    /// Validates a transaction marker before it is appended, and closes the transaction to further batches. `bumped`
+    /// means that the marker has a higher epoch than the transaction's batches (KIP-890).
     ///
     /// # Errors
     /// [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`].
@@ -223,13 +228,14 @@ impl Producers {
         let unsequenced = self.entries.unsequenced.get(&producer).copied();
         let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unsequenced);
         if let Some(current) = epochs.chain(committed.map(|state| state.epoch)).max() {
-            // A retried marker must not end the next transaction, which shares its epoch.
+            // A retried marker must not end the producer's next transaction, which has the same epoch as the marker.
             let has_begun_next = unsequenced == Some(epoch) || is_open(committed, in_flight, epoch);
             if epoch < current || bumped && has_begun_next {
                 return Err(ReplicationError::ProducerFenced { producer, epoch, current });
             }
         }
-        // The producer may have begun its next transaction already, under the marker's epoch. That verification stays valid.
+        // The producer may have begun its next transaction already, under the marker's epoch. Keep the verification of
+        // that next transaction.
         let last_ended = if bumped { epoch.saturating_sub(1) } else { epoch };
         let ended =
             self.entries.verifications.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
@@ -313,7 +319,8 @@ impl Producers {
             is_open(self.committed.get(header.producer_id), &VecDeque::new(), header.producer_epoch);
         self.entries.check(header, verification, true, is_open)?;
         if let Some(verification) = verification {
-            // Unsequenced batches are not tracked in flight, so keep the verification for the transaction's next batch.
+            // Batches without sequence numbers are not tracked in flight, so keep the verification for the
+            // transaction's next batch.
             self.entries
                 .verifications
                 .insert((header.producer_id, header.producer_epoch), verification.number);
@@ -343,7 +350,8 @@ impl Producers {
         &mut self.committed
     }
 
-    /// Moves a batch from in flight to committed, because it was applied. Returns the waiters of its duplicates.
+    /// Moves an applied batch from the in-flight state to the committed state. Returns the completions of duplicate
+    /// appends that were waiting for the batch.
     pub(crate) fn apply(&mut self, header: &BatchHeader, now_ms: i64) -> Vec<Completion> {
         self.committed.apply(header, now_ms);
         let (producer, epoch) = (header.producer_id, header.producer_epoch);
@@ -362,8 +370,8 @@ impl Producers {
         joined
     }
 
-    /// Removes the batch that begins with `sequence`, because it will not be appended, and all later ones of its producer,
-    /// which then cannot be appended either. Returns the waiters of their duplicates.
+    /// Removes the producer's in-flight batch that starts at `sequence` and will not be appended, along with all later
+    /// ones, which would be out of sequence. Returns the completions of duplicate appends that were waiting for them.
     pub(crate) fn fail_from(&mut self, producer: i64, sequence: i32) -> Vec<Completion> {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
         let Some(at) = in_flight.iter().position(|batch| batch.first == sequence) else { return Vec::new() };
@@ -376,7 +384,8 @@ impl Producers {
         joined
     }
 
-    /// Removes all batches in flight, because leadership was lost. Returns the waiters of duplicates.
+    /// Removes all batches in flight, because leadership was lost. Returns the completions of duplicate appends that
+    /// were waiting for them.
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
         self.entries.ending.clear();
         self.entries.verifications.clear();
@@ -426,13 +435,13 @@ impl Producers {
         producers
     }
 
-    /// The bytes of a `.snapshot` file.
+    /// Encodes the committed producer state as a `.snapshot` file.
     pub(crate) fn to_snapshot(&self) -> Vec<u8> {
         self.committed.to_snapshot()
     }
 }
 
-/// `max_timestamp` if the broker set it, else -1.
+/// The batch's `max_timestamp` if its timestamp type is LogAppendTime, otherwise -1.
 pub(crate) fn log_append_time(header: &BatchHeader) -> i64 {
     if header.is_log_append_time() { header.max_timestamp } else { -1 }
 }

@@ -97,7 +97,7 @@ impl Partition {
         })
     }
 
-    /// Reopens the partition at its durable end, after a failed segment write stopped the Raft task.
+    /// Reopens the partition at its last durable log entry, after a failed segment write stopped the Raft task.
     ///
     /// # Errors
     /// As [`Partition::new`].
@@ -125,7 +125,7 @@ fn recovered(
     let floor = state.floor.map(|(floor, _)| floor);
     // a snapshot is taken of applied entries, so what it covers is committed
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.log_id);
-    // durability rule 4: if the applied entry were above the log's end, openraft would purge the log
+    // Clamp to the log end: if the applied entry were beyond it, openraft would purge the log (durability rule 4).
     let applied = state.committed.max(covered).min(state.end.last).max(floor);
     let mut marks = Marks::new(state, applied);
     if let Some(snapshot) = &snapshot {
@@ -160,8 +160,8 @@ fn recovered(
     let producers = match applied {
         Some(applied) => {
             let at = Boundary { log_id: applied, next_offset: marks.high_watermark };
-            // Use the checkpointed producer state only if it is newer than the snapshot at the last segment's base
-            // offset.
+            // Use the checkpointed producer state only if it is newer than the producer snapshot at the last segment's
+            // base offset.
             let begun = log.segments().iter().map(|it| it.base_offset).rfind(|base| *base <= at.next_offset);
             let saved = saved_producers::read(state, log, files, (floor.max(covered), applied), now_ms);
             match saved.filter(|(saved, _)| Some(saved.next_offset) > begun) {
@@ -178,7 +178,7 @@ fn recovered(
     Ok((marks, Producers::from_committed(producers)))
 }
 
-/// The id of an entry, and the offset after it.
+/// The log ID of the Raft entry at `index`, and the Kafka offset that follows the entry.
 pub(super) fn boundary_at(log: &Log, index: u64) -> Result<Boundary, ReplicationError> {
     match log.heads(index..index + 1)?.pop() {
         Some(EntryHead::Control { log_id, offset, .. }) => Ok(Boundary { log_id, next_offset: offset }),
@@ -192,8 +192,8 @@ pub(super) fn boundary_at(log: &Log, index: u64) -> Result<Boundary, Replication
 /// Number of headers to read at a time.
 const HEADS_AT_A_TIME: u64 = 1024;
 
-/// The committed producer state after an entry: from the newest `.snapshot` file at or below its offset, and the headers
-/// after that.
+/// Rebuilds the committed producer state as of entry `at`: loads the newest `.snapshot` file at or below that entry's
+/// offset, then replays the later batch headers.
 pub(super) fn producers_at(
     at: Boundary,
     directory: &str,
@@ -204,7 +204,8 @@ pub(super) fn producers_at(
     let applied = at.log_id;
     let (mut next, purged) = log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
     let mut producers = ProducerState::default();
-    // Skip a segment that starts before the purge point: the batches after its snapshot can no longer all be replayed.
+    // Skip a segment that starts before the purge point: the batches after its producer snapshot can no longer all be
+    // replayed.
     let segments = log.segments();
     let places = segments.iter().filter(|segment| segment.base_offset > purged).rev();
     let places =
@@ -213,7 +214,7 @@ pub(super) fn producers_at(
         if offset > at.next_offset || offset == 0 {
             continue;
         }
-        // these files are caches: after a crash the newest may be missing or damaged, and an earlier one is used
+        // Producer snapshots are only caches. If a crash left the newest one missing or damaged, use an earlier one.
         let bytes = files.producer_snapshot(directory, offset);
         if let Some(known) = bytes.and_then(|bytes| ProducerState::from_snapshot(&bytes, now_ms).ok()) {
             (producers, next) = (known, first_index);

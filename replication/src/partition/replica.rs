@@ -51,7 +51,8 @@ impl Partition {
         self.log.load_full().expect("a partition without a log has no Raft task and is offline")
     }
 
-    /// Runs `write` to write derived files, unless the directory no longer belongs to this replica.
+    /// Runs `write`, which writes files derived from the log, unless the partition directory no longer belongs to this
+    /// replica.
     pub(crate) fn in_directory<T>(&self, write: impl FnOnce(&Log) -> T) -> Option<T> {
         let owns = lock(&self.owns_directory);
         owns.then(|| write(&self.log()))
@@ -162,9 +163,9 @@ impl Partition {
         }
     }
 
-    /// Called when a batch has been appended in memory. Checks invariants, completes an `acks=0` append, or queues the
-    /// ticket until the batch is durable. If `starts_segment` is set, applying the batch will write a producer
-    /// snapshot.
+    /// Called when a batch has been appended in memory. Checks invariants. The append's completion handle (`ticket`) is
+    /// completed now for `acks=0`, and otherwise queued until the batch is durable. If `starts_segment` is set,
+    /// applying the batch will write a producer snapshot.
     pub(crate) fn appended(
         &self,
         log_id: LogId,
@@ -229,7 +230,7 @@ impl Partition {
         }
     }
 
-    /// Called when a control entry is in the log's memory.
+    /// Called when a control entry (a Raft entry other than a record batch) has been appended in memory.
     pub(crate) fn appended_control(&self, log_id: LogId, payload: &[u8]) -> Result<(), Violation> {
         lock(&self.marks).invariants.entry(log_id, crc32c(payload))
     }
@@ -336,8 +337,8 @@ impl Partition {
         }
         self.set_commits(Commits::Timely);
         if removed {
-            // openraft lets a leader that was demoted to learner keep leading. Stop serving, so that the election check
-            // (or, for the metadata, the progress watchdog) replaces it.
+            // openraft lets a leader that was demoted to learner keep leading. Stop serving, so that the periodic check
+            // for leaderless partitions (or the metadata group's progress watchdog) gets another leader elected.
             self.leave(Role::Waiting);
         } else if serves {
             tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
@@ -395,7 +396,8 @@ impl Partition {
         Ok(Applied::Appended(appended))
     }
 
-    /// Removes obsolete segments on a follower after a trim is applied. On the leader, `Partition::trim` does that.
+    /// Removes obsolete segments on a follower after a `Trim` entry has advanced the log start offset. On the leader,
+    /// `Partition::trim` removes them.
     pub(crate) fn trimmed(self: &Arc<Self>, log_start: i64) {
         if matches!(lock(&self.marks).role, Role::Serving) {
             return;
@@ -474,8 +476,8 @@ impl Partition {
         self.has_diverged.load(Ordering::Acquire)
     }
 
-    /// Stops the partition because a segment is shorter than it should be: new batches would follow a hole. It stays
-    /// offline, because free space does not help.
+    /// Stops the partition because a segment is shorter than it should be: new batches would follow a hole. Unlike
+    /// after a full disk, the partition does not restart automatically.
     pub(crate) fn damaged(&self, reason: &str) {
         if self.stop_writing(Role::Failed(reason.to_owned())) {
             tracing::error!(partition = ?self, reason, "partition is offline: nothing more is written to it");
@@ -546,9 +548,9 @@ impl Partition {
         self.leave(Role::Stopping);
     }
 
-    /// Takes a snapshot at the pending boundary, or returns `None` if there is none. Concurrent `Partition::release`
-    /// calls each trigger a request, and the first consumes the boundary. The others must not take a snapshot at a
-    /// later entry, because openraft would purge up to it.
+    /// Takes a Raft snapshot at the entry stored in `marks.boundary`, or returns `None` if none is stored. Concurrent
+    /// `Partition::release` calls each request a snapshot, and the first request consumes the boundary. The others must
+    /// not fall back to a later entry, because openraft would purge the log up to that entry.
     pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {
         let mut marks = lock(&self.marks);
         let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
@@ -566,8 +568,8 @@ impl Partition {
         marks.take_snapshot(applied, high_watermark, members)
     }
 
-    /// Persists the producer state at a snapshot boundary, using the state from a leader's snapshot if given. It cannot
-    /// be rebuilt once the earlier batches are purged.
+    /// Persists the producer state as of a Raft snapshot's last entry, `at`, because the state cannot be rebuilt once
+    /// earlier batches are purged. Uses the state received with a leader's snapshot, if given.
     pub(super) async fn persist_producers(
         self: &Arc<Self>,
         at: Boundary,
@@ -640,7 +642,7 @@ impl Partition {
         let (sender, durable) = oneshot::channel();
         let snapshot = contents.encode();
         let work = if self.log().last_log_id().is_some_and(|end| end.index >= last.index) {
-            // the log already has these entries and later ones
+            // The log already reaches the snapshot's last entry, so keep it and only record the snapshot.
             Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Signal(sender))
         } else {
             let next_offset = contents.next_offset;
@@ -668,7 +670,8 @@ impl Partition {
         marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
-        // The leader's log start may be past the snapshot; the trim entry that moved it there is applied later.
+        // The leader's log start offset may be past the snapshot's end. Clamp it for now; the `Trim` entry that
+        // advanced it is applied later.
         let start = contents.log_start.max(self.log().log_start()).min(contents.next_offset);
         marks.log_start = marks.log_start.max(start);
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);
@@ -690,7 +693,7 @@ mod tests {
     /// If the disk cannot return some records, only the clients that ask for these records get an error. All others are
     /// served, in this partition too, and the health check reports the damage.
     ///
-    /// Proves: fault D03.
+    /// Proves: fault D03. `tests/CODES.md` defines this requirement ID.
     #[tokio::test]
     async fn unreadable_records_fail_and_are_reported() {
         let dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,8 @@
 //!
 //! `FileDisposition::of` decides what happens to a removed replica's files.
 //!
-//! `raft_task` starts a replica's Raft task, `requests` passes Raft requests to it, and `removal` ends the replica.
+//! Submodules: `raft_task` starts a replica's Raft task, `requests` passes Raft requests to that task, and `removal`
+//! removes the replica.
 
 mod raft_task;
 mod removal;
@@ -58,8 +59,8 @@ use crate::{
     },
 };
 
-/// The leadership change counter starts at the startup time in milliseconds multiplied by this, so that runs never
-/// share values.
+/// The leadership change counter is initialized to the startup time in milliseconds times this factor, so that its
+/// values never repeat across restarts.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 pub(crate) struct Replicas {
@@ -77,7 +78,7 @@ pub(crate) struct Replicas {
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
     /// Counts leadership and ISR changes. Heartbeats carry it, so that peers know when to refresh their view.
     changes: Arc<AtomicU64>,
-    /// The image that the replicas were last reconciled with.
+    /// The metadata image that the replicas were last reconciled with.
     image: Mutex<Arc<MetadataImage>>,
     /// Topics with a replica that could not be created.
     failed_topics: Mutex<BTreeSet<Uuid>>,
@@ -86,7 +87,8 @@ pub(crate) struct Replicas {
     partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
-    /// Each replica's last known commit from the previous run. Usually more recent than the checkpoint's.
+    /// Each replica's last known committed entry from before the node restarted. Usually more recent than the one in
+    /// the checkpoint.
     committed_before: HashMap<ReplicaId, LogId>,
 }
 
@@ -95,8 +97,8 @@ struct Found {
     open: HashMap<ReplicaId, Arc<Partition>>,
     /// Replicas whose state is corrupt in both copies of the checkpoint.
     lost: HashSet<ReplicaId>,
-    /// Whether the node started without local metadata. The metadata that it receives may then be older than these
-    /// replicas.
+    /// Whether the node started without local metadata. If so, the recovered replicas may be newer than the metadata
+    /// that the node receives.
     may_be_newer: bool,
 }
 
@@ -154,7 +156,7 @@ impl fmt::Debug for Replicas {
 }
 
 impl Replicas {
-    /// The sequence number of the last durable WAL round.
+    /// The sequence number of the WAL's last durable group commit (`round`).
     pub(crate) fn durable_round(&self) -> u64 {
         self.flusher.durable_round()
     }
@@ -244,7 +246,7 @@ impl Replicas {
         read(&self.partitions).values().cloned().collect()
     }
 
-    /// The last entry that a replica has known to be committed, in this run or an earlier one.
+    /// The last entry that a replica has known to be committed, including before the node restarted.
     fn last_commit(&self, partition: &Partition) -> Option<LogId> {
         partition.committed().max(self.committed_before.get(&partition.replica()).copied())
     }
@@ -260,9 +262,9 @@ impl Replicas {
         read(&self.partitions).len()
     }
 
-    /// Opens all recovered Raft groups concurrently, so that they share group commits. Creates the metadata replica if
-    /// it is missing, with the given initial voters, or to join an existing group if `None`. The first metadata image
-    /// later determines which partitions are still needed.
+    /// Opens all recovered Raft groups concurrently, so that they share WAL group commits. A missing metadata replica
+    /// is created: it starts a new Raft group with `initial_voters`, or joins an existing one if that is `None`. The
+    /// first metadata image later determines which partitions are still needed.
     pub(crate) fn open_recovered(
         &self,
         groups: Vec<RecoveredGroup>,
@@ -427,8 +429,8 @@ impl Replicas {
         Some(existing)
     }
 
-    /// A partition whose state is damaged in the checkpoint and in its copy. It is offline, and none of its files may be
-    /// changed.
+    /// Creates an offline partition for a replica whose state is corrupt in both copies of the checkpoint. None of its
+    /// files may be changed.
     fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Arc<Partition> {
         let reason = "this partition's state is damaged in both the checkpoint and its copy";
         tracing::error!(
@@ -465,7 +467,8 @@ impl Replicas {
             drop(self.remove_replica(partition, disposition));
         }
         for replica in found.lost {
-            // Forget only deleted replicas. Unknown ones stay in checkpoints, which protects their files from removal.
+            // If the metadata once allocated this ID, the replica was deleted and can be forgotten. A replica unknown
+            // to the metadata stays in checkpoints, which protects its files from removal.
             if image.is_replica_id_allocated(replica) {
                 self.flusher.files().forget_damaged(replica);
             }
@@ -633,12 +636,14 @@ impl Replicas {
         self.leaving.remove_replica(partition, disposition)
     }
 
-    /// Deletes the files of replaced replicas that `image` shows to be no longer needed, and those of the `dispensable` partitions.
+    /// Deletes the files kept from replaced replicas, if `image` shows that they are no longer needed or their
+    /// partition is in `dispensable`.
     pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         self.leaving.delete_replaced(image, dispensable).await;
     }
 
-    /// Whether `unclaimed/` has files that need an operator's attention.
+    /// Whether the `unclaimed/` directory, which keeps the files of removed replicas, has any that need an operator's
+    /// attention.
     pub(crate) async fn has_unclaimed(&self) -> bool {
         self.leaving.has_unclaimed().await
     }
@@ -669,8 +674,8 @@ impl Replicas {
 
     fn insert(&self, partition: Arc<Partition>) {
         write(&self.partitions).insert((partition.topic_id(), partition.index()), partition);
-        // A sole voter may have become leader before it was inserted, so peers may have fetched a leader list without
-        // it.
+        // Make peers fetch this node's leader list again. A sole voter may have become leader before it was added to
+        // `partitions`, and so be missing from the list that they have.
         self.changes.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -680,7 +685,7 @@ impl Replicas {
     }
 }
 
-/// A topic's effective log config. It was validated when set; if parsing fails anyway, falls back to the defaults
+/// A topic's effective log config. The settings were validated when set; if parsing fails anyway, returns the defaults
 /// rather than taking the partition offline.
 pub(crate) fn log_config(topic: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     LogConfig::from_settings(&topic.configs, defaults).unwrap_or_else(|error| {

@@ -1,4 +1,5 @@
-//! Stops a replica after a failed write or a crash of its Raft task, and asks the node to reopen it at its durable end.
+//! Stops a replica after a failed write or a crash of its Raft task, and asks the node to reopen the replica at its
+//! last durable log entry.
 
 use std::{
     sync::{
@@ -92,7 +93,7 @@ impl Partition {
         match result {
             Ok(()) => {
                 self.restart.failures.store(0, Ordering::Relaxed);
-                // Make the election check rescan the partitions.
+                // Make the periodic check for leaderless partitions scan them again.
                 self.changes.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(partition = ?self, "the partition is back online");
             }

@@ -23,8 +23,8 @@ use crate::{
 };
 
 impl Partition {
-    /// Returns a job that saves the current producer state, if due. Run it after the checkpoint in which the log ends
-    /// at `end`.
+    /// Returns a job that saves the current producer state, if a save is due. `end` is the log end in the checkpoint
+    /// being written; run the job after that checkpoint.
     pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>, tuning: &Tuning) -> Option<Job> {
         test_hook! {
             if planted::has(Bug::ProducersNotKept) {
@@ -60,8 +60,8 @@ impl Partition {
     }
 }
 
-/// Reads the saved state and its position. Valid only if that entry is in the log, after `purged` and at or before
-/// `applied`.
+/// Reads the saved producer state and the log entry at which it was saved. Returns `None` unless that entry is in the
+/// log, after `purged` and at or before `applied`.
 pub(super) fn read(
     state: &GroupState,
     log: &Log,

@@ -94,7 +94,7 @@ impl Partition {
         confirmed.is_ok_and(|confirmed| confirmed.is_ok()).then_some(()).ok_or(ReplicationError::NotLeader)
     }
 
-    /// The locally applied offset range. After a snapshot install, returns `None` until the trim entry that set the
+    /// The locally applied offset range. After a snapshot install, returns `None` until the `Trim` entry that set the
     /// leader's log start is applied; until then the log may start partway through records that the leader has deleted.
     ///
     /// # Errors
@@ -139,8 +139,8 @@ impl Partition {
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
-    /// The last applied entry, if this is a leader with other voters and has uncommitted entries (including its initial
-    /// no-op).
+    /// If this replica leads a group of several voters and has uncommitted entries (even just its initial no-op),
+    /// returns its last applied entry. Otherwise returns `None`.
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
         let leads = marks.leading.is_some() && !marks.alone;
@@ -200,7 +200,8 @@ impl Partition {
             cmp::Ordering::Equal => false,
             cmp::Ordering::Greater => entry.index <= committed.index,
             cmp::Ordering::Less if entry.index >= committed.index => true,
-            // after a power cut the log may end in entries that the committed one was about to replace
+            // Compare terms only if the local log has the committed entry. After a power cut, the log may instead end
+            // in stale entries that were about to be overwritten.
             cmp::Ordering::Less => {
                 self.term_at(committed.index) == Some(committed.term)
                     && self.term_at(entry.index).is_some_and(|own| own != entry.term)

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use log_store::{LogId, RecordBatch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The cache budget in bytes, shared by all partitions of a flush lane.
+/// The cache budget in bytes, shared by all partitions that use the same flush queue (`Lane`).
 pub(crate) const UNSENT_BYTES: usize = 32 << 20;
 /// The minimum size charged per batch, because a batch pins its whole receive buffer.
 const MIN_BYTES: usize = 16 << 10;
@@ -28,8 +28,8 @@ struct Kept {
 }
 
 impl Unsent {
-    /// Caches a batch until `followers` have taken it. If the budget is exhausted, evicts this partition's older
-    /// batches, or else skips this one.
+    /// Caches a batch until it has been sent to the given number of followers. If the memory budget is exhausted,
+    /// evicts this partition's older batches; if that is not enough, the batch is not cached.
     pub(crate) fn keep(
         &mut self,
         log_id: LogId,
@@ -37,7 +37,8 @@ impl Unsent {
         followers: usize,
         budget: &Arc<Semaphore>,
     ) {
-        // a leader never replaces an entry of its own term, but those of its earlier terms may have been replaced since
+        // Clear the cache when the term changes: entries from this leader's earlier terms may have been overwritten
+        // since.
         if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
             self.0.clear();
         }

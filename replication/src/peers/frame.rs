@@ -62,7 +62,7 @@ pub(crate) struct Hello {
     pub(crate) address: String,
     /// The addresses of the initial voters, sorted.
     pub(crate) initial_voters: Vec<String>,
-    /// Identifies this run of the process. Older versions omit this and all later fields.
+    /// Identifies the sender's process incarnation. Older versions omit this and all later fields.
     pub(crate) run: Option<Run>,
     /// In a reply: nonzero if the connecting node has lost acknowledged writes.
     pub(crate) lost: u64,
@@ -137,7 +137,7 @@ impl Hello {
         }
         let mut feature = || Ok((get_text(bytes)?, bytes.try_get_i16()?));
         hello.features = (0..count).map(|_| feature()).collect::<io::Result<_>>()?;
-        // Versions up to commit 1b9a3b5 omit the remaining fields.
+        // Builds up to Git commit 1b9a3b5 omit the remaining fields.
         hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
         hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
         hello.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(decode_response(response.slice(4..)).unwrap(), (1, 9, Bytes::new()));
     }
 
-    /// Proves: fault N05.
+    /// Proves: fault N05. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn damaged_messages_are_rejected() {
         let body = [Bytes::from_static(b"body")];

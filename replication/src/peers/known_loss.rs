@@ -1,5 +1,5 @@
-//! Persists the fact that a peer found this node to have lost records or votes. After a restart the node might reach
-//! only peers that are unaware of the loss, and it must not form a majority with them.
+//! Persists a peer's finding that this node has lost records or votes. After a restart the node might reach only peers
+//! that are unaware of the loss, and it must not form a majority with them.
 //!
 //! ```text
 //!  <data>/rejoining   the node's metadata replica at the time, a space, and the reason, as text

@@ -78,7 +78,8 @@ struct QueuedRequest {
 }
 
 impl QueuedRequest {
-    /// A heartbeat request whose response is discarded. `before` lists the in-flight requests ahead of it.
+    /// Creates a keepalive ping: a heartbeat request whose response is discarded. `before` lists the in-flight requests
+    /// ahead of it.
     fn ping<'a>(before: impl Iterator<Item = &'a PendingResponse>) -> Self {
         let kib: usize = before.flat_map(|it| &it.permits).map(OwnedSemaphorePermit::num_permits).sum();
         let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_READ_TIMEOUT } else { READ_TIMEOUT });
@@ -103,7 +104,8 @@ struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Excludes pings: one may be stuck behind an undeliverable request while real heartbeats still get through.
+    /// Whether this request is a node heartbeat. Keepalive pings do not count: one may be stuck behind an undeliverable
+    /// request while real heartbeats still get through.
     fn is_heartbeat(&self) -> bool {
         self.silence == Some(HEARTBEAT_READ_TIMEOUT) && self.permits.is_some()
     }
@@ -234,7 +236,7 @@ impl Dialer {
         let own = Hello { relay_to: Some(self.address.to_string()), ..self.registry.own() };
         write_hello(&mut stream, &own).await?;
         let other = read_hello(&mut stream).await?;
-        // Check the echo, because older versions ignore relay requests.
+        // Check that the reply echoes `relay_to`, because older versions ignore relay requests.
         match read_rejection(&mut stream).await?.is_empty() && other.relay_to == own.relay_to {
             true => Ok(stream),
             false => Err(io::Error::other(format!("{relay} does not relay to it"))),
@@ -248,15 +250,15 @@ impl Dialer {
         let rejection = read_rejection(stream).await.map_err(unreachable)?;
         if !rejection.is_empty() {
             if other.address != *self.address && self.registry.has_moved(&other) {
-                // The peer may be a restored backup, so its rejection is not authoritative.
+                // The peer may be running from a restored backup, so its rejection is not authoritative.
                 return Err(Failure::Unreachable(format!(
                     "the address leads to node {} at {}",
                     other.node, other.address
                 )));
             }
             if self.registry.is_foreign(&other) {
-                // A rejection by a former member that became a separate cluster does not mean that this node's seeds
-                // are wrong.
+                // The peer belongs to another cluster. If it is a former member of this one, report it as unreachable:
+                // its rejection does not mean that this node's seed addresses are wrong.
                 return Err(match self.registry.is_registered(&other) {
                     true => Failure::Unreachable(rejection),
                     false => Failure::Rejected(rejection),
@@ -276,7 +278,7 @@ impl Dialer {
             return Err(Failure::Rejected(rejection));
         }
         self.registry.check_pin(&other).map_err(Failure::Rejected)?;
-        // The peer accepted this node, so a failed check is the peer's fault. Treat it as unreachable.
+        // The peer accepted this node, so a failed check is the peer's fault. Treat the peer as unreachable.
         self.registry.check(&other).map_err(Failure::Unreachable)?;
         self.registry.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
         let rejoins = (other.is_suspect == Some(true) || self.registry.is_claimant(&other))

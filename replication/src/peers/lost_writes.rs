@@ -1,8 +1,8 @@
 //! Detects nodes whose disks lost acknowledged writes.
 //!
-//! Raft relies on a node's votes and acknowledgements being durable in its WAL. If the disk loses the last WAL rounds
-//! (group commits), or an old copy of the data directory is restored, the node cannot detect that itself. Its peers
-//! can:
+//! Raft relies on a node's votes and acknowledgements being durable in its WAL. If the disk loses the last group
+//! commits (numbered, and called *rounds* below), or an old copy of the data directory is restored, the node cannot
+//! detect that itself. Its peers can:
 //!
 //! ```text
 //!  each Raft response    carries the node's last durable WAL round; so does each heartbeat request, because a node that
@@ -19,9 +19,9 @@
 //! ```
 //! Each checksum covers all bytes before it. Older versions neither read nor write the last one or two parts.
 //!
-//! The file is written once a second if it has changed, and never fsynced. After a cluster-wide power failure it may be
-//! stale or corrupt, so a loss may go undetected. A node that lost nothing is never rejected. Rejoining assigns a new
-//! metadata replica ID, which invalidates the rounds recorded under the old one.
+//! The `promises` file is written once a second if it has changed, and never fsynced. After a cluster-wide power
+//! failure it may be stale or corrupt, so a loss may go undetected. A node that lost nothing is never rejected.
+//! Rejoining assigns a new metadata replica ID, which invalidates the group commit numbers recorded under the old ID.
 
 use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
@@ -39,22 +39,22 @@ use crate::lock;
 
 const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;
-/// Size of a node entry in the file.
+/// Size in bytes of a peer's entry in the `promises` file.
 const ENTRY: usize = 32;
-/// Size of a replica's commit entry in the file.
+/// Size in bytes of a replica's last-committed record in the `promises` file.
 const COMMIT: usize = 24;
 
-/// One run of a node's process, from start to exit.
+/// One incarnation of a node's process, from start to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Run {
     /// Chosen randomly at startup.
     pub(crate) id: u64,
-    /// The last WAL round recovered at startup.
+    /// The number of the last group commit recovered from the WAL at startup.
     pub(crate) after: u64,
 }
 
-/// A synthetic directory ID for a node's incarnation before a rejoin, when it had this metadata replica. Used as a key
-/// in `MetadataImage::gone`.
+/// A synthetic directory ID that stands for a node as it was before rejoining, when its metadata replica was `replica`.
+/// Used as a key in `MetadataImage::gone`.
 pub(crate) fn former_incarnation(directory: Uuid, replica: ReplicaId) -> Uuid {
     Uuid::from_u128(directory.as_u128() ^ u128::from(replica.0))
 }
@@ -62,11 +62,11 @@ pub(crate) fn former_incarnation(directory: Uuid, replica: ReplicaId) -> Uuid {
 /// The last observed state of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
-    /// The run ID from the last handshake.
+    /// The ID of the peer's process incarnation, from the last handshake.
     run: u64,
-    /// The highest WAL round that the peer reported durable.
+    /// The number of the latest group commit that the peer reported as durable.
     round: u64,
-    /// The peer's metadata replica ID in that run; 0 if unknown.
+    /// The peer's metadata replica ID at the last handshake; 0 if unknown.
     replica: u64,
 }
 
@@ -76,7 +76,7 @@ impl Known {
     }
 }
 
-/// A peer's metadata replica ID, or 0 if it has not joined yet and may be claiming another node's.
+/// A peer's metadata replica ID, or 0 if it has not joined yet and may be claiming another node's replica ID.
 fn replica_of(node: &Hello) -> u64 {
     if node.cluster.is_empty() { 0 } else { node.replica.0 }
 }
@@ -86,7 +86,7 @@ type Rounds = BTreeMap<Uuid, Known>;
 /// The last committed entry of each replica on this node.
 pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
 
-/// Tracks each peer's last durable WAL round, to detect lost writes.
+/// Tracks each peer's last durable group commit (`round`), to detect lost writes.
 #[derive(Debug, Default)]
 pub(crate) struct LostWriteDetector {
     rounds: Mutex<Rounds>,
@@ -102,12 +102,12 @@ impl LostWriteDetector {
         Self { rounds: Mutex::new(saved.0.clone()), saved: Mutex::new(saved) }
     }
 
-    /// The last committed entries as saved in the file.
+    /// Each local replica's last committed entry, as saved in the `promises` file.
     pub(crate) fn saved_commits(&self) -> LastCommits {
         lock(&self.saved).1.clone()
     }
 
-    /// Rewrites the file if anything has changed.
+    /// Rewrites the `promises` file if anything has changed.
     pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: LastCommits) {
         let now = (lock(&self.rounds).clone(), commits);
         let mut saved = lock(&self.saved);
@@ -123,7 +123,8 @@ impl LostWriteDetector {
         }
     }
 
-    /// If a peer has lost writes: the WAL round that it reported durable but did not recover.
+    /// If a peer has lost writes, returns the number of the group commit that it reported as durable but did not
+    /// recover after restarting.
     pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
@@ -131,7 +132,7 @@ impl LostWriteDetector {
             .then_some(known.round)
     }
 
-    /// Whether a peer has the same run ID as in the last handshake for its directory.
+    /// Whether a peer is the same process incarnation (`run`) as in the last handshake from its data directory.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
         lock(&self.rounds).get(&node.directory).map(|known| known.run) == node.run.map(|run| run.id)
     }
@@ -145,15 +146,15 @@ impl LostWriteDetector {
         *known = Known { run: run.id, round, replica: replica_of(node) };
     }
 
-    /// Resets the recorded WAL round of a directory that has rejoined as `replica`. Also drops a run ID from before the
-    /// rejoin, because that run's last messages may still arrive.
+    /// Forgets the last durable group commit of a peer that has rejoined with metadata replica `replica`. Also forgets
+    /// a process incarnation ID (`run`) from before the rejoin, so that late messages from that process are ignored.
     pub(super) fn reset_after_rejoin(&self, directory: Uuid, replica: ReplicaId) {
         if let Some(known) = lock(&self.rounds).get_mut(&directory) {
             *known = if known.replica < replica.0 { Known::default() } else { Known { round: 0, ..*known } };
         }
     }
 
-    /// Records a peer's report that a WAL round is durable.
+    /// Records a peer's report that its group commit number `round` is durable.
     pub(super) fn record_durable_round(&self, run: u64, round: u64) {
         let mut rounds = lock(&self.rounds);
         if let Some(known) = rounds.values_mut().find(|known| known.run == run) {
@@ -189,7 +190,8 @@ fn is_intact(bytes: &[u8], end: usize) -> bool {
     bytes.get(end..end + 4).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
 }
 
-/// Decodes the file. Ignores trailing bytes, which are left over from a longer earlier version.
+/// Decodes the `promises` file. Ignores trailing bytes, which remain when the file is overwritten with shorter
+/// contents.
 fn decode(bytes: &[u8]) -> Option<(Rounds, LastCommits)> {
     let mut fields = bytes.strip_prefix(MAGIC)?;
     let (version, count) = (fields.try_get_u16().ok()?, fields.try_get_u32().ok()? as usize);
@@ -234,10 +236,10 @@ mod tests {
         }
     }
 
-    /// A peer that restarts with lost writes is rejected, even after the observer restarts. A peer that keeps running
-    /// is not.
+    /// A peer that restarts with lost writes is rejected, even if the detecting node has restarted too. A peer that
+    /// keeps running is not rejected.
     ///
-    /// Proves: fault D13, fault D19.
+    /// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn lost_writes_are_detected() {
         let dir = tempfile::tempdir().unwrap();
@@ -279,7 +281,8 @@ mod tests {
         }
     }
 
-    /// A power cut leaves the file as it was before another node rejoined.
+    /// A power cut reverts the `promises` file to its state from before a peer rejoined. That peer must not have to
+    /// rejoin again.
     #[test]
     fn an_old_file_makes_no_node_rejoin_twice() {
         let dir = tempfile::tempdir().unwrap();

@@ -57,7 +57,8 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
 /// The TCP implementation of `Net`.
 #[derive(Debug)]
 pub(crate) struct Tcp {
-    /// A restart inside the process binds the port again, so it must close even if something still refers to the node.
+    /// The listener. `close` takes it out to release the port even while the node is still referenced, because an
+    /// in-process restart binds the same port again.
     port: Mutex<Option<TcpListener>>,
     encryption: Option<Arc<dyn PeerEncryption>>,
     resolver: Resolver,

@@ -1,4 +1,4 @@
-//! Identifies the node at an address, without being recorded as its peer.
+//! Asks the node at an address to identify itself, without that node recording the caller as a peer.
 
 use std::{io, sync::Arc, time::Duration};
 

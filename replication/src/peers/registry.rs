@@ -28,7 +28,7 @@ use crate::{
     recover::UNKNOWN_DIRECTORIES,
 };
 
-/// How long a split brain is still reported after the separately recovered node was last reached.
+/// How long a split brain is still reported after the last contact with a node on the other side of it.
 const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
 
 /// This node's handshake message, and what it knows about its peers.
@@ -165,7 +165,8 @@ impl PeerRegistry {
         if self.is_gone(other) {
             return Err(cannot_return(other.node));
         }
-        // A higher metadata replica ID means that the directory was replaced and the local metadata is stale.
+        // If the peer's metadata replica ID is higher than the registered one, its data directory was replaced and the
+        // local metadata is stale, so accept the peer.
         let is_other =
             |known: &&PeerInfo| known.directory != other.directory && known.replica >= other.replica;
         if let Some(known) = image.peer(other.node).filter(is_other).filter(|_| !other.cluster.is_empty()) {
@@ -346,10 +347,10 @@ impl PeerRegistry {
     /// Records a peer's address and features after a handshake.
     pub(super) fn met(&self, other: Hello) {
         let address = &Arc::from(other.address.as_str());
-        // A joining node gets its metadata replica ID only on registration. Until then it assumes that it is an initial
-        // voter, and may claim another node's replica ID.
+        // A joining node is assigned its metadata replica ID only on registration. Until then it assumes that it is an
+        // initial voter, and may claim another node's replica ID.
         let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
-        // A node that stopped in the middle of a rejoin has no valid replica ID either.
+        // Also ignore the replica ID of a node that stopped in the middle of a rejoin, because it is not valid.
         let image = self.image.load();
         let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
         let has_replica = has_replica

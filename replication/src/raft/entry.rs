@@ -62,7 +62,7 @@ impl RaftTypeConfig for TypeConfig {
     type Vote = openraft::impls::Vote<Self::LeaderId>;
 }
 
-/// The committed form of a leader id: only the term, because standard Raft allows one leader per term.
+/// openraft's leader ID as stored in log IDs: only the term, because standard Raft allows one leader per term.
 pub(crate) type Committed = <LeaderId<u64, u64> as RaftLeaderId>::Committed;
 
 /// An entry as openraft handles it.
@@ -94,7 +94,7 @@ pub(crate) enum Proposal {
     Batch {
         /// The offset and leader epoch are not assigned yet.
         batch: RecordBatch,
-        /// Set for `acks=0` and `acks=1`, which complete before the commit.
+        /// The append's completion handle. Set only for `acks=0` and `acks=1`, which complete before the commit.
         ticket: Option<Ticket>,
     },
     /// Advances the log start offset.
@@ -116,12 +116,12 @@ pub(crate) enum Applied {
     Nothing,
     /// Offset and log start of the appended batch.
     Appended(Appended),
-    /// The log start after a trim.
+    /// The log start offset after applying a `Trim` entry.
     Trimmed(i64),
 }
 
 impl Applied {
-    /// The log start after a trim.
+    /// The new log start offset, if the applied entry was a `Trim`.
     pub(crate) fn log_start(&self) -> Option<i64> {
         match self {
             Self::Trimmed(log_start) => Some(*log_start),
@@ -141,7 +141,7 @@ pub(crate) enum Payload {
     /// A newly proposed record batch.
     Batch {
         batch: RecordBatch,
-        /// Set only on the proposing replica, and only for `acks=0` and `acks=1`.
+        /// The append's completion handle. Set only on the proposing replica, and only for `acks=0` and `acks=1`.
         ticket: Option<Ticket>,
     },
     /// A batch replicated from the leader, with its offset and leader epoch already assigned.
@@ -154,7 +154,7 @@ pub(crate) enum Payload {
     Head(BatchHeader),
 }
 
-/// Version of the encoding of control entries.
+/// Encoding version of control entries (Raft entries other than record batches).
 const CONTROL_VERSION: u8 = 1;
 const KIND_BLANK: u8 = 0;
 const KIND_MEMBERSHIP: u8 = 1;
@@ -173,7 +173,7 @@ impl Payload {
         }
     }
 
-    /// The bytes of a control entry, or `None` for a batch.
+    /// Encodes a no-op, membership or `Trim` entry. Returns `None` for a record batch.
     pub(crate) fn encode_control(&self) -> Option<Bytes> {
         match self {
             Self::Blank => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_BLANK])),
@@ -305,8 +305,8 @@ impl RaftPayload for Payload {
     }
 }
 
-/// Delivers a write's result to its proposer without a oneshot channel or an allocation: the ticket holds all state,
-/// and `complete` is a function pointer.
+/// Delivers a write's result to its proposer without a oneshot channel or an allocation: `ticket` holds all state, and
+/// `complete` is a function pointer.
 pub(crate) struct Responder<T> {
     ticket: Ticket,
     complete: fn(Ticket, T),

@@ -66,7 +66,7 @@ pub enum Violation {
         /// The leader's conflicting entry.
         leaders: LogId,
     },
-    /// A term has a second leader, so its entries may differ although their IDs are equal.
+    /// Two replicas have led in the same term, so entries with equal log IDs may differ.
     #[error(
         "the leader lacks acknowledged records: replica {leader} leads in the epoch in which another one committed {committed:?}; this \
          replica's files are kept"
@@ -157,7 +157,7 @@ impl Invariants {
             }
         }
         let at = match self.checksums.front() {
-            // its checksum was already dropped
+            // The entry is older than every stored checksum, so there is nothing to compare.
             Some((first, _)) if log_id.index < first.index => return Ok(()),
             Some((first, _)) => (log_id.index - first.index) as usize,
             None => 0,
@@ -172,7 +172,7 @@ impl Invariants {
             }
             // The term differs, so the log was truncated at this index.
             Some(_) => self.checksums.truncate(at),
-            // a snapshot replaced the entries between
+            // There is a gap before this entry, because a snapshot was installed.
             None if at > self.checksums.len() => self.checksums.clear(),
             None => {}
         }
@@ -262,7 +262,7 @@ impl Invariants {
         self.committed = self.committed.max(last);
     }
 
-    /// Checks the order of the offsets. Called whenever one of them moved.
+    /// Checks that `log_start <= high_watermark <= log_end`. Called whenever one of them changes.
     pub(crate) fn offsets(log_start: i64, high_watermark: i64, log_end: i64) -> Result<(), Violation> {
         if log_start <= high_watermark && high_watermark <= log_end {
             return Ok(());
@@ -284,7 +284,7 @@ mod tests {
     }
 
     /// Proves: fault R01 (the checks trip): each invariant accepts a legal history and reports the right violation
-    /// otherwise.
+    /// otherwise. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn each_invariant_trips_when_it_is_violated() {
         let mut group = Invariants::new(Some(vote(3, 1, true)), Some(id(3, 5)), Some(id(3, 5)));

@@ -53,9 +53,11 @@ const APPLY_HEADS: u64 = 256;
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     partition: Arc<Partition>,
-    /// Where the last read for replication ended. openraft has a reader for each follower.
+    /// The index at which the last read for replication ended. This is per follower, because openraft creates one log
+    /// reader for each.
     read_upto: u64,
-    /// Stores blank entries as one-record batches, so that openraft's suite also tests the code for batches.
+    /// Stores no-op (`Blank`) entries as one-record batches, so that openraft's storage test suite also exercises the
+    /// batch code.
     #[cfg(test)]
     pub(crate) blank_as_batch: bool,
     /// Planted bug: allow a purge beyond the log end.
@@ -188,8 +190,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         Ok(self.partition.vote().map(vote_to_raft))
     }
 
-    /// Entries with their records, for replication: limited by bytes, and at least one entry if the range is not empty.
-    /// Returns none if `start` is purged: the follower must not get later entries instead, and openraft sends a snapshot.
+    /// Reads entries with their records for replication, up to a byte limit but at least one if the range is not empty.
+    /// If `start` is purged, returns no entries rather than later ones, and openraft sends a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let log = self.partition.log();
         let is_purged = || log.floor().is_some_and(|floor| start <= floor.index);
@@ -245,7 +247,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         stream::iter(Heads { log, next: range.start, end: range.end, read: Vec::new().into_iter() })
     }
 
-    /// The last entry of each leader in the range, from the term table.
+    /// The last log ID of each term in the range.
     async fn get_key_log_ids(
         &mut self,
         range: std::ops::RangeInclusive<LogIdOf<TypeConfig>>,

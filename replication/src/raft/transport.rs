@@ -211,9 +211,9 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// In a two-voter group, lets the leader resend entries that the follower has already acknowledged. Such a follower
-    /// keeps its replica even after losing writes (see `Bootstrap::rejoin`), and openraft otherwise never moves a match
-    /// index back.
+    /// In a two-voter group, allows the follower's match index to move back, which openraft otherwise forbids. Such a
+    /// follower's replica is not replaced after losing writes (see `Bootstrap::rejoin`), so the leader must resend
+    /// entries that were already acknowledged.
     async fn allow_log_revert(&self) {
         let raft_handle =
             self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.raft_handle());
@@ -259,8 +259,8 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 /// How long a replication stream waits for the local Raft task.
 const RAFT_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait for an unreachable node before reporting an error to openraft, which cannot purge entries while
-/// they wait to be sent.
+/// How long to wait for an unreachable node before reporting an error to openraft. The wait is limited because openraft
+/// cannot purge entries that are waiting to be sent.
 const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);
 
 /// How long a commit-index-only request is delayed, in case it can piggyback on the next entries. Consumers that fetch
@@ -290,8 +290,8 @@ type Streamed<'a> =
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotContents;
 
-    /// Polling `input` reads from the log, so it is not polled while the peer is unreachable. Otherwise thousands of
-    /// Raft groups would each read and hold a MiB.
+    /// Polling `input` reads from the log, so `input` is not polled while the peer is unreachable. Otherwise thousands
+    /// of Raft groups would each read and hold a MiB.
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Streamed<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -318,7 +318,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = request.prev_log_id.map_or(0, |last| last.index);
-        // Probes bypass the throttle, because a new leader cannot serve until they finish.
+        // Requests that probe for the follower's log end bypass the throttle, because a new leader cannot serve until
+        // they finish.
         let may_probe = std::mem::take(&mut self.is_first);
         if self.pause().is_some() {
             return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("moves are paused"))));

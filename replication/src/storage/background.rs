@@ -35,17 +35,17 @@ use super::flusher::{Fatal, FatalOnPanic};
 use crate::{Partition, lock, wait, wait_for};
 
 /// A dirty segment is fsynced once the node has written this many more bytes. Each fsync of a grown file costs a file
-/// system journal commit, however little it writes: with 64 busy partitions, a third of this value caused three times
-/// as many commits.
+/// system journal commit, however little data is flushed: with 64 busy partitions, a third of this value caused three
+/// times as many journal commits.
 const SYNC_AFTER: u64 = 96 << 20;
 
 /// A dirty segment is written back each time the node has written this many more bytes. Otherwise Linux writes back a
 /// file all at once after it has been dirty for 30 s: 77 MB in 12 segments delayed each WAL fsync by 170 ms.
 const WRITE_BACK_AFTER: u64 = 8 << 20;
 
-/// Minimum writeback chunk; smaller remainders are left to the segment's fsync. Without throttling, at 100,000
-/// records/s, six segments wrote 16 MiB each at once every nine seconds. On a 260 MB/s disk, WAL fsyncs then took 10 ms
-/// each for half a second, and end-to-end p99 latency was 180 ms.
+/// Minimum size of a throttled writeback chunk; smaller remainders are left to the segment's fsync. Throttling matters:
+/// without it, at 100,000 records/s, six segments each flushed 16 MiB at the same time, every nine seconds. On a 260
+/// MB/s disk, WAL fsyncs then took 10 ms each for half a second, and end-to-end p99 latency was 180 ms.
 const MIN_CHUNK: u64 = 256 << 10;
 
 /// Maximum writeback chunk.
@@ -54,9 +54,9 @@ const MAX_CHUNK: u64 = 4 << 20;
 /// Bytes written back per byte that the node writes. Must exceed 1 for the backlog to shrink.
 const WRITE_BACK_RATIO: u64 = 2;
 
-/// Write rate, in bytes per second, above which early writeback is skipped. At this rate even the largest WAL ring
-/// needs a checkpoint within 30 s, before Linux starts its own writeback. Writing every byte twice halves the disk's
-/// useful bandwidth: on a 250 MB/s disk, 16 KiB batches reached 100 MB/s instead of 160.
+/// Write rate, in bytes per second, above which early segment writeback is skipped. At this rate even the largest WAL
+/// needs a checkpoint within 30 s, before Linux starts its own writeback. Writing every byte to both the WAL and a
+/// segment halves the disk's useful bandwidth: on a 250 MB/s disk, 16 KiB batches reached 100 MB/s instead of 160.
 const BUSY: u64 = 64 << 20;
 
 /// How often the write rate is compared with [`BUSY`].
@@ -74,7 +74,7 @@ const ZERO_FILL_PAUSE: Duration = Duration::from_millis(25);
 
 pub(crate) type DiskWork = Box<dyn FnOnce(&dyn Disk) + Send>;
 
-/// A job for the worker.
+/// A job for the background file worker thread.
 pub(crate) enum Job {
     /// Write indexes of closed segments, and seal them.
     FinishRolled(Arc<Partition>),
@@ -95,10 +95,11 @@ pub(crate) enum Check {
     Read { offset: i64, bytes: usize },
 }
 
-/// Maximum number of queued read checks. Dropping one is safe: a stuck consumer triggers it again.
+/// Maximum number of queued CRC checks of fetched ranges. Dropping a check is safe: a consumer stuck on a corrupt batch
+/// triggers it again.
 const QUEUED_READS: usize = 16;
 
-/// Pending CRC checks, with read checks first. The checker thread runs only while there are any.
+/// Pending CRC checks, with fetched ranges ahead of whole segments. The checker thread runs only while there are any.
 #[derive(Default)]
 struct Checks {
     queue: VecDeque<(Weak<Partition>, Check)>,
@@ -128,7 +129,7 @@ struct Dirty {
 
 struct Syncing {
     idle_after: Duration,
-    /// The syncer's list of dirty segments, sorted by when they are due.
+    /// The dirty segments, sorted by when they are due for writeback.
     dirty: VecDeque<Dirty>,
     written: u64,
     /// The last write rate sample: its time, the total bytes written, and whether the node was busy.
@@ -208,7 +209,7 @@ impl Syncing {
         std::mem::take(&mut self.burst_ended) || is_time
     }
 
-    /// The total bytes written at which the first dirty segment is due.
+    /// The value of `written` at which the first dirty segment is due for writeback.
     fn due_at(&self) -> Option<u64> {
         self.dirty.front().map(|dirty| dirty.due)
     }
@@ -300,7 +301,8 @@ impl Files {
         Ok(files)
     }
 
-    /// Drops the unreadable state of a group that is no longer needed; returns whether there was one.
+    /// Drops the unreadable checkpoint state of a replica that is no longer needed. Returns whether the replica had
+    /// such state.
     pub(crate) fn forget_damaged(&self, replica: ReplicaId) -> bool {
         lock(&self.damaged).extract_if(.., |group| group.replica == replica).count() > 0
     }
@@ -445,9 +447,9 @@ impl Files {
         self.sync.notify_all();
     }
 
-    /// Queues a checkpoint, which first fsyncs the segments that it covers. `done` receives whether it was written; on
-    /// a full disk it is not, and the previous checkpoint stays valid. `soon` reduces throttling, for use after a burst
-    /// or a crash.
+    /// Queues a checkpoint, which first fsyncs the dirty segments. `done` is told whether the checkpoint was written;
+    /// on a full disk it is not, and the previous one stays valid. `soon` reduces writeback throttling, for use after a
+    /// write burst or a crash.
     pub(crate) fn checkpoint(
         &self,
         salt: u64,
@@ -622,8 +624,8 @@ impl Files {
     }
 
     /// Waits until the next chunk of a new WAL file may be zero-filled, or returns `false` to stop. Zero-filling speeds
-    /// up the first fsync of small group commits, but costs more than it saves for large ones. It is skipped when the
-    /// node is busy or the flusher is waiting for the file.
+    /// up the first fsync of small group commits, but costs more than it saves for large ones. Zero-filling is skipped
+    /// when the node is busy or the flusher is waiting for the file.
     fn wants_zeros(&self) -> bool {
         let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZERO_FILL_PAUSE);
         while !syncing.is_unthrottled() && !syncing.is_busy() {
@@ -637,10 +639,10 @@ impl Files {
     /// because the flusher is waiting.
     pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
-        let idle_callback = Instant::now() + syncing.pause;
+        let resume_at = Instant::now() + syncing.pause;
         while syncing.allowance == 0 {
             let at = syncing.written_at_refill + MIN_CHUNK / WRITE_BACK_RATIO;
-            let pause = idle_callback.saturating_duration_since(Instant::now());
+            let pause = resume_at.saturating_duration_since(Instant::now());
             if syncing.written < at && !pause.is_zero() && !syncing.is_unthrottled() {
                 syncing.wake_at(at);
                 syncing = wait_for(&self.sync, syncing, pause);
@@ -665,7 +667,7 @@ impl Files {
         sync_segments(&*self.disk, &self.data_dir, dirty, |segment| self.write_back(segment))?;
         match request.checkpoint.write(&*self.disk, &self.data_dir) {
             Ok(()) => Ok(true),
-            // the previous checkpoint is not touched until the new one is complete
+            // Not fatal: the previous checkpoint stays intact until a new one is complete.
             Err(error) if error.is_out_of_space() => {
                 tracing::warn!(%error, "failed to write the checkpoint; will retry: free space on this disk");
                 Ok(false)

@@ -9,22 +9,22 @@
 //!                               apply the records to the shadow state, write and fsync the round, run callbacks in order
 //! ```
 //!
-//! Two threads alternate: while one syncs round k, the other gathers round k+1 and then syncs it itself. A single batch
-//! on an idle node thus wakes only one thread, and a busy node needs no handoff between threads. Batches are written to
-//! their segments first, but only to the page cache; nothing is reported durable until the round is. If a round has
-//! many bytes for one segment, that segment is fsynced first and the round stores references instead of the batches, so
-//! large batches on a busy node reach the disk only once (see `SegmentSyncer`). A round lingers briefly for the
-//! producers that the previous round acknowledged (see `Queue`).
+//! Two threads alternate: while one syncs group commit k, the other gathers k+1 and then syncs it itself. A single
+//! batch on an idle node thus wakes only one thread, and a busy node needs no handoff between threads. Batches are
+//! written to their segments first, but only to the page cache; nothing is reported durable until the group commit is.
+//! If a group commit has many bytes for one segment, that segment is fsynced first and the WAL gets only pointers to
+//! those batches, so large batches on a busy node reach the disk only once (see `SegmentSyncer`). A group commit waits
+//! briefly for new batches from the producers that the previous one acknowledged (see `Queue`).
 //!
-//! The *shadow* is an in-memory copy of every Raft group's durable state as of the last complete round. A checkpoint
-//! writes it to disk along with each running partition's commit index, clamped to the durable log end (durability rule
-//! 4).
+//! The *shadow* is an in-memory copy of every Raft group's durable state as of the last completed group commit. A
+//! checkpoint writes it to disk along with each running partition's commit index, clamped to the durable log end
+//! (durability rule 4).
 //!
 //! Any failed fsync, WAL write or checkpoint write is fatal: the process aborts, and recovery determines what is
 //! durable at the next start (durability rule 6). A failed segment write stops only that Raft group.
 //!
-//! `round` builds a round and `commit` makes it durable. `checkpoint` frees WAL space, `zeroing` erases old records, and
-//! `faults` handles fatal errors.
+//! Submodules: `round` builds a group commit and `commit` makes it durable. `checkpoint` frees WAL space, `zeroing`
+//! erases old records, and `faults` handles fatal errors.
 
 mod checkpoint;
 mod commit;
@@ -83,7 +83,7 @@ struct Durable {
     grow_after: Option<Duration>,
     /// When the last checkpoint was begun.
     checkpoint_begun: Duration,
-    /// A round is waiting for a free WAL file.
+    /// A group commit is waiting for a new or reusable WAL file.
     waits_for_space: bool,
     /// Total WAL bytes written at the last idle check, and whether the node was idle.
     bytes_at_idle_check: u64,
@@ -112,7 +112,7 @@ pub(crate) struct FlusherSetup {
 pub(crate) struct Flusher {
     queue: Arc<Queue>,
     durable: Mutex<Durable>,
-    /// Notified when a WAL file is created or a checkpoint frees some.
+    /// Notified when a WAL file is created or a checkpoint makes old ones reusable.
     space_available: Condvar,
     lanes: Mutex<Vec<Arc<Lane>>>,
     partitions: Mutex<HashMap<ReplicaId, Arc<Partition>>>,
@@ -127,10 +127,10 @@ pub(crate) struct Flusher {
     segment_syncer: SegmentSyncer,
     rounds: AtomicU64,
     round_total_bytes: AtomicU64,
-    /// Sequence number of the last durable WAL round.
+    /// Sequence number of the last durable group commit.
     durable_round: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// WAL rounds left unsynced by an injected bug.
+    /// group commits left unsynced by an injected bug.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
     /// A completion that a planted bug delays.
@@ -255,7 +255,8 @@ impl Flusher {
         self.max_record_bytes - RECORD_BYTES
     }
 
-    /// Adds a flush lane. `make` receives the lane's index, which tags all its work.
+    /// Adds a flush queue (`Lane`). `make` receives the new queue's index, which is used to route completions back to
+    /// that queue.
     pub(crate) fn add_lane(&self, make: impl FnOnce(usize) -> Arc<Lane>) -> Arc<Lane> {
         let mut lanes = lock(&self.lanes);
         let lane = make(lanes.len());
@@ -268,7 +269,7 @@ impl Flusher {
         lock(&self.partitions).insert(partition.replica(), Arc::clone(partition));
     }
 
-    /// The state of a replica as of the last durable WAL round.
+    /// The state of a replica as of the last durable group commit.
     pub(crate) fn durable_state(&self, replica: ReplicaId) -> Option<GroupState> {
         lock(&self.durable).shadow.get(replica).cloned()
     }
@@ -288,7 +289,7 @@ impl Flusher {
         lock(&self.partitions).remove(&replica);
     }
 
-    /// Sequence number of the last durable WAL round.
+    /// Sequence number of the last durable group commit.
     pub(crate) fn durable_round(&self) -> u64 {
         self.durable_round.load(Ordering::Acquire)
     }
@@ -317,7 +318,7 @@ impl Flusher {
         durable = self.checkpointed(durable);
         self.begin_checkpoint(&mut durable, false);
         let mut durable = self.checkpointed(durable);
-        // The checkpoint covers the whole WAL, so shrink it to one file to keep backups small.
+        // No WAL record is needed after this checkpoint, so shrink the WAL to one file to keep backups small.
         let obsolete = durable.wal.shrink_to(1);
         while zeroing::wipe_chunk(&mut durable) {}
         drop(durable);

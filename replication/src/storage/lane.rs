@@ -1,15 +1,15 @@
 //! A lane is a flush queue that connects one runtime to the flusher.
 //!
-//! A partition's Raft task, its state machine and the connections waiting on it share one single-threaded runtime. The
-//! lane batches their submissions to the flusher and the completions coming back, so a group commit costs one wakeup in
-//! each direction, regardless of the number of partitions and batches:
+//! A partition's Raft task, its state machine and the connections waiting on it share one single-threaded runtime. That
+//! runtime's flush queue (`Lane`) batches their submissions to the flusher and the completions coming back, so a group
+//! commit costs one wakeup in each direction, regardless of the number of partitions and batches:
 //!
 //! ```text
 //!  Raft tasks ─ append ─> queued ─(one task, after a yield)─> Flusher ─ round ─> finished ─(one task)─> callbacks
 //! ```
 //!
-//! The yield lets all ready Raft tasks run first. With 64 busy partitions, a group commit then includes batches from
-//! all of them; without the yield it had only four batches.
+//! Yielding before submitting to the flusher lets all ready Raft tasks run first. With 64 busy partitions, a group
+//! commit then includes batches from all of them; without the yield it had only four batches.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,10 +21,10 @@ use tokio::{
 use super::flusher::{Finished, Queue, Work};
 use crate::{lock, partition::unsent::UNSENT_BYTES, supervise};
 
-/// Once this many bytes are queued, the lane submits them without waiting for other ready Raft tasks, so that disk and
-/// CPU work overlap. If the value exceeds what producers have in flight, batches move in lockstep: all received, then
-/// all written, then all acknowledged. Six producers with eight 16 KiB batches each were 10% to 60% faster with this
-/// value than with 1 MiB.
+/// Once this many bytes are queued, they are submitted to the flusher without waiting for other ready Raft tasks, so
+/// that disk and CPU work overlap. If the value exceeds what producers have in flight, batches move in lockstep: all
+/// received, then all written, then all acknowledged. Six producers with eight 16 KiB batches each were 10% to 60%
+/// faster with this value than with 1 MiB.
 const SUBMIT_BYTES: usize = 128 << 10;
 
 /// One runtime's flush queue.
@@ -34,7 +34,7 @@ pub(crate) struct Lane {
     runtime: Handle,
     queue: Arc<Queue>,
     queued: Mutex<Queued>,
-    transfer_leadership: Notify,
+    submit_signal: Notify,
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
     unsent_budget: Arc<Semaphore>,
@@ -50,14 +50,14 @@ struct Queued {
 }
 
 impl Lane {
-    /// Creates the lane for `runtime` and spawns its submission and completion tasks.
+    /// Creates the flush queue for `runtime` and spawns its submission and completion tasks.
     pub(crate) fn start(number: usize, runtime: Handle, queue: Arc<Queue>) -> Arc<Self> {
         let lane = Arc::new(Self {
             number,
             runtime: runtime.clone(),
             queue,
             queued: Mutex::default(),
-            transfer_leadership: Notify::new(),
+            submit_signal: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
             unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES)),
@@ -72,7 +72,8 @@ impl Lane {
         &self.runtime
     }
 
-    /// The remaining memory budget, in bytes, for entries that this lane's leaders cache for their followers.
+    /// The remaining memory budget, in bytes, for entries that the partition leaders on this runtime cache for their
+    /// followers.
     pub(crate) fn unsent_budget(&self) -> &Arc<Semaphore> {
         &self.unsent_budget
     }
@@ -89,7 +90,7 @@ impl Lane {
             !std::mem::replace(&mut queued.announced, true)
         };
         if announce {
-            self.transfer_leadership.notify_one();
+            self.submit_signal.notify_one();
         }
     }
 
@@ -111,7 +112,7 @@ impl Lane {
         tokio::task::yield_now().await;
     }
 
-    /// Drops work that will never complete, to break the reference cycle between the lane and its partitions.
+    /// Drops work that will never complete, to break the reference cycle between this flush queue and its partitions.
     #[cfg(test)]
     pub(crate) fn forget(&self) {
         let queued = std::mem::take(&mut lock(&self.queued).work);
@@ -121,7 +122,7 @@ impl Lane {
 
     async fn run_submissions(self: Arc<Self>) {
         loop {
-            self.transfer_leadership.notified().await;
+            self.submit_signal.notified().await;
             tokio::task::yield_now().await;
             let mut queued = lock(&self.queued);
             queued.announced = false;

@@ -1,8 +1,8 @@
 //! Tracks free space on the data disk, and rejects appends while it is nearly full.
 //!
-//! The reserve is the WAL's full size plus an eighth. Below it, produce requests are rejected. Reads, offset commits,
-//! checkpoints and replicated records needed for a commit may use the reserve. Produce resumes once free space exceeds
-//! the reserve by an eighth, to avoid flapping.
+//! A reserve of 9/8 of the WAL's full size is kept free: with less free space, produce requests are rejected. Reads,
+//! offset commits, checkpoints and replicated records needed for a commit may use the reserve. Produce resumes once
+//! free space exceeds the reserve by an eighth, to avoid flapping.
 
 use std::{
     fmt, io,
@@ -19,7 +19,7 @@ use crate::ReplicationError;
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
-/// Space counts as ample if this multiple of the reserve is free.
+/// The WAL may grow beyond its minimum size if free space is at least this multiple of the reserved disk space.
 const AMPLE: u64 = 8;
 /// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
@@ -91,7 +91,8 @@ impl Space {
         }
     }
 
-    /// Checks that a follower may store `bytes` of replicated data in the reserve. The last eighth always stays free.
+    /// Checks that a follower may use reserved disk space for `bytes` of replicated data. An eighth of the reserve
+    /// always stays free.
     pub(crate) fn admit_from_reserve(&self, bytes: u64) -> Result<(), ReplicationError> {
         let wanted = self.reserve / 8 + bytes;
         match self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted) {

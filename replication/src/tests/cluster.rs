@@ -8,12 +8,12 @@
 //!  finally:     heal all faults, wait, compare the replicas
 //! ```
 //!
-//! In every other run, the nodes bootstrap the cluster themselves, use the real peer protocol, and start elections
-//! based on node heartbeats. In the rest, a simpler transport carries openraft's requests, and openraft's own timers
-//! start elections.
+//! In half of the simulations, the nodes bootstrap the cluster themselves, use the real peer protocol, and start
+//! elections based on node heartbeats. In the rest, a simpler transport carries openraft's requests, and openraft's own
+//! timers start elections.
 //!
-//! These runs heal every fault before checking the result. The `liveness` module tests persistent faults, of the many
-//! more kinds in `Fault`.
+//! These simulations heal every fault before checking the result. The `liveness` module tests faults that persist,
+//! using the wider set in `Fault`.
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
@@ -137,7 +137,7 @@ struct Cluster {
     seeds: Vec<i32>,
     /// How long each sync takes on nodes with a slow disk.
     slow_disks: Arc<Mutex<BTreeMap<i32, Duration>>>,
-    /// Topic, offset and value of each record acknowledged to `write`.
+    /// Topic, offset and value of each acknowledged record sent by `Cluster::write`.
     acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
     /// The latest incarnation of each node, registered as soon as it starts serving.
     running: Mutex<BTreeMap<i32, Weak<Node>>>,
@@ -538,7 +538,7 @@ async fn sleep_ms(ms: u64) {
 }
 
 impl Cluster {
-    /// Waits for the topic's partition to have a leader, and returns it.
+    /// Waits until the topic's partition has a leader, and returns the leader replica.
     async fn wait_for_leader(&self, topic: usize) -> Arc<Partition> {
         for _ in 0..600 {
             if let Some(leader) = self.network.leader(self.topics[topic].id) {
@@ -733,7 +733,7 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         trace += &format!("; {}: {records} records, term {}, index {}", topic.name, last.term, last.index);
     }
     for topic in &cluster.topics {
-        // Write more segments: deleting them also deletes old ones that a former leader could not.
+        // Fill more segments. Deleting them below also removes older segments that a former leader failed to delete.
         for sequence in 0..70 {
             send(&cluster.network, topic.id, 900, sequence).await;
         }
@@ -748,8 +748,8 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         tokio::time::sleep(Duration::from_secs(1)).await;
         send(&cluster.network, topic.id, 900, 70).await;
     }
-    // Segments that a leader could not delete before losing leadership are deleted by retention once the replica has
-    // hibernated.
+    // Wait for idle followers to stop their Raft tasks (hibernate). Retention can then delete the segments that a
+    // former leader failed to delete before losing leadership.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for member in &cluster.members {
         member.node.as_ref().unwrap().retention(1_700_000_100_000, i64::MAX).await;
@@ -779,8 +779,9 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 ///
 /// Five-node runs also reassign partitions.
 ///
-/// Proves: fault K01, fault K03, fault P01, fault P02, fault P06, fault P07, fault N01, fault N02, fault N05, fault R01, fault R04, fault R06, fault R09, fault R14,
-/// fault T01, fault T02.
+/// Proves: fault K01, fault K03, fault P01, fault P02, fault P06, fault P07, fault N01, fault N02, fault N05, fault
+/// R01, fault R04, fault R06, fault R09, fault R14, fault T01, fault T02. `tests/CODES.md` defines these requirement
+/// IDs.
 #[test]
 fn a_cluster_loses_nothing() {
     simulate_all(seeds(0..40), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
@@ -791,8 +792,8 @@ fn a_cluster_loses_nothing() {
 #[ignore = ".ci/run cluster"]
 fn more_seeds_lose_nothing() {
     // The explicit seeds are regressions: a leadership transfer that no replica took up, producer state lost after a
-    // power cut, learners that started elections, a follower that never learned the commit index, and a stale report
-    // that completed a different reassignment.
+    // power cut, learners that started elections, a follower that never learned the commit index, and a stale report of
+    // a Raft group's voters that completed a different reassignment.
     let seeds = (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
     simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
@@ -824,7 +825,7 @@ fn simulate_all<F: Future<Output = String>>(
 
 /// The same seed reproduces the same run, unless the machine is so busy that the background file threads fall behind.
 ///
-/// Proves: fault C03.
+/// Proves: fault C03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_seed_repeats_its_history() {
     for seed in [20, 21] {

@@ -58,8 +58,8 @@ struct Rules {
 struct Shared {
     rules: Mutex<Rules>,
     changed: Condvar,
-    /// Held shared during each disk modification, and exclusively while a test takes a consistent view of the disk.
-    /// Lock before `rules`.
+    /// This lock is held for reading during each disk modification, and for writing while a test takes a consistent
+    /// view of the disk. Acquire it before `rules`.
     changing: RwLock<()>,
 }
 

@@ -170,11 +170,11 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// A value size whose batch is always copied into the WAL. Larger batches may be referenced by segment position
-/// instead.
+/// A value size whose batch is always copied into the WAL. Larger batches may be written only to their segment, with a
+/// pointer in the WAL.
 const INLINED_VALUE_BYTES: usize = 60 << 10;
 
-/// A value that fills most of a WAL round.
+/// A record value that takes up most of a group commit's size limit.
 fn large(number: usize) -> String {
     format!("{number:<LARGE_BATCH$}")
 }
@@ -202,7 +202,7 @@ fn is_wal(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "wal")
 }
 
-/// Rule 1: a WAL round's callbacks run only after the round is durable.
+/// Durability rule 1: a group commit's callbacks run only after it is durable.
 async fn acks_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -233,7 +233,7 @@ async fn acks_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     Ok(())
 }
 
-/// Rule 1: callbacks run in log index order. Otherwise the replica stops and acknowledges nothing more.
+/// Durability rule 1: callbacks run in log index order. Otherwise the replica stops and acknowledges nothing more.
 async fn acks_are_ordered(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -260,8 +260,8 @@ async fn acks_are_ordered(mutation: Mutation) -> RuleResult {
     offline.map_or(Ok(()), Err)
 }
 
-/// Rule 1: a WAL round is not written until the previous one is durable. Otherwise a power cut could keep only the
-/// later round, which recovery treats as corruption, and the node would not start.
+/// Durability rule 1: a group commit is not written until the previous one is durable. Otherwise a power cut could keep
+/// only the later one, which recovery treats as corruption, and the node would not start.
 async fn no_round_overtakes_another(mutation: Mutation) -> RuleResult {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
     let bench = Bench::with_power_cuts(mutation).await;
@@ -279,7 +279,7 @@ async fn no_round_overtakes_another(mutation: Mutation) -> RuleResult {
     };
     send(0, "small");
     bench.held_sync().await;
-    // Queue three more batches, too large for a single WAL round.
+    // Queue three more batches, too large for a single group commit.
     for token in 1..TOPICS.len() {
         send(token, &large(token));
     }
@@ -319,8 +319,9 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         partitions[topic].append(batch(&[&value]), Acks::All, completion);
         acknowledged.push((TOPICS[topic], value));
     }
-    // Wait for the queue to drain: batches still queued when the blocked sync ends could be split over two WAL rounds.
-    // Batches under 64 KiB wake no thread before then, but they are copied into the WAL in any case.
+    // Wait until the flusher has dequeued the batches, or they could be split over two group commits when the blocked
+    // sync ends. Skip this for batches under 64 KiB: they may not wake a flusher thread, and they are copied into the
+    // WAL whether split or not.
     let flusher = &bench.node.context.flusher;
     let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
     let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
@@ -339,8 +340,8 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
     (acknowledged, bench.node.context.flusher.stats().bytes - before)
 }
 
-/// Rule 1: batches that a WAL round references are durable in their segments before the round is, and are not written
-/// twice.
+/// Durability rule 1: if the WAL stores only a pointer to a batch, the batch is durable in its segment before the
+/// pointer is. Such a batch is written only once.
 async fn placed_batches_are_durable_first(mutation: Mutation) -> RuleResult {
     let disk = TestDisk::over(Arc::new(OverlayDisk::new(OverlayFaults::default())));
     let bench = Bench::on(disk, 4 << 20, LogConfig::default(), mutation).await;
@@ -352,7 +353,7 @@ async fn placed_batches_are_durable_first(mutation: Mutation) -> RuleResult {
     seen
 }
 
-/// Rule 2: saving a vote returns only once its WAL record is durable.
+/// Durability rule 2: saving a vote returns only once its WAL record is durable.
 async fn votes_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let group = bench.node.bare_partition();
@@ -380,7 +381,8 @@ async fn filled(bench: &Bench, count: u64) -> (Arc<Partition>, RaftLog) {
     (group, log)
 }
 
-/// Rule 3: the truncation's WAL record becomes durable, then the file is truncated, then `truncate_after` returns.
+/// Durability rule 3: the truncation's WAL record becomes durable, then the file is truncated, then `truncate_after`
+/// returns.
 async fn truncation_is_logged_before_the_file_is_truncated(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 3).await;
@@ -409,7 +411,7 @@ async fn truncation_is_logged_before_the_file_is_truncated(mutation: Mutation) -
     }
 }
 
-/// Rule 4: the checkpointed commit index never exceeds the durable log end.
+/// Durability rule 4: the checkpointed commit index never exceeds the durable log end.
 async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 3).await;
@@ -424,8 +426,8 @@ async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> RuleResult {
     }
 }
 
-/// Rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers it, and the node keeps
-/// running.
+/// Durability rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers it, and the node
+/// keeps running.
 async fn a_purge_above_the_end_is_rejected(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -468,7 +470,7 @@ async fn append_until_checkpoint(
     Ok(acknowledged)
 }
 
-/// Checkpoint rule: segments are synced before the checkpoint that covers them is written.
+/// Segments are synced before writing the checkpoint that relies on their contents.
 async fn segments_are_durable_before_their_checkpoint(mutation: Mutation) -> RuleResult {
     let bench = Bench::with_power_cuts(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -513,7 +515,7 @@ async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Ru
     seen
 }
 
-/// Rule 5: a file is deleted only after the WAL record that makes it obsolete is durable.
+/// Durability rule 5: a file is deleted only after the WAL record that makes it obsolete is durable.
 async fn files_are_deleted_after_their_purge(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 20).await;
@@ -538,7 +540,7 @@ async fn files_are_deleted_after_their_purge(mutation: Mutation) -> RuleResult {
     }
 }
 
-/// Rule 5: a deleted partition's directory is renamed only after the deletion's WAL record is durable.
+/// Durability rule 5: a deleted partition's directory is renamed only after the deletion's WAL record is durable.
 async fn a_directory_stays_until_its_deletion_is_durable(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -557,7 +559,7 @@ async fn a_directory_stays_until_its_deletion_is_durable(mutation: Mutation) -> 
     if early { Err("it was removed before its deletion was durable".to_owned()) } else { Ok(()) }
 }
 
-/// Rule 2: installing a snapshot returns only once its WAL record is durable.
+/// Durability rule 2: installing a snapshot returns only once its WAL record is durable.
 async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 3).await;
@@ -584,8 +586,8 @@ async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleRe
     }
 }
 
-/// Rule 5: installing a snapshot returns only after the old files are deleted, because the next append may reuse their
-/// names.
+/// Durability rule 5: installing a snapshot returns only after the old files are deleted, because the next append may
+/// reuse their names.
 async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 20).await;
@@ -603,7 +605,7 @@ async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> RuleRes
     if left.is_empty() { Ok(()) } else { Err(format!("{left:?} are still there")) }
 }
 
-/// Rule 6: a disk-full error in one partition stops only that partition, which then restarts automatically.
+/// Durability rule 6: a disk-full error in one partition stops only that partition, which then restarts automatically.
 async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (orders, other) = (partition(&bench.node, "orders").await, partition(&bench.node, "other").await);
@@ -635,7 +637,7 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
             return Err(format!("the full group's append ended with {failed:?}, the other's with {kept:?}"));
         }
     }
-    // the failed batch is not visible, and the partition restarts at its durable end
+    // The failed batch is not visible, and the partition restarts at its last durable log entry.
     bench.disk.heal_writes();
     bench.node.context.space.forget();
     for attempt in 0.. {
@@ -651,7 +653,7 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
     Ok(())
 }
 
-/// Rule 6: a failed sync is fatal, even if a retry would succeed.
+/// Durability rule 6: a failed sync is fatal, even if a retry would succeed.
 async fn a_failed_sync_is_final(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -670,7 +672,8 @@ async fn a_failed_sync_is_final(mutation: Mutation) -> RuleResult {
     if fatal == 0 { Err("the failed sync was not reported".to_owned()) } else { Ok(()) }
 }
 
-/// Proves: durability rule 1, fault P02 (order): acknowledging before the sync is detected.
+/// Proves: durability rule 1, fault P02 (order): acknowledging before the sync is detected. `tests/CODES.md` defines
+/// this requirement ID.
 #[tokio::test]
 async fn rule_1_acks_wait_for_the_sync() {
     acks_wait_for_the_sync(Mutation::None).await.unwrap();
@@ -678,6 +681,7 @@ async fn rule_1_acks_wait_for_the_sync() {
 }
 
 /// Proves: durability rule 1, fault R03: out-of-order acknowledgements are detected, in release builds too.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn rule_1_acks_are_ordered() {
     acks_are_ordered(Mutation::None).await.unwrap();
@@ -694,7 +698,7 @@ async fn rule_1_no_round_overtakes_another() {
 }
 
 /// Proves: durability rule 1, fault P01: writing a WAL round before syncing the segments that it references is
-/// detected.
+/// detected. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn rule_1_placed_batches_are_durable_first() {
     placed_batches_are_durable_first(Mutation::None).await.unwrap();
@@ -721,6 +725,7 @@ async fn small_rounds_inline_their_batches() {
 }
 
 /// Proves: durability rule 6, fault D01: failure to sync a segment that a WAL round references is fatal.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn rule_6_a_failed_sync_of_placed_batches_is_final() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
@@ -747,6 +752,7 @@ async fn rule_4_a_purge_above_the_end_is_rejected() {
 }
 
 /// Proves: checkpoint ordering, fault P01: writing a checkpoint before its segments are durable is detected.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_checkpoint_follows_its_segments() {
     segments_are_durable_before_their_checkpoint(Mutation::None).await.unwrap();
@@ -754,13 +760,15 @@ async fn a_checkpoint_follows_its_segments() {
 }
 
 /// Proves: checkpoint ordering, fault P01: reusing WAL files before the checkpoint is durable is detected.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn wal_files_are_reused_only_after_a_checkpoint() {
     files_are_free_once_the_checkpoint_is_durable(Mutation::None).await.unwrap();
     files_are_free_once_the_checkpoint_is_durable(Mutation::ReleaseBeforeCheckpoint).await.unwrap_err();
 }
 
-/// Proves: durability rule 2, fault R02: granting a vote before it is durable is detected.
+/// Proves: durability rule 2, fault R02: granting a vote before it is durable is detected. `tests/CODES.md` defines
+/// this requirement ID.
 #[tokio::test]
 async fn rule_2_votes_wait_for_the_sync() {
     votes_wait_for_the_sync(Mutation::None).await.unwrap();
@@ -803,13 +811,15 @@ async fn rule_5_installed_files_are_gone() {
 }
 
 /// Proves: durability rule 6, fault D04, fault D05: a disk-full error that spreads to another partition is detected.
+/// `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn rule_6_a_full_disk_stops_one_group_alone() {
     a_full_disk_stops_one_group_alone(Mutation::None).await.unwrap();
     a_full_disk_stops_one_group_alone(Mutation::ErrorSpreads).await.unwrap_err();
 }
 
-/// Proves: durability rule 6, fault D01: an acknowledgement after a failed sync is detected.
+/// Proves: durability rule 6, fault D01: an acknowledgement after a failed sync is detected. `tests/CODES.md` defines
+/// this requirement ID.
 #[tokio::test]
 async fn rule_6_a_failed_sync_is_final() {
     a_failed_sync_is_final(Mutation::None).await.unwrap();
@@ -819,7 +829,7 @@ async fn rule_6_a_failed_sync_is_final() {
 /// After a write error other than disk full, the failed batch is not visible, other partitions continue, and the next
 /// batch reuses its offset.
 ///
-/// Proves: fault D02.
+/// Proves: fault D02. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_failed_write_is_not_visible() {
     let bench = Bench::new(Mutation::None).await;
@@ -844,7 +854,7 @@ async fn a_failed_write_is_not_visible() {
     bench.node.shutdown().await;
 }
 
-/// A WAL round always fits in one WAL file, however many appends openraft merges.
+/// A group commit always fits in one WAL file, however many appends openraft merges.
 #[tokio::test]
 async fn merged_appends_fit_into_the_ring() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -952,7 +962,7 @@ fn writeback_follows_the_write_rate() {
 }
 
 /// Proves: fault D04, fault D05: when free space is below the reserve, produce is rejected and reads continue. Produce
-/// resumes automatically, but not immediately.
+/// resumes automatically, but not immediately. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     let bench = Bench::new(Mutation::None).await;
@@ -966,7 +976,7 @@ async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     let rejected = orders.append_committed(one_record_batch()).await;
     assert!(matches!(rejected, Err(ReplicationError::DiskFull { .. })), "{rejected:?}");
     assert_eq!(crate::tests::values(&orders, 0).len(), 1, "reads still succeed");
-    // Internal topics may use the disk reserve. A client topic with an internal-looking name may not.
+    // Internal topics may use the reserved disk space. A client topic with an internal-looking name may not.
     assert!(bench.node.next_producer_id().await.is_ok());
     assert_eq!(offsets.append_committed(one_record_batch()).await.unwrap().base_offset, 0);
     let rejected = disguised.append_committed(one_record_batch()).await;
@@ -1002,7 +1012,8 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
 }
 
 /// Proves: fault D04: a checkpoint that fails on a full disk is not fatal. The previous checkpoint stays valid, and
-/// appends wait while the WAL is full and resume once a checkpoint succeeds.
+/// appends wait while the WAL is full and resume once a checkpoint succeeds. `tests/CODES.md` defines this requirement
+/// ID.
 #[tokio::test]
 async fn a_checkpoint_is_retried_after_a_full_disk() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1024,7 +1035,7 @@ async fn a_checkpoint_is_retried_after_a_full_disk() {
 }
 
 /// Proves: fault D04: a node can shut down even if the WAL is full and there is no space for a checkpoint. Acknowledged
-/// records survive the restart.
+/// records survive the restart. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_node_without_space_for_a_checkpoint_stops() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1042,7 +1053,7 @@ async fn a_node_without_space_for_a_checkpoint_stops() {
 }
 
 /// Proves: fault D04: if there is no space for another WAL file, the existing files are reused. The WAL grows once
-/// space is available, and growth is not retried on every group commit.
+/// space is available, and growth is not retried on every group commit. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     let dir = tempfile::tempdir().unwrap();
@@ -1077,7 +1088,7 @@ async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     assert_eq!(attempts(&disk.take_events()), 1, "no second passed by the node's clock");
     assert!(!ring(2).exists() && !dir.path().join("wal/2.wal.tmp").exists());
     disk.fail_reservations(None);
-    // Block checkpoints, which would otherwise free the two WAL files before a third is needed.
+    // Block checkpoints, which would otherwise make the two WAL files reusable before a third is needed.
     disk.hold_syncs("checkpoint.tmp");
     seconds.store(1, Ordering::SeqCst);
     let more = (10 << 20) / INLINED_VALUE_BYTES as i64;
@@ -1094,6 +1105,7 @@ async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
 }
 
 /// Proves: fault D04, A2: topic creation that fails on a full disk leaves no partial topic, and can be retried.
+/// `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn failed_topic_creation_leaves_nothing_behind() {
     let bench = Bench::new(Mutation::None).await;
@@ -1122,7 +1134,7 @@ async fn failed_topic_creation_leaves_nothing_behind() {
 }
 
 /// Proves: O11: topic deletion reports an error if the directory cannot be renamed. A recreated topic still starts
-/// empty, even after a kill.
+/// empty, even after a kill. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_deletion_that_cannot_rename_reports_an_error() {
     let bench = Bench::new(Mutation::None).await;
@@ -1159,7 +1171,7 @@ async fn a_deletion_that_cannot_rename_reports_an_error() {
 }
 
 /// Proves: fault D04: after a disk-full error, the metadata Raft group restarts on the next change or on a timer, and
-/// keeps its earlier state.
+/// keeps its earlier state. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn metadata_outlives_a_full_disk() {
     for by_timer in [false, true] {
@@ -1193,8 +1205,8 @@ async fn metadata_outlives_a_full_disk() {
     }
 }
 
-/// A metadata change succeeds even if the log rewrite that it triggers fails on a full disk, and later changes do not
-/// reuse its replica IDs.
+/// A metadata change succeeds even if it triggers a rewrite of the metadata log that fails on a full disk. Later
+/// changes do not reuse the replica IDs that the change allocated.
 #[tokio::test]
 async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     let bench = Bench::new(Mutation::None).await;
@@ -1267,7 +1279,7 @@ async fn a_committed_change_applies_even_if_reported_as_failed() {
 /// An `acks=1` append that reaches the Raft task after the replica has stopped must fail. It must not be acknowledged
 /// when another entry later takes its index.
 ///
-/// Proves: fault D04.
+/// Proves: fault D04. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     let bench = Bench::new(Mutation::None).await;
@@ -1295,7 +1307,8 @@ async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     bench.node.shutdown().await;
 }
 
-/// Proves: fault D03: if a log read error stops openraft, the partition reports a storage error.
+/// Proves: fault D03: if a log read error stops openraft, the partition reports a storage error. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     let bench = Bench::new(Mutation::None).await;

@@ -341,7 +341,7 @@ pub(crate) async fn append_one(log: &mut RaftLog, log_id: LogId) {
     receiver.await.unwrap();
 }
 
-/// Makes openraft's own oneshot sender, which only openraft can create, and forwards its value to tokio's.
+/// Creates a oneshot sender of openraft's type, and signals the tokio `sender` when a value is sent on it.
 fn openraft_oneshot(
     sender: oneshot::Sender<()>,
 ) -> openraft::type_config::alias::OneshotSenderOf<crate::raft::entry::TypeConfig, Result<(), std::io::Error>>
@@ -357,7 +357,7 @@ fn openraft_oneshot(
     raft_sender
 }
 
-/// Proves: L8, fault P03. `ALLUVIUM_CASES` sets the number of cases.
+/// Proves: L8, fault P03. `ALLUVIUM_CASES` sets the number of cases. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn storage_matches_the_model() {
     let cases = std::env::var("ALLUVIUM_CASES").map_or(150, |cases| cases.parse().unwrap());

@@ -1,5 +1,5 @@
-//! Differential cases for transactions: every request in every state with valid and invalid producers, then the
-//! consumer and admin views.
+//! Compares transaction handling with Kafka's. Sends every request in every transaction state, from valid and invalid
+//! producers, then compares what consumers and admin clients see.
 //!
 //! Producer IDs, timestamps and coordinator epochs differ between brokers, so only relative values are compared.
 
@@ -45,7 +45,7 @@ enum Step {
 use crate::support::wait::eventually;
 use Step::{Abort, AddOffsets, AddPartition, Commit, CommitOffset, Init, Produce, Verify};
 
-/// Each request, at the versions where its behaviour changes.
+/// The transactional requests to test, each at the API versions where its behaviour changes.
 const STEPS: &[&[Step]] = &[
     &[Init(3), Init(4)],
     &[AddPartition(1), AddPartition(2), AddPartition(5), Verify(4), Verify(5)],
@@ -65,7 +65,8 @@ const STATES: &[(&str, &[Step])] = &[
     ("aborted by v5", &[Produce(12), Abort(5)]),
 ];
 
-/// Senders, as (name, producer ID delta, epoch delta) relative to the current producer.
+/// The producer identities to send each request with, as (name, producer ID delta, epoch delta). The deltas are added
+/// to the valid producer's ID and epoch.
 const SENDERS: &[(&str, i64, i16)] = &[
     ("the producer", 0, 0),
     ("the epoch before", 0, -1),
@@ -416,7 +417,8 @@ impl Prober {
     }
 }
 
-/// Updates the producer with the ID and epoch from a response, if present. Returns them normalized for comparison.
+/// Updates `producer` with the ID and epoch from a response, if present. Returns text that is comparable across
+/// brokers: the epoch, and whether the ID changed.
 fn adopt(producer: &mut Transactional, id: i64, epoch: i16) -> String {
     if id < 0 {
         return format!("{id} {epoch}");

@@ -11,7 +11,8 @@ use log_store::{
 
 use super::json::ConsumedRecord;
 
-/// Maximum in-memory size of a record. The limit is raised for a batch that is itself this large.
+/// Maximum in-memory size of a decoded record. If the batch's stored size plus 1 MiB is larger, that is the limit
+/// instead.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
 /// The in-memory overhead of each record and each header.
 const OVERHEAD: usize = 200;
@@ -82,8 +83,8 @@ pub struct DecodedRecords {
     pub rest: Option<i64>,
 }
 
-/// Copies the requested records out of the batches, subtracting their memory from `room`. Stops after the record that
-/// exhausts it.
+/// Copies the requested records out of the batches, subtracting each record's memory use from `memory_left`. Stops
+/// after the record that uses up `memory_left`.
 pub fn pick(
     bytes: Bytes,
     (topic, partition): (&Arc<str>, i32),

@@ -127,7 +127,7 @@ impl From<String> for RecordError {
     }
 }
 
-/// How the CLI can produce input that is not a record.
+/// A suggestion for CLI users on how to send input that is not in the JSON record format.
 #[derive(Clone, Copy)]
 enum Hint {
     SendAsValue,
@@ -165,7 +165,7 @@ impl JsonReader {
     /// consecutive line numbers, so that each has a unique position to resume from.
     ///
     /// # Errors
-    /// The error includes the line number. Reading can continue with the next record unless its `last` flag is set.
+    /// The error includes the line number. Reading can continue with the next record unless `InputError::last` is set.
     pub fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut read = self.read(text);
         let (number, reason) = match &mut read {
@@ -332,8 +332,8 @@ fn unexpected_byte(number: u64, found: u8, wanted: &str) -> InputError {
     InputError { number, reason, hint: None, last: true }
 }
 
-/// The known record fields, followed by the ignored ones, which include the extra fields of `kcat -J` and
-/// `dump segment`.
+/// `FIELDS` lists the known fields of a JSON record. `IGNORED_FIELDS` are accepted but unused, and include the extra
+/// fields printed by `kcat -J` and `alluvium dump segment`.
 const FIELDS: [&str; 7] = ["value", "key", "headers", "timestamp", "partition", "topic", "offset"];
 const IGNORED_FIELDS: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"];
 
@@ -435,8 +435,9 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> RecordError {
     reason.to_owned().into()
 }
 
-/// A time in any of the forms of [`crate::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
-/// of a log, or if it is too small for any other unit.
+/// Parses a timestamp in any format that [`crate::time`] accepts. Returns `Some(None)` for JSON null and `None` for an
+/// invalid value. A number is read as milliseconds if the record was exported from a log (`is_exported`), or if it has
+/// too few digits to infer a unit.
 fn parse_time(value: &Value, is_exported: bool) -> Option<Option<Instant>> {
     match value {
         Value::Null => Some(None),

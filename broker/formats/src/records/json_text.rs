@@ -55,7 +55,8 @@ pub fn canonical(json: &RawValue) -> String {
     rewritten(json, |_| None)
 }
 
-/// Like `canonical`, but also normalizes decimals, to match REST Proxy, which parses the numbers in a key.
+/// Like `canonical`, but also normalizes decimal numbers. This matches Confluent REST Proxy, which parses the numbers
+/// in a record key instead of keeping their text.
 pub fn canonical_with_numbers(json: &RawValue) -> String {
     rewritten(json, decimal)
 }

@@ -47,8 +47,8 @@ impl Buffered {
         self.lock().0 = 0;
     }
 
-    /// Subtracts only a consumed WebSocket control frame, since fragments of an incomplete message may still be
-    /// buffered.
+    /// Subtracts the size of a consumed WebSocket control frame from the buffered byte count. The count is not reset to
+    /// zero, because fragments of an incomplete message may still be buffered.
     pub fn consumed_control_frame(&self, payload: usize) {
         const HEADER_AND_MASK: usize = 6;
         let buffered = &mut self.lock().0;

@@ -18,8 +18,9 @@ pub fn text(headers: &HeaderMap, name: impl AsHeaderName) -> &str {
     headers.get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok()).unwrap_or_default()
 }
 
-/// Whether a request may come from a browser. A page can change `User-Agent` and `Accept-Language`, but can neither remove them nor set
-/// `Sec-Fetch-Mode`, which Node.js sends without `Sec-Fetch-Site`.
+/// Whether a request may come from a browser. A web page can change `User-Agent` and `Accept-Language`, but cannot
+/// remove them or set `Sec-Fetch-Mode`. Node.js is not counted as a browser: it is recognized by sending
+/// `Sec-Fetch-Mode` without `Sec-Fetch-Site`.
 pub fn is_browser_request(headers: &HeaderMap) -> bool {
     let (has, agent) = (|name: &str| headers.contains_key(name), text(headers, header::USER_AGENT));
     has("origin")

@@ -51,7 +51,7 @@ const INSTANCE_BYTES: usize = 2 << 10;
 /// A consumer instance is deleted after this long without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const HEARTBEAT: Duration = Duration::from_secs(3);
-/// Cap on the poll timeout, because the instance sends no group heartbeats during a poll.
+/// Cap on the poll timeout, because a REST Proxy consumer instance sends no group heartbeats during a poll.
 const MAX_WAIT_MS: u64 = 20_000;
 
 /// Identifies a consumer instance: user, group and instance name.
@@ -279,8 +279,8 @@ async fn assignments(LockedInstance(instance, _): LockedInstance) -> Json<Value>
     Json(json!({"partitions": Value::from_iter(all)}))
 }
 
-/// Commits offsets. The request gives the last processed offsets, so 1 is added to each. Only a request with no body
-/// commits everything fetched.
+/// Commits offsets. The request lists the last processed offsets, so 1 is added to each. A request without a body (as
+/// opposed to an empty list) commits all records fetched so far.
 async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) -> Reply<Value> {
     if body.trim_ascii().is_empty() {
         return instance.commit_all().await.map(|()| Json(json!([]))).map_err(HttpError);
@@ -304,7 +304,8 @@ async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) ->
 
 async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(entries): Sent<Places>) -> Reply<Value> {
     let stored = committed(&instance.caller, &instance.group).await?;
-    // Deduplicate the partitions, because commit metadata can be far larger than a partition's entry in the request.
+    // Deduplicate the requested partitions. Each result includes commit metadata, so repeating a partition could make
+    // the response far larger than the request.
     let requested =
         BTreeSet::from_iter(entries.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
     let offsets = requested.into_iter().filter_map(|(topic, partition)| {
@@ -347,7 +348,7 @@ async fn seek(
 
 #[derive(Deserialize)]
 struct Poll {
-    /// For both fields, a negative value selects the default.
+    /// For both `timeout` and `max_bytes`, a negative value selects the default.
     timeout: Option<i64>,
     max_bytes: Option<i64>,
 }

@@ -99,8 +99,8 @@ impl Instance {
         (self.member.1, self.cursors, self.subscription, self.memory) = Default::default();
     }
 
-    /// Replaces the assignment. It does not commit delivered records, because background heartbeats also call it and
-    /// the client may have died before processing them.
+    /// Replaces the assigned partitions, without committing the offsets of delivered records. Background heartbeats
+    /// also call this method, and the client may have died before processing those records.
     pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), ServiceError> {
         self.cursors.retain(|id, cursor| {
             cursor.positions.retain(|index, _| wanted.remove(&(*id, *index)));
@@ -122,8 +122,8 @@ impl Instance {
                     None => _ = first.insert(*index, *position),
                 }
             }
-            // Commit the initial positions. Otherwise the partition's next owner would reset to a later end offset and
-            // skip records.
+            // Commit the starting offsets of partitions that have no committed offset. Otherwise a partition's next
+            // consumer would apply `auto.offset.reset` again, start at a later log end offset, and skip records.
             if self.commits && !first.is_empty() {
                 self.has_uncommitted |=
                     self.commit(&topic.info.name, without_metadata(&first)).await.is_err();

@@ -50,7 +50,8 @@ pub(crate) fn outcome(result: Result<(), ServiceError>) -> (i16, Option<Str>) {
     }
 }
 
-/// Like `outcome`, but the empty message of a denied item becomes null.
+/// Converts a result to the error code and message fields of a response. An empty message, as in an authorization
+/// failure, becomes null.
 pub(super) fn error_fields<T>(result: &Result<T, ServiceError>) -> (i16, Option<Str>) {
     match result {
         Ok(_) => (ErrorCode::None.number(), None),

@@ -50,7 +50,7 @@ pub async fn handle(
     });
     ApiVersionsResponse {
         api_keys: keys(),
-        // Version 3 does not allow a minimum feature level of 0 (KAFKA-17011).
+        // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
         supported_features: if context.version >= 4 { supported.collect() } else { Vec::new() },
         finalized_features_epoch: *epoch,
         finalized_features: finalized.collect(),
@@ -58,7 +58,8 @@ pub async fn handle(
     }
 }
 
-/// The response to an unsupported request version. It must be encoded as version 0.
+/// The response to an ApiVersions request with an unsupported version. The caller must encode the response as
+/// ApiVersions v0.
 pub fn unsupported() -> ApiVersionsResponse {
     ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.number(),
@@ -86,7 +87,7 @@ fn is_valid_software_field(text: &Str) -> bool {
 mod tests {
     use super::*;
 
-    /// Proves: V2.
+    /// Proves: V2. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn software_names_are_letters_digits_dots_and_hyphens_inside() {
         for good in ["a", "1", "librdkafka", "apache-kafka-java", "4.3.1", "v1.0.0-rc.1", "a--b"] {
@@ -97,7 +98,7 @@ mod tests {
         }
     }
 
-    /// Proves: V5, V8.
+    /// Proves: V5, V8. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn ranges_that_old_clients_derive_features_from() {
         let range = |key: i16| {

@@ -1,4 +1,5 @@
-//! DeleteGroups (42), versions 0 to 2: removes empty groups with their offsets (KIP-229). Version 2 is flexible.
+//! DeleteGroups (42), versions 0 to 2: removes empty groups with their offsets (KIP-229). Version 2 uses the flexible
+//! encoding.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! DescribeGroups (15), versions 0 to 6: members and state of groups.
 //!
-//! Version 4 adds static members and version 5 is flexible. From version 6 an unknown group gets GROUP_ID_NOT_FOUND;
-//! earlier versions report state Dead without an error. A group listed twice is described once, so that a small request
-//! cannot produce a huge response.
+//! DescribeGroups v4 adds static members and v5 the flexible encoding. From version 6 an unknown group gets
+//! GROUP_ID_NOT_FOUND; earlier versions report state Dead without an error. A group listed twice is described once, so
+//! that a small request cannot produce a huge response.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Builds the response that fails a whole request. Its error messages are null, which forwarding nodes rely on.
+//! Builds responses that fail a whole request with one error code. The error message fields must stay null, because a
+//! node that forwarded the request relies on that.
 
 /// Builds a list with one response entry per request item. Unlisted fields take their defaults.
 macro_rules! each {

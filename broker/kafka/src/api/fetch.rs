@@ -93,7 +93,7 @@ fn options<'a>(context: &Context, request: &'a FetchRequest) -> FetchOptions<'a>
 
 fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
     let error = match result.error {
-        // Clients do not understand KAFKA_STORAGE_ERROR before version 6.
+        // Clients that use Fetch v5 or older do not understand KAFKA_STORAGE_ERROR.
         Some(ErrorCode::KafkaStorageError) if version <= 5 => ErrorCode::NotLeaderOrFollower,
         error => error.unwrap_or(ErrorCode::None),
     };

@@ -2,8 +2,8 @@
 //!
 //! The coordinator is the leader of the key's partition in `__consumer_offsets` or `__transaction_state`.
 //!
-//! Version 4 adds batched lookups (KIP-699). The first request creates the internal topic and waits until it is
-//! available.
+//! FindCoordinator v4 adds batched lookups (KIP-699). The first request creates the internal topic and waits until it
+//! is available.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! ConsumerGroupHeartbeat (68), versions 0 and 1, and ShareGroupHeartbeat (76), version 1: join a group, keep the
 //! membership alive, or leave.
 //!
-//! From version 1, clients generate their own member IDs and consumers can subscribe by regex. The regex is matched on
-//! a worker thread, against the topics that the member is authorized to describe.
+//! From ConsumerGroupHeartbeat v1, clients generate their own member IDs and consumers can subscribe by regex. The
+//! regex is matched on a worker thread, against the topics that the member is authorized to describe.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! Heartbeat (12), versions 0 to 4: keeps a member alive and tells it when to rejoin. Version 3 adds static members
-//! (KIP-345), and version 4 is flexible.
+//! (KIP-345), and version 4 uses the flexible encoding.
 
 use std::sync::Arc;
 

@@ -48,7 +48,8 @@ pub async fn handle(broker: &Arc<Broker>, context: &Context, request: JoinGroupR
     }
 }
 
-/// Copies and drops the request, so that its buffer is released before the handler waits.
+/// Copies the request's fields and drops the request, so that its buffer is released before the handler waits for the
+/// rebalance.
 fn decode(context: &Context, request: JoinGroupRequest) -> JoinGroup {
     JoinGroup {
         group_id: Arc::from(&*request.group_id),

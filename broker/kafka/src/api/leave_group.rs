@@ -1,8 +1,8 @@
 //! LeaveGroup (13), versions 0 to 5: members leave, or an administrator removes them.
 //!
-//! Version 3 accepts several members and can identify static members by instance ID alone (KIP-345). Version 4 is
-//! flexible, and version 5 adds a reason (KIP-800). Before version 3, the single member's result is the top-level error
-//! code.
+//! LeaveGroup v3 accepts several members and can identify static members by instance ID alone (KIP-345). Version 4 uses
+//! the flexible encoding, and version 5 adds a reason for leaving (KIP-800). Before version 3, the single member's
+//! result is the top-level error code.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! ListGroups (16), versions 0 to 5: the groups that this broker coordinates. Version 3 is flexible, 4 filters by state
-//! (KIP-518), 5 by type (KIP-848).
+//! ListGroups (16), versions 0 to 5: the groups that this broker coordinates. Version 3 adds the flexible encoding,
+//! version 4 a filter by group state (KIP-518), and version 5 a filter by group type (KIP-848).
 
 use std::sync::Arc;
 

@@ -38,7 +38,7 @@ pub(crate) async fn handle(
     context: &Context,
     request: MetadataRequest,
 ) -> Reply<MetadataResponse> {
-    // Version 0 has no null list, so an empty one selects all topics.
+    // Metadata v0 cannot encode a null topic list, so in that version an empty list selects all topics.
     let requested = request.topics.filter(|topics| context.version > 0 || !topics.is_empty());
     let plain =
         !request.include_cluster_authorized_operations && !request.include_topic_authorized_operations;
@@ -62,8 +62,9 @@ pub(crate) async fn handle(
     Reply::Typed(to_response(topics::metadata(broker, context, &query).await))
 }
 
-/// Works around a librdkafka bug: its TxnOffsetCommit looks for a new group coordinator only after a failed connection,
-/// but it never connects to an unlisted broker.
+/// Whether Metadata must also list stopped brokers, to work around a librdkafka bug. For TxnOffsetCommit, librdkafka
+/// looks for a new group coordinator only after it fails to connect to the old one, and it never tries to connect to a
+/// broker that Metadata does not list.
 ///
 /// Source: <https://github.com/confluentinc/librdkafka/issues/5511>.
 fn needs_stopped_brokers(context: &Context) -> bool {

@@ -303,7 +303,7 @@ pub fn is_lookup(frame: &[u8]) -> bool {
 #[cfg(debug_assertions)]
 pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";
 
-/// Whether the API's handler drops the request buffer before it waits, so that its share of the memory budget can be
+/// Whether the API's handler drops the request buffer before it waits, so that the request's memory reservation can be
 /// released early. A rebalance can take minutes and must not block other requests from being read.
 pub fn releases_frame_early(api: usize) -> bool {
     [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&APIS[api].key)
@@ -324,8 +324,8 @@ pub fn names() -> Vec<&'static str> {
     APIS.iter().map(|api| api.name).collect()
 }
 
-/// Handles a forwarded request and returns the complete response frame. The result is empty if there is
-/// no response.
+/// Handles a request forwarded by another node and returns the complete response frame, or empty bytes if there is no
+/// response.
 pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
     if context.is_deleted(&broker) {
         return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
@@ -361,7 +361,8 @@ fn position(key: i16) -> Option<usize> {
     APIS.iter().position(|api| api.key == key)
 }
 
-/// Decodes a frame and starts handling the request. For Produce, `number` identifies the request in `completions`.
+/// Decodes a frame and starts handling the request. For Produce, append results arrive in the `completions` queue,
+/// tagged with the request's sequence number on the connection (`number`).
 ///
 /// # Errors
 /// The reason why the connection must be closed.

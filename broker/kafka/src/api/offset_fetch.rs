@@ -32,7 +32,7 @@ pub async fn handle(
     context: &Context,
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
-    // Version 1 has no top-level error code.
+    // OffsetFetch v1 has no top-level error code, so errors are reported on each partition.
     let options =
         FetchOptions { require_stable: request.require_stable, errors_on_partitions: context.version <= 1 };
     if context.version < 8 {

@@ -98,7 +98,7 @@ pub fn start(
 pub struct PendingProduce {
     /// Position in [`alluvium_protocol::apis::APIS`].
     pub api: usize,
-    /// The request frame's share of the memory budget.
+    /// The memory reserved for the request frame.
     pub share: Option<Share>,
     pub version: i16,
     /// Index into `Broker::endpoints` of the listener that received the request.
@@ -108,12 +108,14 @@ pub struct PendingProduce {
     pub expects_response: bool,
     /// The response, complete except for the results of pending batches.
     pub response: ProduceResponse,
-    /// Has one result for each partition in `response` that has no error.
+    /// The appends in progress. They yield one result for each partition in `response` that does not already have an
+    /// error.
     pub append: PendingAppend,
 }
 
 impl PendingProduce {
-    /// Unpacks a completion token into the request number and the slot index.
+    /// Unpacks the token of a completed append into the request's sequence number on the connection and the append's
+    /// index within that request.
     pub fn split(token: u64) -> (u64, usize) {
         PendingAppend::split(token)
     }
@@ -205,7 +207,7 @@ pub(super) fn topic_key(by_id: bool, name: Str, topic_id: Uuid) -> TopicKey {
     if by_id { TopicKey::Id(topic_id) } else { TopicKey::Name(name) }
 }
 
-/// The `name` and `topic_id` fields of a response. Each version encodes only one of them.
+/// The `name` and `topic_id` fields of a Produce or Fetch response. Each API version encodes only one of them.
 pub(super) fn topic_fields(key: TopicKey) -> (Str, Uuid) {
     match key {
         TopicKey::Name(name) => (name, Uuid::nil()),

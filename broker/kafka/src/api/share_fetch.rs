@@ -1,7 +1,7 @@
 //! ShareFetch (78) and ShareAcknowledge (79), versions 1 and 2: a share group member acknowledges records and acquires
 //! new ones.
 //!
-//! Version 2 adds a strict record limit (KIP-1206) and lock renewal (KIP-1222). ShareAcknowledge is handled as a
+//! ShareFetch v2 adds a strict record limit (KIP-1206) and lock renewal (KIP-1222). ShareAcknowledge is handled as a
 //! ShareFetch that fetches nothing.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -180,7 +180,7 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
     }
 }
 
-/// An empty message is sent as null.
+/// Converts an error to the error code and message fields of a response. An empty message is sent as null.
 fn error_fields(error: Option<ServiceError>) -> (i16, Option<Str>) {
     let (code, message) = error.map(ServiceError::fields).unwrap_or_default();
     (code, message.filter(|it| !it.is_empty()))

@@ -1,7 +1,7 @@
 //! SyncGroup (14), versions 0 to 5: the group leader submits the assignment, and each member receives its own part.
 //!
-//! Version 3 adds static members (KIP-345) and version 4 is flexible. Version 5 adds the protocol type and name, which
-//! must match the group's.
+//! SyncGroup v3 adds static members (KIP-345) and v4 the flexible encoding. Version 5 adds the protocol type and name,
+//! which must match the group's.
 
 use std::sync::Arc;
 
@@ -29,7 +29,8 @@ pub async fn handle(broker: &Arc<Broker>, context: &Context, request: SyncGroupR
     }
 }
 
-/// Copies and drops the request, so that its buffer is released before the handler waits.
+/// Copies the request's fields and drops the request, so that its buffer is released before the handler waits for the
+/// assignment.
 fn decode(request: SyncGroupRequest) -> SyncGroup {
     SyncGroup {
         group_id: Arc::from(&*request.group_id),

@@ -1,6 +1,7 @@
 //! UpdateFeatures (57), versions 0 to 2: updates feature levels atomically (KIP-584, KIP-1022).
 //!
-//! See `FEATURES` for the meaning of the levels. Up to version 1, the response repeats the result for each feature.
+//! See `FEATURES` for the meaning of the levels. In UpdateFeatures v0 and v1, the response repeats the result for each
+//! feature.
 
 use std::sync::Arc;
 

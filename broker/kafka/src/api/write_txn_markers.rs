@@ -1,6 +1,6 @@
 //! WriteTxnMarkers (27), versions 1 to 2: ends transactions in partitions that this broker leads.
 //!
-//! Version 2 adds the transaction version, which says whether the marker has a higher producer epoch than the
+//! WriteTxnMarkers v2 adds the transaction version, which says whether the marker has a higher producer epoch than the
 //! transaction's batches (KIP-1228).
 //!
 //! Sent by transaction coordinators, and by `kafka-transactions abort` for a hanging transaction.

@@ -171,8 +171,8 @@ impl Authentication<'_> {
         }
     }
 
-    /// Handles SaslHandshake. Returns the mechanism, and whether the SASL messages follow without Kafka request headers
-    /// (v0).
+    /// Handles SaslHandshake. Returns the mechanism, and whether the SASL messages will follow without Kafka request
+    /// headers, as they do after SaslHandshake v0.
     async fn handshake(&mut self, frame: Bytes) -> Result<(Mechanism, bool), Close> {
         let (header, request) = decode::<SaslHandshakeRequest>(frame)?;
         let enabled = &self.sasl.settings.mechanisms;

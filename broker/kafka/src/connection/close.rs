@@ -21,7 +21,7 @@ pub enum Close {
     FrameLength {
         /// The length prefix that the client sent.
         length: i32,
-        /// `socket.request.max.bytes`.
+        /// The maximum frame size in bytes (`socket.request.max.bytes`).
         limit: usize,
     },
     /// The client is not using the Kafka protocol.

@@ -1,7 +1,8 @@
 //! Connection setup before a client's first request: the TLS handshake, then SASL authentication.
 //!
-//! Both run on a dedicated thread, so that their cryptography never delays established connections. Each times out
-//! after ten seconds, and frames are limited to `sasl.server.max.receive.size` bytes.
+//! The TLS handshake and SASL authentication run on a dedicated thread, so that their cryptography never delays
+//! established connections. Each times out after ten seconds, and SASL frames are limited to
+//! `sasl.server.max.receive.size` bytes.
 
 use std::sync::Arc;
 

@@ -56,7 +56,7 @@ message! {
         partition_size: i64 = ..;
         offset_lag: i64 = ..;
         is_future_key: bool = ..;
-        /// Alluvium extension: the lag of the slowest replica, reported by the leader.
+        /// Alluvium extension: the lag of the slowest replica in bytes, reported by the leader.
         bytes_behind: i64 = 2.., tag 10000;
         /// Alluvium extension: bytes awaiting compaction, or -1 if the partition is not compacted.
         bytes_to_compact: i64 = 2.., tag 10001, default -1;

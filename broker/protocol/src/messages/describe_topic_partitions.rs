@@ -28,7 +28,7 @@ message! {
 }
 
 message! {
-    /// The first partition of a page.
+    /// The topic and partition at which a paginated response starts.
     Cursor {
         topic_name: Str = ..;
         partition_index: i32 = ..;
@@ -44,7 +44,7 @@ message! {
 }
 
 message! {
-    /// A topic, with only the partitions that fall within this page.
+    /// A topic, with only those of its partitions that are in this page of the paginated results.
     DescribeTopicPartitionsResponseTopic {
         error_code: i16 = ..;
         name: Option<Str> = ..;

@@ -9,8 +9,8 @@ use super::{
 pub const PREFERRED: i8 = 0;
 /// `election_type` value for an unclean leader election.
 pub const UNCLEAN: i8 = 1;
-/// Alluvium extension: a dry run of an unclean election. It is a separate type because a broker that does not support
-/// it would ignore a flag and run a real election.
+/// Alluvium extension: the `election_type` for a dry run of an unclean election. A dry-run flag would be unsafe,
+/// because a broker that did not know the flag would ignore it and run a real election.
 pub const UNCLEAN_PREVIEW: i8 = 100;
 
 message! {

@@ -33,7 +33,7 @@ message! {
 }
 
 message! {
-    /// The coordinator of one key.
+    /// The coordinator of one group ID or transactional ID.
     Coordinator {
         key: Str = 4..;
         node_id: i32 = 4..;

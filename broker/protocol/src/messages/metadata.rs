@@ -13,7 +13,7 @@ pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
 
 message! {
     MetadataRequest {
-        /// Null for all topics (an empty list in version 0).
+        /// Null selects all topics. In Metadata v0, an empty list does so instead.
         topics: Option<Vec<MetadataRequestTopic>> = .., null 1..;
         allow_auto_topic_creation: bool = 4.., default true;
         include_cluster_authorized_operations: bool = 8..=10;

@@ -1,5 +1,5 @@
-//! OffsetForLeaderEpoch (23) returns the end offset of a leader epoch (KIP-101). See KIP-279 for v1, KIP-320 for v2 and
-//! KIP-392 for v3.
+//! OffsetForLeaderEpoch (23) returns the end offset of a leader epoch (KIP-101). v1 adds the epoch to the response
+//! (KIP-279), v2 the client's current leader epoch (KIP-320), and v3 the replica ID (KIP-392).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},

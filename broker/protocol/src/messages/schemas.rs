@@ -94,7 +94,7 @@ impl<T: Described> Described for Option<T> {
     }
 }
 
-/// Fields that have a plainer name here than in the schemas: (ours, Kafka's).
+/// Fields whose names differ from those in Kafka's schemas, as (our name, Kafka's name).
 const RENAMED: &[(&str, &str)] = &[
     ("topics", "TopicData"),
     ("partitions", "PartitionData"),
@@ -143,7 +143,8 @@ fn default_of_schema(field: &Value) -> String {
     }
 }
 
-/// Compares `rows` with a schema's fields at one version, and appends the differences to `found`.
+/// Compares our field definitions (`rows`) with those in Kafka's schema (`fields`) at one API version, and appends the
+/// differences to `found`.
 fn compare(
     at: &str,
     version: i16,
@@ -271,7 +272,7 @@ fn schemas() -> Result<Vec<Value>, String> {
 /// version is valid in Kafka, except old ones that we retain (v0 and v1 of CreateTopics, DeleteTopics and
 /// DescribeConfigs).
 ///
-/// Proves: V7, W14, W15, W19.
+/// Proves: V7, W14, W15, W19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn tables_agree_with_kafkas_schemas() {
@@ -377,7 +378,7 @@ fn tables_agree_with_kafkas_schemas() {
 
 /// Error codes are numbered without gaps, and each Kafka name matches its variant name.
 ///
-/// Proves: M16.
+/// Proves: M16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn error_codes_have_kafkas_numbers() {
     let numbers: Vec<i16> = ErrorCode::ALL.iter().map(|code| code.number()).collect();

@@ -23,5 +23,5 @@ impl Request for ShareGroupHeartbeatRequest {
     type Response = ShareGroupHeartbeatResponse;
 }
 
-/// Both heartbeat responses have the same fields.
+/// The ShareGroupHeartbeat and ConsumerGroupHeartbeat responses have the same fields.
 pub type ShareGroupHeartbeatResponse = ConsumerGroupHeartbeatResponse;

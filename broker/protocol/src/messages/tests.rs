@@ -187,7 +187,8 @@ macro_rules! messages {
     ($($test:ident: $request:ident / $response:ident, $versions:expr;)*) => {$(
         /// Runs the round-trip and malformed-input checks on all versions of the request and response.
         ///
-        /// Proves: W2, W12, W14 (compared with `kafka-protocol`), W15, W16, fault I02.
+        /// Proves: W2, W12, W14 (compared with `kafka-protocol`), W15, W16, fault I02. `tests/CODES.md` defines these
+        /// requirement IDs.
         #[test]
         fn $test() {
             agrees::<$request, theirs::$request>($versions, $request::FLEXIBLE);

@@ -27,28 +27,28 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The settings `sasl.oauthbearer.*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OauthSettings {
-    /// `jwks.endpoint.url`.
+    /// Where to load the issuer's public keys from (`sasl.oauthbearer.jwks.endpoint.url`).
     pub url: String,
-    /// `jwks.endpoint.refresh.ms`.
+    /// How often to reload the keys (`sasl.oauthbearer.jwks.endpoint.refresh.ms`).
     pub refresh: Duration,
-    /// `expected.audience`.
+    /// The accepted token audiences (`sasl.oauthbearer.expected.audience`).
     pub audiences: Vec<String>,
-    /// `expected.issuer`.
+    /// The required token issuer (`sasl.oauthbearer.expected.issuer`).
     pub issuer: Option<String>,
-    /// `sub.claim.name`.
+    /// The JWT claim that holds the user name (`sasl.oauthbearer.sub.claim.name`).
     pub user_claim: String,
-    /// `clock.skew.seconds`.
+    /// The tolerated clock skew (`sasl.oauthbearer.clock.skew.seconds`).
     pub skew_seconds: u64,
 }
 
-/// (key ID, public key) pairs. An unusable key is stored as the reason it was rejected.
+/// (key ID, public key) pairs. For an unusable key, the `Err` says why it was rejected.
 type Keys = Vec<(Option<String>, Result<Key, String>)>;
 
 /// Verifies tokens against an issuer's cached public keys.
 pub(super) struct Issuer {
     settings: OauthSettings,
     keys: ArcSwap<Keys>,
-    /// When the keys were last loaded. The lock is held during a reload.
+    /// When the issuer's keys were last loaded. This mutex is held during a reload, so that only one runs at a time.
     read_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -78,7 +78,8 @@ impl Issuer {
         if read_at.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL) {
             return;
         }
-        // Also set the time before the reload, because this future may be cancelled.
+        // Set `read_at` before the reload as well as after it, so that reloads stay rate-limited even if this future is
+        // cancelled.
         *read_at = Some(Instant::now());
         let url = self.settings.url.clone();
         match tokio::task::spawn_blocking(move || read(&url))

@@ -57,8 +57,8 @@ pub(super) struct Passwords {
     key: String,
     /// For each user, a keyed hash of the stored credential and the last password that matched it.
     verified: Mutex<HashMap<Arc<str>, Vec<u8>>>,
-    /// For fairness, each client address hashes to one of these queues, and only the head of each queue waits for
-    /// `turn`.
+    /// Mutexes used as wait queues, for fairness between clients. Each client address hashes to one queue, and only the
+    /// head of each queue competes for the `turn` mutex, which permits one password verification at a time.
     lines: [tokio::sync::Mutex<()>; 256],
     line_of: RandomState,
     turn: Arc<tokio::sync::Mutex<()>>,

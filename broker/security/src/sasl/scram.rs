@@ -55,7 +55,8 @@ fn as_text(random: &[u8]) -> String {
 /// If the OS random number generator fails.
 pub fn random_text() -> String {
     let mut random = [0; 32];
-    // Avoid aws-lc's generator: its first call takes over 100 ms, which would delay heartbeats.
+    // Avoid aws-lc's random number generator: its first call takes over 100 ms, which would delay heartbeats between
+    // nodes.
     getrandom::fill(&mut random).expect("random numbers from the system");
     as_text(&random)
 }
@@ -235,7 +236,7 @@ mod tests {
         Ok(Challenge::new(&access, SHA, first, nonce)?.1.check(&access, last)?.0)
     }
 
-    /// Proves: Q6, fault A04.
+    /// Proves: Q6, fault A04. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn both_sides_follow_the_rfc() {
         let challenge = |first| Challenge::new(&access(), SHA, first, NONCE).unwrap().0;

@@ -71,8 +71,8 @@ fn certified(
     let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
     let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
     let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
-    // If nothing matches and the first certificate cannot be parsed here, assume it is the leaf: clients may still
-    // accept it.
+    // If no certificate matches the private key and the first certificate cannot be parsed here, assume that the first
+    // is the leaf: clients may still accept it.
     let own = own
         .or(public(&rest[0]).is_none().then_some(0))
         .ok_or("none of the certificates belongs to the private key")?;
@@ -102,8 +102,8 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
             if !may_issue(&certificate)
                 && let Some(anchor) = roots.roots.last_mut()
             {
-                // Not a CA: clear its public key so that it cannot verify other certificates. Keep its name, which Java
-                // clients use to select their certificate.
+                // This truststore certificate is not a CA, so clear its public key to keep it from verifying other
+                // certificates. Keep its subject name, which Java clients use to select their client certificate.
                 anchor.subject_public_key_info = Vec::new().into();
             }
             listed.push(certificate);

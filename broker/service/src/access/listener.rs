@@ -62,7 +62,8 @@ impl Authenticator {
     }
 }
 
-/// A snapshot of the stored credentials. A front end can authenticate clients with it, but cannot read it.
+/// An opaque snapshot of the stored credentials. The Kafka and HTTP front ends can use it to authenticate clients, but
+/// cannot read the credentials.
 #[derive(Clone)]
 pub struct Credentials(Arc<Access>);
 
@@ -71,7 +72,7 @@ impl Credentials {
         Self(Arc::clone(&broker.node.metadata().access))
     }
 
-    /// See [`Sasl::step`].
+    /// Processes one client SASL message against these credentials. See [`Sasl::step`].
     pub async fn step(
         &self,
         sasl: &Sasl,

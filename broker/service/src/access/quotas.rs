@@ -103,8 +103,8 @@ impl<'a> TokenBucket<'a> {
         self.take_within(amount, Duration::MAX).unwrap_or(MAX_THROTTLE)
     }
 
-    /// Like `take`, but fails if the throttle time would exceed the given limit. A full bucket grants any amount, since
-    /// waiting would not help.
+    /// Consumes `amount` tokens and returns the throttle time, or fails if that time would exceed `timeout`. A full
+    /// bucket grants any amount, since waiting would not help.
     ///
     /// # Errors
     /// Nothing was consumed. The error is how long the client should wait before retrying.
@@ -127,8 +127,8 @@ impl<'a> TokenBucket<'a> {
 }
 
 /// Charges the connection's processing time since its last request to the `request_percentage` quota, and sets the next
-/// response's throttle time. As in Kafka, it is capped at one second, so that a broker pause does not throttle a client
-/// for long.
+/// response's throttle time. As in Kafka, the throttle time is capped at one second, so that a broker pause does not
+/// throttle a client for long.
 pub fn charge_time(broker: &Broker, context: &mut Context) {
     let bucket = TokenBucket::of(broker, context, Quota::Request);
     let percent = 100.0 * context.worked.unwrap_or_default().as_secs_f64();
@@ -176,7 +176,7 @@ mod tests {
         ));
     }
 
-    /// Proves: Q8.
+    /// Proves: Q8. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn the_most_specific_quota_counts() {
         let (quotas, mut access) = (Quotas::new(SECOND), Access::default());
@@ -189,7 +189,7 @@ mod tests {
         assert!(quotas.find(&access, "u", "c", Quota::Fetch).is_none());
     }
 
-    /// Proves: fault M05.
+    /// Proves: fault M05. `tests/CODES.md` defines this requirement ID.
     #[tokio::test(start_paused = true)]
     async fn throttle_time_follows_the_quota_rate() {
         let (quotas, mut access) = (Quotas::new(10 * SECOND), Access::default());

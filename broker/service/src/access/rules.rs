@@ -58,9 +58,9 @@ impl AccessCheck<'_> {
         self.require(Read, (Topic, &topic.info.name))
     }
 
-    /// Authorizes a config change. The broker writes dead-letter records itself, so a client that sets a group's
-    /// dead-letter topic must be allowed to move those records: READ on the group and WRITE on the topic. Enabling
-    /// record copying also requires READ on the group.
+    /// Authorizes a config change. Setting a share group's dead-letter topic also requires READ on the group and WRITE
+    /// on that topic, because the broker will write records there on the client's behalf. Enabling
+    /// `errors.deadletterqueue.copy.record.enable` also requires READ on the group.
     pub(crate) fn alters<'a>(
         &self,
         resource: Resource<'_>,

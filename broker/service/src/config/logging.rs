@@ -37,7 +37,8 @@ pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
         .map_err(|error| format!("invalid log filter: {error}"))
 }
 
-/// Log targets that existing configurations may name, each with the module that it stands for.
+/// Alternative log target names that `log.level` accepts for compatibility with existing configurations, as (alias,
+/// module path).
 const TARGET_ALIASES: &[(&str, &str)] = &[
     ("alluvium::api::describe_log_dirs", "alluvium_service::operations::cluster::log_dirs"),
     ("alluvium::clock", "alluvium_service::clock"),
@@ -75,8 +76,8 @@ const TARGET_ALIASES: &[(&str, &str)] = &[
     ("replication::space", "replication::storage::space"),
 ];
 
-/// Translates the directives that name an alias. Each result ends with a comma. More specific ones come later, and so
-/// take precedence.
+/// Rewrites the `target=level` directives whose target is in `TARGET_ALIASES` to use the real module path. Each output
+/// directive ends with a comma. Directives for more specific targets come later, and so take precedence.
 fn aliased_directives(filter: &str) -> String {
     let mut directives: Vec<_> = filter.split(',').filter_map(|it| it.trim().split_once('=')).collect();
     directives.sort_by_key(|(target, _)| target.len());

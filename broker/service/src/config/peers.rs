@@ -9,7 +9,7 @@ pub struct Peers {
     pub listen: String,
     /// The address advertised to peers. Port 0 means the port that was actually bound.
     pub advertise: String,
-    /// The addresses of the initial voters.
+    /// The addresses of the metadata quorum's initial voters.
     pub seeds: Vec<String>,
 }
 

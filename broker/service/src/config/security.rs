@@ -19,7 +19,7 @@ pub(super) type ListenerOverrides = BTreeMap<String, Values>;
 /// Broker-wide security settings, and TLS for the peer and admin ports.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
-    /// `authorizer.class.name`, with its settings.
+    /// The ACL authorizer, if `authorizer.class.name` is set.
     pub authorizer: Option<Authorizer>,
     /// `peer.ssl.*`.
     pub peer_tls: Option<TlsSettings>,

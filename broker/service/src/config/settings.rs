@@ -95,7 +95,8 @@ const fn dynamic_setting(name: &'static str) -> Setting {
     setting(name, kind_of(kind), default, meaning)
 }
 
-/// Clears a setting's default, so that its `.minutes` or `.hours` variant applies unless it is set.
+/// Clears the default of a `.ms` setting, so that its `.minutes` or `.hours` variant applies unless the `.ms` setting
+/// is given explicitly.
 const fn unset(setting: Setting) -> Setting {
     Setting { default: "", ..setting }
 }

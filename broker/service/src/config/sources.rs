@@ -18,7 +18,7 @@ pub enum Origin {
     File(PathBuf),
     /// The named environment variable.
     Environment(String),
-    /// `--set`.
+    /// The `--set` command-line option.
     Set,
     /// The named command-line flag.
     Flag(&'static str),

@@ -26,8 +26,9 @@ pub(super) fn parse_file(
                 }
                 continue;
             }
-            // Expansion would parse Kafka's `${env:NAME}` as variable `env` with default `NAME`, making "NAME" the
-            // password. Leave it unexpanded so that validation rejects it.
+            // Do not expand Kafka config provider placeholders in a JAAS config. Our `${VARIABLE:default}` syntax would
+            // read `${env:NAME}` as variable `env` with default `NAME`, making "NAME" the password. Validation rejects
+            // the unexpanded placeholder later.
             toml::Value::String(text)
                 if name.ends_with("jaas.config")
                     && ["${env:", "${file:", "${dir"].iter().any(|it| text.contains(it)) =>

@@ -34,8 +34,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Records a new measurement, and caps each user's recent charges at the actual growth. Rebalances and transactions
-    /// are charged repeatedly but leave no lasting state.
+    /// Records a new measurement of the state size. What each user was charged since the previous measurement is capped
+    /// at the actual growth, because rebalances and transactions are charged repeatedly but leave no lasting state.
     fn recount(&mut self, bytes: usize) {
         let grown = bytes.saturating_sub(self.counted.map_or(0, |(_, before)| before));
         for (earlier, recent) in self.added.values_mut() {

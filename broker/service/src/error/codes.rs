@@ -1,4 +1,4 @@
-//! Maps the errors of the lower crates to Kafka error codes.
+//! Maps the errors of the storage, replication and group crates to Kafka error codes.
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{GroupError, transactions::TransactionError};

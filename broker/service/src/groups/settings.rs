@@ -19,7 +19,7 @@ use crate::{config::Config, error::ServiceError};
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
 /// The setting that controls whether dead-letter records include the original record's contents.
 pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
-/// The setting for a new queue's start offset.
+/// The setting that determines a new share group's start offset.
 pub const RESET: &str = "share.auto.offset.reset";
 
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
@@ -175,8 +175,9 @@ pub(crate) fn checked(
     Ok(next)
 }
 
-/// Whether a topic can be used as a dead-letter topic. It must opt in, because brokers write dead-letter records
-/// without ACL checks. It must not be compacted, since that would reject records without a key and discard others.
+/// Whether a topic can be used as a dead-letter topic. The topic must set `errors.deadletterqueue.group.enable`,
+/// because brokers write dead-letter records without ACL checks. It must not be compacted, because a compacted topic
+/// rejects records without a key and keeps only the latest record per key.
 pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
     let has = |name, word| {
         image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
@@ -186,7 +187,7 @@ pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
         && !has("cleanup.policy", "compact")
 }
 
-/// The start offset policy for a new queue (`share.auto.offset.reset`).
+/// The start offset policy for a new share group (`share.auto.offset.reset`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reset {
     Earliest,

@@ -75,7 +75,8 @@ fn client() -> Context {
     Context::new(SocketAddr::from(([127, 0, 0, 1], 1)), 0)
 }
 
-/// Builds the state machine request equivalent to `commit`, with the given topic ID.
+/// Builds a state machine request that commits `offset` for partition 0 of topic `t` in group `g`, with the given topic
+/// ID.
 fn committing(topic_id: Uuid, offset: i64) -> OffsetCommit {
     let offset = PartitionCommit {
         topic: "t".into(),
@@ -130,7 +131,7 @@ async fn join(broker: &Broker, group: &str, session_timeout_ms: i32) -> i16 {
     }
 }
 
-/// The error codes of a sync, a heartbeat and a leave of the unknown member `m`.
+/// The error codes of SyncGroup, Heartbeat and LeaveGroup requests from the unknown member `m`.
 async fn member_codes(broker: &Broker, group: &str) -> [i16; 3] {
     let sync = SyncGroup {
         group_id: group.into(),
@@ -182,14 +183,14 @@ async fn codes_of_invalid_requests(broker: &Arc<Broker>) -> [i16; 5] {
     [join(broker, "", 30_000).await, join(broker, "g", 1).await, sync, heartbeat, leave]
 }
 
-/// The error codes that `codes` returns once the coordinator is loaded.
+/// The error codes expected from the `codes` helper, one per group API, once the coordinator is loaded.
 const SERVED: [i16; 10] = [79, 25, 25, 0, 0, 0, 0, 0, 0, 0];
 
 /// Without an offsets topic, requests fail with NOT_COORDINATOR. During loading they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS, except heartbeats, which succeed so that members keep consuming. Invalid requests are
 /// rejected in every state.
 ///
-/// Proves: G15.
+/// Proves: G15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_loading_coordinator_reports_load_in_progress() {
     with_broker(Duration::ZERO, async |broker| {
@@ -315,7 +316,7 @@ fn a_failed_append_discards_the_state() {
 
 /// A recreated topic has no committed offsets, even if those of the deleted topic are still stored.
 ///
-/// Proves: O11.
+/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_topic_does_not_inherit_offsets() {
     with_broker(LOAD_TIMEOUT, async |broker| {

@@ -1,4 +1,4 @@
-//! Queue metrics: record counts by state. Each queue is reported by its group's coordinator.
+//! Share group (queue) metrics: record counts by state. Each group is reported by its coordinator.
 
 use std::{sync::Arc, time::Duration};
 

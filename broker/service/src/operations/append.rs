@@ -40,7 +40,7 @@ use crate::{
     error::ServiceError,
 };
 
-/// Requires WRITE on the topic. A front end can call this before it reads a large request.
+/// Checks that the caller has WRITE on the topic. A protocol handler can call this before it reads a large request.
 pub fn authorize_append(caller: &Caller, topic: &str) -> Result<(), ServiceError> {
     Ok(AccessCheck::new(&caller.broker, &caller.context).writes(topic)?)
 }

@@ -1,6 +1,7 @@
 //! Administration of brokers, replicas, leaders and feature levels.
 //!
-//! An outer `ErrorCode` rejects the whole request; a `ServiceError` reports a failure after authorization.
+//! Where an operation returns nested `Result`s, the outer `ErrorCode` rejects the whole request, and the inner
+//! `ServiceError` reports a failure after authorization.
 
 mod elections;
 mod features;

@@ -1,6 +1,7 @@
 //! The settings of topics, brokers and groups.
 //!
-//! An operation on several resources returns the denied ones last. Their errors have an empty message.
+//! An operation on several resources lists the unauthorized resources last in its results. Their errors have an empty
+//! message.
 
 mod alter;
 mod changes;
@@ -23,14 +24,15 @@ use crate::{
     broker::{Broker, Context},
 };
 
-/// Kafka's config resource type ID. It is not an enum, because an unknown ID is authorized and returned like any other.
+/// Kafka's config resource type ID. It is not an enum, because an unknown ID must still go through authorization and be
+/// echoed in the response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ResourceKind(pub i8);
 
 pub const TOPIC: ResourceKind = ResourceKind(2);
 pub const BROKER: ResourceKind = ResourceKind(4);
 const BROKER_LOGGER: ResourceKind = ResourceKind(8);
-/// Subscriptions to client metrics, which have no settings here.
+/// Client metrics subscriptions. This broker has no settings for them.
 pub const CLIENT_METRICS: ResourceKind = ResourceKind(16);
 pub const GROUP: ResourceKind = ResourceKind(32);
 

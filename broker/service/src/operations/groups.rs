@@ -1,9 +1,10 @@
 //! Consumer groups and share groups: membership, offsets and administration.
 //!
-//! The operations at this level run on the group's coordinator. Those in [`routed`] find the coordinator first.
+//! The operations directly in this module run on the group's coordinator. Those in [`routed`] find the coordinator
+//! first.
 //!
 //! Items are authorized before they are looked up, so a denial never reveals whether a resource exists. Denied items
-//! come last in a result, except for topics whose offsets are read, which keep their position.
+//! come last in a result, except in offset lookups, where denied topics keep their position.
 
 mod admin;
 mod assigned;

@@ -1,7 +1,7 @@
 //! Receives and acknowledges the records of share groups. Both require READ on the group and on the topic.
 //!
-//! A consumer either keeps a share session with each partition leader (`session`), or has no session and goes through
-//! any node (`receive`, `acknowledge`).
+//! A consumer either keeps a share session with each partition leader (`session`), or has no share session, like an
+//! HTTP worker, and sends its requests to any node (`receive`, `acknowledge`).
 
 mod acknowledge;
 mod receive;

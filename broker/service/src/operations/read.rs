@@ -32,7 +32,8 @@ pub struct NodeAddress {
     pub rack: Option<Str>,
 }
 
-/// What a node advertises on a listener, for leader hints. As in Metadata responses, any client may see it.
+/// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
+/// responses, any client may see it.
 pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<NodeAddress> {
     let image = broker.node.metadata();
     let info = image.brokers.get(&node)?;
@@ -61,7 +62,7 @@ fn check_epoch(client_epoch: i32, ours: i32) -> Result<(), ErrorCode> {
 mod tests {
     use super::*;
 
-    /// Proves: F10.
+    /// Proves: F10. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn older_leader_epoch_is_fenced_and_newer_is_unknown() {
         assert_eq!(check_epoch(-1, 5), Ok(()));

@@ -1,7 +1,8 @@
 //! Administration of ACLs, SCRAM credentials and client quotas.
 //!
-//! An outer `ErrorCode` rejects the whole request; a `ServiceError` reports a failure after authorization. Arguments hold
-//! unvalidated names and numeric codes, because authorization errors take precedence over validation errors.
+//! Where an operation returns nested `Result`s, the outer `ErrorCode` rejects the whole request, and the inner
+//! `ServiceError` reports a failure after authorization. Arguments hold unvalidated names and numeric codes, because
+//! authorization errors take precedence over validation errors.
 
 mod acls;
 mod credentials;

@@ -1,6 +1,7 @@
 //! Topic and cluster metadata, and the creation and deletion of topics, partitions and records.
 //!
-//! An operation on several topics returns the denied ones last. Their errors have an empty message.
+//! An operation on several topics lists the unauthorized topics last in its results. Their errors have an empty
+//! message.
 
 pub(super) mod batch;
 mod cluster;

@@ -46,7 +46,8 @@ pub(crate) enum Call {
     Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
     /// Asks the group coordinator to persist a change to a queue's progress.
     Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
-    /// Asks a node to revalidate the leases of this group's queues, and unload those whose lease was revoked.
+    /// Asks a node to check with the coordinator that it still holds the lease on (owns) each of this group's queues,
+    /// and to unload those whose lease was revoked.
     Confirm { group: String },
     /// Long-polls the partitions' leader until one of them has records available.
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
@@ -247,7 +248,7 @@ impl Call {
 }
 
 /// Notifies all nodes that a group's queue offsets were reset or deleted. A node that misses this finds out within
-/// seconds, at its next lease check.
+/// seconds, when it next revalidates its queues' leases with the coordinator.
 pub(crate) async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
     let image = broker.node.metadata();
     let nodes = image

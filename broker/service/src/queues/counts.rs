@@ -11,9 +11,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Absent, calls::Call, hosted::HostedQueue, reading};
 use crate::{broker::Broker, caller::by_leader};
 
-/// How long a count waits for queues to load and scan their new records.
+/// How long a request for record counts waits for queues to load and scan their new records.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a count may spend scanning the backlog beyond the lookahead window.
+/// How long a request for record counts may spend scanning the part of the backlog that the queue has not read ahead
+/// into memory.
 const SCAN_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The record counts for one partition of a queue.
@@ -57,7 +58,7 @@ pub(super) async fn local(
             while scan_backlog(broker, queue).await.is_some() {}
         }
     };
-    // On timeout, the next count resumes where this scan stopped.
+    // On timeout, the next request for counts resumes where this scan stopped.
     let _ = timeout(SCAN_TIMEOUT, scans).await;
     let mut counted = Vec::new();
     for queue in queues {
@@ -66,8 +67,8 @@ pub(super) async fn local(
     counted
 }
 
-/// Scans the next chunk of records beyond a queue's lookahead window. Returns `None` if nothing more can be scanned
-/// now.
+/// Scans the next chunk of the backlog that the queue has not read ahead into memory, to count its records. Returns
+/// `None` if nothing more can be scanned now.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
         let offsets =
@@ -87,7 +88,8 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
     let guard = Arc::clone(&broker.queues.counting).lock_owned().await;
     let scan = next()?;
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
-    // If the count times out, this task still holds the lock until it finishes, and its result is still applied.
+    // If the caller times out, this task still holds the `counting` mutex until it finishes, and its result is still
+    // applied.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_guard, before) = (guard, scan.settings.clone());
         let (range, records) = scan.run(&hosted.partition).ok()?;

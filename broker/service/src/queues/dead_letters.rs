@@ -1,5 +1,5 @@
 //! Writes records that a share group failed to process to its dead-letter topic, with the KIP-1191 headers, and
-//! converts them back for a redrive.
+//! converts them back when they are redriven (resent to their source topic).
 
 use std::sync::Arc;
 
@@ -119,7 +119,8 @@ fn dead_letter(
     dead_letter
 }
 
-/// Copies a record, without its dead-letter, delay and target group headers or any malformed queue headers.
+/// Copies a record. Drops the dead-letter headers, the headers that delay delivery or restrict it to one group, and any
+/// malformed delivery headers.
 fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
     headers.retain(|(name, value)| {
         !name.starts_with(PREFIX.as_bytes())
@@ -129,7 +130,8 @@ fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> Produ
     ProducedRecord { key, value, headers, ..ProducedRecord::default() }
 }
 
-/// The group whose committed offsets track a share group's redrive progress.
+/// The name of the consumer group whose committed offsets track which of a share group's dead-letter records have been
+/// redriven (resent to their source topic).
 pub fn redrive_group(group: &str) -> String {
     format!("{group}.redrive")
 }
@@ -146,9 +148,9 @@ pub(crate) enum RedriveAction {
     Foreign,
 }
 
-/// Decides how to redrive a dead-letter record. `takes` must accept only non-compacted topics that the group consumes.
-/// Otherwise a user could write to other topics by forging dead-letter records, or an old record could replace newer
-/// values for its key.
+/// Decides how to redrive a dead-letter record. The predicate `takes` must accept only non-compacted topics that the
+/// group consumes. Otherwise a user could write to other topics by forging dead-letter records, or an old record could
+/// replace newer values for its key.
 pub(crate) fn redrive_action(
     group: &str,
     dead_letter: ConsumedRecord,

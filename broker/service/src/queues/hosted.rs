@@ -1,8 +1,8 @@
 //! A loaded queue, and the task that loads it, feeds it from the log, persists its progress and writes its dead-letter
 //! records.
 //!
-//! While the coordinator is unavailable, the queue keeps its locks and pending changes and retries. It stops if the
-//! coordinator rejects its lease.
+//! While the group coordinator is unavailable, the queue keeps its record locks and unpersisted changes, and retries.
+//! The queue stops if the coordinator rejects its lease, the token that lets this node store the queue's progress.
 
 use std::{
     convert::Infallible,
@@ -45,7 +45,8 @@ use crate::{
 
 /// The delay before persisting changes that no consumer is waiting for. Also the backoff after an error.
 const STORE_DELAY: Duration = Duration::from_secs(1);
-/// How often an unchanged queue revalidates its lease with the coordinator.
+/// How often a queue with no changes to persist checks with the group coordinator that this node still owns it (holds
+/// its lease).
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A queue is unloaded after this long without a consumer request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -106,14 +107,14 @@ struct State {
     settings: Settings,
     /// The metadata version that `settings` was derived from.
     version: i64,
-    /// The clock correction already applied to the lock deadlines.
+    /// The total correction for clock jumps that has already been applied to the record lock deadlines.
     correction_ms: i64,
     /// The error from the last log read, if it failed.
     unreadable: Option<ServiceError>,
     used: Instant,
     /// The sequence number of the last change sent to the coordinator, and when it was sent.
     taken: (u64, Instant),
-    /// Caches the backlog's first offset and its timestamp from the last count.
+    /// The offset and timestamp of the oldest record in the backlog, cached from the last call to `count`.
     oldest: (i64, i64),
 }
 
@@ -126,7 +127,8 @@ pub(super) struct HostedQueue {
     held: Mutex<usize>,
     /// Wakes waiting consumers.
     pub(super) readers: Notify,
-    /// This field and the next two wake the task's loops: log reading, persisting and dead-lettering.
+    /// `feeding`, `storing` and `dead_lettering` wake the queue's background loops that read the log, persist progress
+    /// and write dead-letter records, respectively.
     feeding: Arc<FetchWaiter>,
     storing: Notify,
     dead_lettering: Notify,

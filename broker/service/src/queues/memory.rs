@@ -1,5 +1,5 @@
-//! Limits the memory used by loaded queues to half the size of the request budget. It is accounted separately from that
-//! budget, because queues stay loaded for minutes.
+//! Limits the memory used by loaded queues to half the size of the request memory budget. Queue memory is accounted
+//! separately from that budget, because queues stay loaded for minutes.
 //!
 //! | usage | restriction |
 //! | --- | --- |
@@ -33,7 +33,8 @@ const SHORT_SCAN: i64 = 128;
 pub(super) struct Memory {
     /// The estimated bytes of all loaded queues.
     used: AtomicUsize,
-    /// Counts loaded queues per user: each queue holds one strong reference.
+    /// Counts the loaded queues per user. Each queue holds an `Arc` for its user's entry, so the strong count is the
+    /// number of queues.
     tickets: Mutex<HashMap<String, Weak<()>>>,
 }
 
@@ -42,13 +43,13 @@ impl Memory {
         self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
     }
 
-    /// Whether there is enough memory to scan backlogs for counts. The threshold is low, to leave memory for delivery
-    /// lookahead.
+    /// Whether there is enough memory to scan queue backlogs just to count their records. The threshold is low, to
+    /// leave memory for reading ahead the records to deliver.
     pub(super) fn is_usage_low(&self, broker: &Broker) -> bool {
         self.is_below(broker, 1)
     }
 
-    /// Counts one queue against `user` until the returned ticket is dropped.
+    /// Counts one queue against `user` until the returned `Arc` is dropped.
     pub(super) fn ticket(&self, user: &Principal) -> Arc<()> {
         let mut tickets = lock(&self.tickets);
         tickets.get(user.as_str()).and_then(Weak::upgrade).unwrap_or_else(|| {

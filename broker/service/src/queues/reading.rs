@@ -71,8 +71,8 @@ pub(super) fn read(
 /// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
     pub(super) range: Range<i64>,
-    /// For a rescan, the offsets in the range that are still pending. All of them are read, unless an open transaction
-    /// ends the scan early.
+    /// When rescanning, the offsets in `range` whose records are not yet finished. All of them are read, unless the
+    /// scan stops early at an open transaction.
     pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,

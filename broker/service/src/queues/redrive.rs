@@ -24,7 +24,7 @@ pub trait Transport {
     /// Whether the group consumes this topic and it is not compacted.
     fn accepts(&self, topic: &str) -> bool;
 
-    /// Begins a partition of the dead-letter topic, and returns its committed progress.
+    /// Prepares to redrive one partition of the dead-letter topic, and returns the offsets already redriven from it.
     fn begin(&mut self, partition: i32) -> impl Future<Output = Result<Sent, Self::Error>>;
 
     /// Reads dead-letter records, and returns them with the offset for the next call.
@@ -132,7 +132,7 @@ impl Selection {
         }
     }
 
-    /// Narrows `unsent` to the offset range that must be read for this selection.
+    /// Narrows `unsent`, the offsets not yet redriven, to the range that must be read for this selection.
     fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.dead_letters.is_empty() {
             return unsent;

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Loads a queue's progress from the coordinator. `unset` is the start position for a new queue whose group configures
-/// none. If it is `None`, only an initialized queue can be loaded.
+/// none. If `unset` is `None`, only an initialized queue can be loaded.
 pub(super) async fn load(
     broker: &Arc<Broker>,
     group: &str,
@@ -70,8 +70,8 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     Ok(())
 }
 
-/// Resolves the start offset of each partition. If the coordinator runs an older version (`is_older`), it needs only
-/// this replica's offset, but needs it even for an initialized queue.
+/// Resolves a new queue's start offset in each partition. A coordinator that runs an older version (`is_older`) needs
+/// the offset only for `replica`'s partition, but needs it even if the queue is already initialized.
 async fn starts(
     broker: &Arc<Broker>,
     group: &str,
@@ -84,7 +84,8 @@ async fn starts(
         if is_older {
             break broker.node.metadata();
         }
-        // Use confirmed metadata: an acknowledged configuration change may not have reached this node yet.
+        // Confirm with the controller that the metadata is current: an acknowledged configuration change may not have
+        // reached this node yet.
         match broker.node.confirmed_metadata().await {
             Ok(image) => break image,
             Err(_) => retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?,

@@ -25,8 +25,8 @@ use crate::{
 };
 
 impl Broker {
-    /// Installs the handler of forwarded Kafka requests. It gets the identity of the original client, and returns the
-    /// response frame, or `None` if its front end has stopped.
+    /// Installs the handler of forwarded Kafka requests. `handler` gets the identity of the original client, and
+    /// returns the response frame, or `None` if the Kafka server has stopped.
     pub fn serve_peers<F: Future<Output = Bytes> + Send>(
         self: &Arc<Self>,
         handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,

@@ -6,8 +6,9 @@
 //! number and sends the leader epoch that the marker is meant for. A leader accepts only markers for its own epoch, and
 //! tracks the last committed sequence number for each producer.
 //!
-//! A marker's first attempt is not remembered: if the coordinator gets its response, there is no duplicate, and otherwise the transaction
-//! ends only after a retry has been committed. So the fence grows with retries, not with the transactions of clients.
+//! The leader records only retried markers. If the coordinator gets a response to its first attempt, it sends no
+//! duplicate; otherwise the transaction ends only after a retry has been committed and recorded. So `Fence` grows with
+//! the number of retries, not of transactions.
 
 use std::{
     collections::HashMap,
@@ -25,8 +26,8 @@ use tokio::time::Instant;
 
 use super::{lock, markers::End};
 
-/// The minimum time that a committed marker is remembered. TCP stops retransmitting a closed connection's data much
-/// sooner.
+/// The minimum time that a committed marker is remembered. A delayed duplicate cannot arrive this late, because TCP
+/// stops retransmitting a closed connection's data much sooner.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 /// Orders commit and abort decisions: (coordinator epoch, sequence number).
@@ -39,7 +40,7 @@ pub(super) struct Fence {
     committed: Mutex<HashMap<(PartitionId, i64), (Order, Instant)>>,
 }
 
-/// A marker's map key and order, or `None` if it has no sequence number.
+/// Returns a marker's key in `Fence::committed` and its `Order`, or `None` if the marker has no sequence number.
 fn entry(partition: &Partition, end: End) -> Option<((PartitionId, i64), Order)> {
     let key = ((partition.topic_id(), partition.index()), end.producer.0);
     (end.number > 0).then_some((key, (end.marker.coordinator_epoch, end.number)))

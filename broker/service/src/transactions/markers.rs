@@ -34,7 +34,7 @@ pub struct End {
     /// Whether the marker's producer epoch is higher than that of the transaction's batches.
     pub bumped: bool,
     /// The sequence number that `Fence` uses to reject delayed markers. It is 0 if the producer epoch already
-    /// identifies the transaction, or if the marker comes from an operator or an older version.
+    /// identifies the transaction, or if the marker comes from an operator or an older broker version.
     pub number: i64,
     /// No coordinator has sent this marker before, so no duplicate of it is in flight.
     pub is_first_attempt: bool,
@@ -95,8 +95,9 @@ pub(crate) async fn write_all(
     }
 }
 
-/// Removes deleted partitions from `left`. Local metadata may be stale, so the controller must confirm each deletion:
-/// if a commit marker were wrongly skipped, the producer's next abort would abort this transaction too.
+/// Removes deleted partitions from `left`, the partitions that still need a marker. Local metadata may be stale, so the
+/// controller must confirm each deletion: if a commit marker were wrongly skipped, the producer's next abort would
+/// abort this transaction too.
 async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
     // The topic may have been recreated with fewer partitions.
     let exists = |image: &MetadataImage, name: &str, index: i32| {

@@ -97,7 +97,7 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
     }
 }
 
-/// The settings of one broker, or of all that are up, by node ID.
+/// Fetches the settings of broker `node`, or of all live brokers if `None`, sorted by node ID.
 async fn describe(
     client: &Client,
     node: Option<i32>,
@@ -113,8 +113,8 @@ async fn describe(
     Ok(described)
 }
 
-/// Rejects a key that no described broker knows. One broker is enough, because versions differ during a rolling
-/// upgrade.
+/// Rejects a config key that none of the brokers in `described` knows. A key known to only one broker is accepted,
+/// because broker versions differ during a rolling upgrade.
 fn check_keys<'a>(
     mut keys: impl Iterator<Item = &'a str>,
     described: &[(i32, Result<Vec<Setting>, Failure>)],
@@ -168,7 +168,8 @@ async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> R
     report.print(&context.terminal)
 }
 
-/// The setting's effective value after `source` is set to `value`, or unset if `value` is `None`.
+/// The setting's effective value once its override at the config level `source` is set to `value`, or removed if
+/// `value` is `None`.
 fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> Option<&'a str> {
     let others = setting.synonyms.iter().filter(|it| it.name == setting.name && it.source != source);
     let values =

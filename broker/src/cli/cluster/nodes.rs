@@ -23,7 +23,7 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// How long `--wait` goes without progress before it prints the reason.
+/// How long `--wait` goes without progress before it prints the reason for the stall.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const STATE: &str = "node.state";
 pub(super) const MOVES: &str = "replica.moves.enable";

@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             partitions: of_topic.iter().map(|(_, it)| it.partition_id).collect(),
         });
         let agreed: Vec<_> = agreed.collect();
-        // Repeat the preview: a surviving replica may have failed during the confirmation prompt.
+        // Repeat the dry-run election: a surviving replica may have failed during the confirmation prompt.
         let words = |results: &[(Str, PartitionResult)]| {
             results.iter().map(|(topic, it)| describe_outcome(topic, it)).collect::<BTreeSet<_>>()
         };

@@ -30,8 +30,8 @@ pub(super) async fn run(context: &Context, arguments: &ReleaseArgs) -> Result<Ex
     ];
     let mut report = Report::new("cluster release", &columns);
     for (topic, indexes) in selected(&client.metadata(None).await?, &arguments.partitions)? {
-        // Send an empty replica list, which a broker without `RELEASE` support rejects. A null list would make that
-        // broker cancel a reassignment.
+        // Send an empty replica list rather than null. A broker that does not support `RELEASE` rejects an empty list,
+        // but would treat null as a request to cancel a reassignment.
         let moves: Vec<_> = indexes.into_iter().map(|index| (index, Some(Vec::new()))).collect();
         for (partition, code, message) in client.reassign(&topic, &moves, RELEASE).await? {
             let item = format!("{topic}-{partition}");

@@ -54,7 +54,7 @@ struct Process {
     sockets: Arc<Sockets>,
     /// The child's standard input. It closes when the demo exits, even by SIGKILL, and the child then stops.
     _stdin: UnixStream,
-    /// Rejects connections once the child has exited. Dropping it aborts the task.
+    /// The task that rejects connections once the child has exited. Dropping this field aborts the task.
     _rejecting: JoinSet<std::io::Result<()>>,
 }
 

@@ -88,7 +88,8 @@ fn footer(arguments: &DemoArgs) -> String {
     format!("  {chaos}\n  Ctrl-C stops the demo.\n")
 }
 
-/// Fills lines with `words`, starting after `prefix`. Further lines are indented, and `continuation` ends all but the last.
+/// Word-wraps `words`, starting the first line with `prefix`. Later lines are indented by `indent`, and every line but
+/// the last ends with `continuation`.
 ///
 /// A word is never split, so a path that is longer than a line exceeds [`COLUMNS`].
 fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, continuation: &str) -> String {
@@ -106,8 +107,8 @@ fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, c
     format!("{text}{line}\n")
 }
 
-/// The shell command that runs this executable: `alluvium` if `path` (the PATH variable) resolves to it, otherwise its
-/// path, relative to `folder` if it is inside it.
+/// The shell command that runs `executable`: `alluvium` if a search of `path` (the PATH variable) finds this
+/// executable, otherwise its file path. An executable inside `folder` gets a relative path.
 fn program(executable: &Path, path: &str, folder: &Path) -> String {
     let on_path =
         std::env::split_paths(path).map(|folder| folder.join("alluvium")).find(|file| file.is_file());

@@ -1,7 +1,7 @@
 //! The ports of the demo's brokers.
 //!
-//! Each port is bound once, here, and the broker is given the socket. With `--chaos` the demo keeps a duplicate across
-//! restarts. So no other process can take a port between its choice and its use.
+//! Each port is bound once, here, and the broker is given the socket. With `--chaos` the demo keeps a duplicate of each
+//! socket open across broker restarts. So no other process can take a port between its choice and its use.
 
 use std::{
     io,
@@ -30,7 +30,8 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
-    // Use the default HTTP ports only with the default Kafka port, because another broker may need them.
+    // Use the default HTTP ports only with the default Kafka port. Otherwise leave them for another broker that may run
+    // on this machine.
     let http = if port.is_none_or(|port| port == KAFKA) {
         preferred_range(HTTP, count)?
     } else {
@@ -45,8 +46,9 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
 
 /// Resets every connection to a broker that is down, until the future is dropped.
 ///
-/// The sockets keep listening, so without this a client would wait in the backlog. Binding without listening would not
-/// work: on Linux, that does not reserve the port against `SO_REUSEADDR`.
+/// The demo keeps the broker's sockets listening, so without the resets a client would hang in the accept backlog.
+/// Keeping them bound but not listening would not work: on Linux, another process could take the port with
+/// `SO_REUSEADDR`.
 pub(super) async fn reject_connections(sockets: &Sockets) -> io::Result<()> {
     try_join_all(sockets.all().map(reject)).await.map(drop)
 }

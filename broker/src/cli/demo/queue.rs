@@ -1,7 +1,7 @@
 //! The demo's queue: a producer of email jobs, and a worker that rejects those with an invalid address.
 //!
-//! The worker uses the HTTP API, as a script would. The names differ from those in the examples of `QUEUES.md` and `HTTP.md`,
-//! which users run against the demo.
+//! The worker uses the HTTP API, as a script would. The topic and group names differ from those in `QUEUES.md` and
+//! `HTTP.md`, so that users can run those examples against the demo without a clash.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -135,7 +135,8 @@ fn send(agent: &Agent, method: &str, url: &str, body: String) -> anyhow::Result<
     let request = Request::builder().method(method).uri(url).header("Content-Type", "application/json");
     let mut response = agent.run(request.body(body)?)?;
     let (status, text) = (response.status(), response.body_mut().read_to_string()?);
-    // 409: the job's lock was lost in a failover. A retry cannot succeed, and the job is delivered again.
+    // Tolerate HTTP 409, which means that the job's acquisition lock was lost in a failover. A retry cannot succeed,
+    // and the job is delivered again.
     anyhow::ensure!(status.is_success() || status == 409, "{status}: {text}");
     Ok(serde_json::from_str(&text).unwrap_or_default())
 }

@@ -71,7 +71,7 @@ pub(super) async fn compare(
         let mut tally = lock(&counters.tally);
         for record in &fetched.records {
             let value = record.value.as_deref().and_then(|value| serde_json::from_slice::<Value>(value).ok());
-            // Ignore records without an order number: users may also produce to this topic.
+            // Ignore records without the demo's `order` field: users may also produce to this topic.
             if let Some(event) = value.and_then(|value| value["order"].as_u64()) {
                 tally.read(event, (record.partition, record.offset));
             }

@@ -28,7 +28,8 @@ use super::super::{
 };
 use crate::cli::error::CommandError;
 
-/// `read` is the set of topics that the group consumes.
+/// Sends the selected dead-letter records back to their source partitions. The parameter `read` holds the topics that
+/// the group consumes.
 pub(super) async fn run(
     context: &Context,
     client: &Arc<Client>,
@@ -95,7 +96,7 @@ struct OverKafka<'a> {
     topic: Arc<str>,
     sources: BTreeSet<Arc<str>>,
     progress: BTreeMap<i32, Sent>,
-    /// Reads the current partition.
+    /// Reads the dead-letter partition that is currently being redriven.
     fetcher: Option<Fetcher>,
 }
 
@@ -113,7 +114,8 @@ impl Transport for OverKafka<'_> {
     async fn begin(&mut self, partition: i32) -> Result<Sent, Failure> {
         self.fetcher = None;
         let progress = self.progress.remove(&partition).unwrap_or_default();
-        // Commit first, so that a user without commit permission fails before anything is sent.
+        // Commit the unchanged progress first, so that a user who may not commit offsets fails before any record is
+        // sent.
         self.commit(partition, &progress).await?;
         Ok(progress)
     }

@@ -58,8 +58,8 @@ struct Change {
     is_running: bool,
 }
 
-/// Warns about replication factor 2: a Raft majority needs both replicas, regardless of `min.insync.replicas`, which
-/// surprises Kafka users.
+/// Warns that replication factor 2 tolerates no failure. Unlike in Kafka, a write needs a Raft majority, which is both
+/// replicas, regardless of `min.insync.replicas`.
 pub(super) fn warn_if_two_replicas(context: &Context, topic: &str, factor: i16) {
     if factor == 2 {
         context.terminal.warn(&format!(
@@ -101,7 +101,8 @@ async fn plan(
     factor: usize,
     report: &mut Report,
 ) -> Result<Vec<Change>, Failure> {
-    // Fetch reassignments before metadata, so that one that completes in between is still treated as running.
+    // Fetch reassignments before metadata, so that a reassignment that completes between the two requests is still
+    // treated as running.
     let (targets, metadata) = (targets(client).await?, client.metadata(None).await?);
     let mut planner = Planner::new(&metadata, eligible(client, &metadata).await?);
     let by_name: BTreeMap<_, _> =
@@ -152,8 +153,9 @@ impl Change {
     }
 }
 
-/// Submits the reassignments, including those that change no replica; otherwise a topic that shrank in a recovery would
-/// grow back to its old replication factor. Returns the rejected partitions and adds them to `report`.
+/// Submits the reassignments, even those that leave the replicas unchanged. Otherwise a topic that lost replicas in a
+/// cluster recovery would automatically grow back to its old replication factor. Returns the rejected partitions and
+/// adds them to `report`.
 async fn submit(
     client: &Client,
     changes: &[Change],
@@ -194,8 +196,8 @@ async fn wait_for(client: &Client, changes: &[Change], factor: usize) -> Result<
     let topics = Vec::from_iter(BTreeSet::from_iter(wanted.iter().map(|it| Arc::clone(&it.topic))));
     let mut reported = Instant::now();
     loop {
-        // Fetch metadata before reassignments: metadata lists new replicas as soon as a reassignment starts, so it does
-        // not prove completion.
+        // Fetch metadata first, then the ongoing reassignments. Metadata alone does not prove completion, because it
+        // lists the new replicas as soon as a reassignment starts.
         let (metadata, running) = (client.metadata(Some(&topics)).await?, targets(client).await?);
         let mut left = 0;
         for topic in &metadata.topics {

@@ -120,8 +120,8 @@ async fn open_in_partitions(client: &Client) -> Result<(BTreeSet<Open>, Vec<Stri
 }
 
 /// Finds hanging transactions, and also returns the partitions that could not be checked. A coordinator tracks a
-/// partition from before the transaction's first record until after its marker. So a transaction is hanging if the
-/// coordinators do not list it and it is open in the partition both before and after that query.
+/// partition from before the transaction's first record until after its marker. So a transaction is hanging if
+/// ListTransactions does not return it, although it is open in the partition both before and after that request.
 async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), Failure> {
     let (mut open, offline) = open_in_partitions(client).await?;
     let request =

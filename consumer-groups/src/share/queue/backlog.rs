@@ -1,13 +1,15 @@
-//! Tracks which offsets beyond a queue's lookahead are delayed or have nothing to deliver. Used only for record counts.
+//! Tracks which offsets beyond a queue's read-ahead window are delayed or have nothing to deliver. Used only for record
+//! counts.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::{Queue, RecordMeta};
 
-/// Limits on the scan beyond the lookahead: offsets scanned, and runs of offsets kept in memory.
+/// Limits on the scan that counts records beyond the read-ahead window: offsets scanned, and offset ranges (`Run`) kept
+/// in memory.
 const MAX_OFFSETS: i64 = 1_000_000;
 const MAX_RUNS: usize = 100_000;
-/// Adjacent records that are due within the same interval of this length are merged into one run.
+/// Adjacent records that are due within the same interval of this length are merged into one offset range.
 const PRECISION_MS: i64 = 1000;
 
 /// A range of offsets and their latest due time. `None` means nothing to deliver: transaction markers, aborted records,
@@ -65,7 +67,8 @@ impl Queue {
         (!range.is_empty() && self.backlog.runs.len() < MAX_RUNS).then_some(range)
     }
 
-    /// Number of delayed records in pages that have yet to be re-read from the log, for example after a leader change.
+    /// Number of delayed records in offset ranges that have yet to be re-read from the log, for example after a leader
+    /// change.
     pub(super) fn delayed_in_unread_pages(&self, now_ms: i64) -> u64 {
         let Backlog { end, runs } = &self.backlog;
         let scanned = |offset: &i64| {

@@ -1,4 +1,4 @@
-//! Tracks a queue's unfinished records and their due times, in pages of consecutive offsets.
+//! Tracks the records whose delivery is not complete, and their due times, in ranges of 1,024 offsets called pages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,13 +8,13 @@ use std::{
 use super::RecordMeta;
 use crate::share::{Bits, FailedDeliveries, PAGE, Page};
 
-/// Number of delayed records cached per page. Trades memory against re-reads of the log.
+/// Number of delayed records cached per range of 1,024 offsets (page). Trades memory against re-reads of the log.
 const CACHED_RECORDS_PER_PAGE: usize = 32;
 
 #[derive(Debug)]
 struct Entry {
     open: Bits,
-    /// The unfinished records (`open`) that are waiting for their due time.
+    /// The records that are waiting for their due time. A subset of `open`, the records whose delivery is not complete.
     waiting: Bits,
     /// Cache of the waiting records that are due soonest, sorted by descending due time.
     next: Vec<RecordMeta>,
@@ -30,9 +30,9 @@ impl Entry {
 
 #[derive(Debug, Default)]
 pub(super) struct Pages {
-    /// Keyed by the page's base offset.
+    /// One entry per range of 1,024 offsets, keyed by base offset.
     entries: BTreeMap<i64, Entry>,
-    /// (due time, base offset) of each page with waiting records.
+    /// (earliest due time, base offset) of each offset range that has delayed records.
     timers: BTreeSet<(i64, i64)>,
     changed: BTreeSet<i64>,
 }
@@ -66,7 +66,7 @@ impl Pages {
         self.entries.iter().find_map(|(base, entry)| entry.open.offsets(*base).next())
     }
 
-    /// How many records are unfinished, and how many of them are known not to be due yet.
+    /// Returns the number of records whose delivery is not complete, and how many of those are known not to be due yet.
     pub(super) fn count(&self, now_ms: i64) -> (u64, u64) {
         let delayed = |entry: &Entry| {
             let due = entry.next.iter().filter(|it| it.due_ms <= now_ms).count();
@@ -80,8 +80,8 @@ impl Pages {
         counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
     }
 
-    /// The waiting offsets below `end` whose due time is unknown until their page is re-read. `count` treats them as
-    /// due.
+    /// The offsets of the waiting records below `end` whose due time is unknown until they are re-read from the log.
+    /// `count` treats them as due.
     pub(super) fn unknown(&self, end: i64, now_ms: i64) -> impl Iterator<Item = i64> {
         let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.uncached_due_ms <= now_ms);
         overdue.flat_map(|(base, entry)| {
@@ -136,18 +136,20 @@ impl Pages {
         });
     }
 
-    /// The earliest due time, and the base offset of its page.
+    /// The earliest due time of any waiting record, and the base offset of the range that contains that record.
     pub(super) fn next_due(&self) -> Option<(i64, i64)> {
         self.timers.first().copied()
     }
 
-    /// Pops the next due record. Returns `None` if none is due or its page must first be re-read from the log.
+    /// Pops the next due record. Returns `None` if none is due, or if the record is not cached and must be re-read from
+    /// the log.
     pub(super) fn take_due(&mut self, now_ms: i64) -> Option<RecordMeta> {
         let (_, base) = self.next_due().filter(|(due_ms, _)| *due_ms <= now_ms)?;
         self.edit(base, |entry| entry.next.pop().inspect(|record| entry.waiting.set(record.offset, false)))?
     }
 
-    /// Clears a page's due times after it was re-read from the log. Returns its unfinished offsets.
+    /// Clears the due times of the offset range at `base`, which was just re-read from the log. Returns the offsets in
+    /// that range whose delivery is not complete.
     pub(super) fn reset_page(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
         let open = self.edit(base, |entry| {
             (entry.waiting, entry.next, entry.uncached_due_ms) = (Bits::default(), Vec::new(), i64::MAX);
@@ -161,7 +163,7 @@ impl Pages {
         self.edit(base, |entry| entry.uncached_due_ms = until_ms);
     }
 
-    /// Defers a record until its page is re-read from the log, at `until_ms` at the latest.
+    /// Defers a record until it is re-read from the log, which is scheduled for `until_ms` at the latest.
     pub(super) fn read_again(&mut self, offset: i64, until_ms: i64) {
         self.edit(offset, |entry| {
             entry.waiting.set(offset, true);
@@ -170,7 +172,7 @@ impl Pages {
         });
     }
 
-    /// Clears all due times, which forces every page to be re-read from the log.
+    /// Clears all due times, which forces every tracked offset range to be re-read from the log.
     pub(super) fn clear_due_times(&mut self) {
         self.entries.values_mut().for_each(|entry| (entry.next, entry.uncached_due_ms) = (Vec::new(), 0));
         self.timers = self.entries.keys().map(|base| (0, *base)).collect();
@@ -198,7 +200,7 @@ impl Pages {
         changed.map(|base| (base, self.entries.get(&base).map(|entry| page(base, entry)))).collect()
     }
 
-    /// Modifies the page that contains `offset` and updates the page's timer.
+    /// Modifies the entry whose range contains `offset`, and updates that entry's timer.
     fn edit<T>(&mut self, offset: i64, edit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let base = base_of(offset);
         let entry = self.entries.get_mut(&base)?;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AckType, Queue};
 
-/// How many accepted receipts a queue remembers, so that repeating their acknowledgement succeeds.
+/// How many accepted records a queue remembers, so that a retried acknowledgement succeeds.
 const MAX_ACCEPTED_RECEIPTS: usize = 10_000;
 /// Maximum number of failure reasons kept for records waiting to be dead-lettered.
 const MAX_REASONS: usize = 2_000;

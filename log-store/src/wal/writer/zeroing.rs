@@ -1,4 +1,4 @@
-//! Zeroes checkpointed WAL rounds, so that deleted records do not linger in the WAL of an idle node.
+//! Zeroes the WAL data before the last checkpoint, so that deleted records do not linger in the WAL of an idle node.
 //!
 //! ```text
 //!  current file   |covered: wiped|rounds that recovery needs|remains of the file's last use: wiped|
@@ -28,14 +28,15 @@ impl WalWriter {
         }
     }
 
-    /// Whether any file may hold records that were written before the last call. None does if rounds have overwritten the whole ring since.
+    /// Whether any WAL file may still hold records written before the previous call of this method. None does if all
+    /// files have been overwritten since.
     pub fn needs_wiping(&mut self) -> bool {
         let has_wrapped = std::mem::take(&mut self.files_begun) > self.files();
         let is_used = |file: &WalFile| !file.used.is_empty();
         !has_wrapped && (!self.full.is_empty() || self.free.iter().chain([&self.current]).any(is_used))
     }
 
-    /// An upper bound on the `WalWriter::wipe_chunk` calls needed to wipe the current ring.
+    /// An upper bound on the `WalWriter::wipe_chunk` calls needed to zero all WAL files.
     pub fn pieces(&self) -> u64 {
         self.files() as u64 * (self.options.file_bytes.div_ceil(WIPE_CHUNK_BYTES) + 1)
     }
@@ -47,7 +48,7 @@ impl WalWriter {
     pub fn wipe_chunk(&mut self) -> Result<bool, LogStoreError> {
         self.check_alive()?;
         let (length, covered, position) = (self.options.file_bytes, self.covered, self.position);
-        // Wipe the file that will be reused next last, since new rounds may overwrite it anyway.
+        // Zero the reusable files in reverse order of reuse, since new writes may soon overwrite the first one anyway.
         let free = self.free.iter_mut().rev().map(|file| (file, length..length, false));
         for (file, needed, is_current) in
             [(&mut self.current, covered..position, true)].into_iter().chain(free)

@@ -54,9 +54,10 @@ impl Elections {
         join_all(moves.into_iter().map(|(partition, to)| self.transfer_leadership(partition, to))).await.len()
     }
 
-    /// Transfers leadership away when no peer can reach this node. Its leaders still replicate, but receive no
-    /// transaction markers. Followers cannot depose a busy leader themselves, because a candidate's log is stale by the
-    /// time it requests votes. Only transfers partitions whose other replicas can elect a leader without this node.
+    /// Transfers leadership away when no peer can reach this node. This node's partition leaders still replicate, but
+    /// receive no transaction markers. Followers cannot depose a busy leader themselves, because a candidate's log is
+    /// stale by the time it requests votes. Only transfers partitions whose other replicas can elect a leader without
+    /// this node.
     async fn leave_unreachable(&self) {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {

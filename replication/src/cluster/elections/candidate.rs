@@ -35,7 +35,7 @@ use crate::{
 /// stop campaigning.
 const VOTE_PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a replica is campaigning. Its vote reflects that only after being persisted.
+/// Whether a replica is campaigning. Tracked separately because its Raft vote changes only once persisted.
 #[derive(Default)]
 pub(crate) struct Candidacy(AtomicBool);
 

@@ -14,7 +14,8 @@ use crate::{
     raft::entry::{TypeConfig, from_raft},
 };
 
-/// A term, and the highest index that its leader has probed; `u64::MAX` once that leader has committed.
+/// (term, highest log index that the term's leader has probed on this follower). The index is `u64::MAX` once that
+/// leader has committed an entry.
 pub(super) type Step = (u64, u64);
 
 #[derive(Default)]

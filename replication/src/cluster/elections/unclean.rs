@@ -148,7 +148,8 @@ fn choose<'a>(
 }
 
 impl Partition {
-    /// Whether the leader epoch is so high that an unclean election may have truncated the log at some time.
+    /// Whether this partition may ever have had an unclean election, judging by its leader epoch: each one raises the
+    /// epoch by `EPOCH_STEP`.
     pub fn had_unclean_election(&self) -> bool {
         self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
     }
@@ -239,7 +240,7 @@ impl UncleanElections {
     pub(crate) async fn lead_alone(&self, mut request: Bytes) -> Result<(), ReplicationError> {
         let offset = request.try_get_i64().map_err(|error| ReplicationError::Storage(error.to_string()))?;
         self.context.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
-        // Wait for the holder of the change lock, which may still be applying that image.
+        // Wait for the metadata change lock: its holder may still be applying the metadata up to `offset`.
         drop(self.context.store.change_lock().await);
         let image = self.context.metadata();
         let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();

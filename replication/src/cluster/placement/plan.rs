@@ -140,8 +140,9 @@ impl Plan {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
                 let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
-                // If the remaining initial voters are no majority and have not created their replicas yet, they must
-                // not initialize an empty partition in place of the lost one.
+                // If the partition's remaining initial voters are not a majority, mark them as added later. Otherwise
+                // those that have not created their replicas yet would initialize an empty partition in place of the
+                // lost one.
                 if 2 * planned.initial_voters(partition).len() <= replicas.len() {
                     planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
                 }
@@ -188,7 +189,7 @@ impl Plan {
         self.records.entry(topic.id).or_insert_with(|| topic.clone())
     }
 
-    /// Whether a replica is being added to a node that is lost or being decommissioned.
+    /// Whether a replica is being added to a node that has been down for too long or is being decommissioned.
     fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
         let (joining, leaving) = topic.moving(partition);
         let cannot_join = |node: &i32| {
@@ -247,8 +248,8 @@ impl Plan {
         rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
     }
 
-    /// Picks a node for a new replica of a partition on `placed`, optionally replacing `leaver`. Prefers an unused
-    /// rack, then the fewest replicas of this topic, then the fewest overall.
+    /// Picks a node for a new replica of a partition that is now on the nodes in `placed`, optionally replacing node
+    /// `leaver`. Prefers an unused rack, then the fewest replicas of this topic, then the fewest overall.
     fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
         let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
@@ -264,7 +265,8 @@ impl Plan {
         meter: &Meter,
     ) -> Option<&'static str> {
         let is_automatic = self.image.plans_moves();
-        // Restoring the replication factor after a recovery is a repair, so it runs even if automatic moves are off.
+        // Restoring the replication factor after `alluvium recover` or an unclean election is a repair, so it runs even
+        // if automatic moves are off.
         self.grow(|topic| is_automatic && grows(topic));
         let have_grown = !self.records.is_empty();
         self.empty(is_automatic);
@@ -288,7 +290,8 @@ impl Plan {
             && self.can_move(topic, index)
     }
 
-    /// Plans an automatic move and unpins the partition. Returns `false` if a concurrency limit is reached.
+    /// Plans an automatic move and clears the partition's `pinned` mark (set by a manual assignment). Returns `false`
+    /// if a concurrency limit is reached.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
         let (Ok(partition), 1..) = (usize::try_from(index), self.remaining_moves) else { return false };
         if self.is_large(topic, index) {
@@ -338,14 +341,14 @@ impl Plan {
                 wanted.push(plan.best_node(topic.id, &wanted, None)?);
             }
             // Rotate the preferred leader across a topic's partitions, and across single-partition topics.
-            let change_lock = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
+            let rotation = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
             wanted.sort_unstable();
-            wanted.rotate_left((change_lock % factor as u64) as usize);
+            wanted.rotate_left((rotation % factor as u64) as usize);
             Some(wanted)
         });
     }
 
-    /// Moves replicas off decommissioning nodes and, with `also_lost`, off lost nodes.
+    /// Moves replicas off decommissioning nodes and, with `also_lost`, off nodes that have been down for too long.
     fn empty(&mut self, also_lost: bool) {
         let brokers = self.image.brokers.keys().copied();
         let must_drain = |node: &i32| {
@@ -421,13 +424,15 @@ impl Plan {
         if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
             return reject(format!("node {leaves} is being decommissioned"));
         }
-        // Only a change of the topic's replication factor replaces the one from before a recovery. An explicit assignment overrides it for
-        // its own partition (`TopicInfo::former_factor`).
+        // `former_factor` is the replication factor to restore after `alluvium recover` or an unclean election. Clear
+        // it only when the topic's replication factor is changed. An explicit assignment overrides it for that
+        // partition alone.
         let moves = &mut self.place(&known, index, &wanted).moves;
         moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
-        // Do not pin the reduced assignment that a recovery left: the user did not choose it.
+        // Cancelling returns to the reduced assignment left by `alluvium recover` or an unclean election. The user did
+        // not choose that one, so allow automatic moves to change it.
         if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
             moves.pinned.remove(&partition);
         }

@@ -10,7 +10,7 @@ pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i
     let broker = |replica: u64| {
         image.brokers.values().find(|it| it.peer.as_ref().is_some_and(|peer| peer.replica.0 == replica))
     };
-    // An initial voter that has not registered yet is absent from the image, and remains a voter.
+    // An initial voter that has not registered yet is absent from the metadata image, and remains a voter.
     let stays = |replica: &u64| {
         broker(*replica).is_none_or(|it| image.node_state(it.id) != NodeState::Leaves)
             && image.gone.values().all(|gone| gone.replica.0 != *replica)

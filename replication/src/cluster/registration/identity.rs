@@ -44,8 +44,8 @@ impl Registration {
         if known.directory != new.directory {
             return self.check_holder_is_down(broker.id, |_| true).await;
         }
-        // Use only the local view: peers may already reach the node at its new address, which they accepted while there
-        // was no controller.
+        // Use only the controller's own view of whether the node is down: peers may already reach the node at its new
+        // address, which they accepted while there was no controller.
         self.probe_holder(broker.id, |_| true).await?;
         self.membership.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
     }

@@ -76,7 +76,8 @@ impl Bootstrap<'_> {
             RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
         let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(node_request).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
-        // Remove the old metadata replica last: while it exists, a restarted node is still suspect and rejoins again.
+        // Remove the old metadata replica last: as long as it exists, a restart detects the lost writes again and
+        // repeats the rejoin.
         let replaced = held.into_iter().filter(|it| !kept.contains(&it.replica()));
         let (last, first): (Vec<_>, Vec<_>) =
             replaced.partition(|it| METADATA_REPLICAS.contains(&it.replica().0));
@@ -130,7 +131,8 @@ impl Registration {
     /// On the controller: assigns new replicas to a node that lost acknowledged writes.
     pub(crate) async fn handle_rejoin(&self, node_request: Bytes) -> Result<Bytes, Failure> {
         let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(node_request)?;
-        // The requester is still starting, so a non-empty heartbeat must come from another process.
+        // A node that is still starting, like the requester, sends empty heartbeats. A non-empty one must come from
+        // another process with the same node ID.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
         let image = self.context.metadata();

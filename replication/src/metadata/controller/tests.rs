@@ -39,6 +39,7 @@ async fn create(node: &Arc<Node>, name: &str, partitions: usize) -> Arc<TopicInf
 }
 
 /// Proves: A9, A12: config changes build on the current values, take effect immediately, and survive a restart.
+/// `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn topic_configs_change_incrementally() {
     let dir = tempfile::tempdir().unwrap();
@@ -83,6 +84,7 @@ async fn topic_configs_change_incrementally() {
 }
 
 /// Proves: A12: dynamic broker configs are the defaults for topics without overrides, including after a restart.
+/// `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn settings_of_brokers_reach_partitions_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -111,7 +113,7 @@ async fn settings_of_brokers_reach_partitions_at_once() {
 }
 
 /// Proves: A10: adding partitions preserves the existing partitions' records, even if other topics were created in
-/// between. On success the new partitions are online.
+/// between. On success the new partitions are online. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn partitions_are_added_and_the_others_keep_their_records() {
     let dir = tempfile::tempdir().unwrap();
@@ -176,7 +178,7 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
 }
 
 /// Proves: O11, fault D04: blocked removal of a deleted topic's files does not delay topic creation, topic deletion or
-/// producer ID allocation.
+/// producer ID allocation. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn deletion_does_not_block_other_changes() {
     let dir = tempfile::tempdir().unwrap();
@@ -186,12 +188,12 @@ async fn deletion_does_not_block_other_changes() {
     let soon = async |what: &str, done: &mut (dyn Future<Output = ()> + Unpin + Send)| {
         tokio::time::timeout(Duration::from_secs(20), done).await.unwrap_or_else(|_| panic!("{what} waits"));
     };
-    // files whose removal takes a long time
+    // Simulate slow file removal.
     disk.hold_removals(true);
     for topic in &topics[..2] {
         soon("a deletion", &mut Box::pin(async { node.delete_topic(topic.id).await.unwrap() })).await;
     }
-    // a directory that cannot be renamed yet
+    // Block the file worker, so that the deleted topic's directory cannot be renamed yet.
     let (release, released) = mpsc::channel::<()>();
     node.context.flusher.files().add(Job::Run(Box::new(move |_| _ = released.recv())));
     let deleting = tokio::spawn({
@@ -223,7 +225,8 @@ async fn deletion_does_not_block_other_changes() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04: one request deletes several topics, even if some of those listed do not exist.
+/// Proves: fault D04: one request deletes several topics, even if some of those listed do not exist. `tests/CODES.md`
+/// defines this requirement ID.
 #[tokio::test]
 async fn topics_are_deleted_together() {
     let dir = tempfile::tempdir().unwrap();
@@ -240,7 +243,7 @@ async fn topics_are_deleted_together() {
 }
 
 /// Proves: D21 (nothing is removed without a durable deletion record): a partition that was never in the metadata is
-/// not served, but its files are kept.
+/// not served, but its files are kept. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -417,7 +420,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     /// Proves: D17, O11: after any sequence of creating, growing, altering and deleting topics, restarts and kills, the
-    /// node hosts exactly the partitions in its metadata, each with the right records.
+    /// node hosts exactly the partitions in its metadata, each with the right records. `tests/CODES.md` defines these
+    /// requirement IDs.
     #[test]
     fn random_changes_survive_restarts(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -71,7 +71,7 @@ pub(super) async fn begin(
     if timers.run
         && let Some(raft_handle) = partition.raft_handle()
     {
-        // A single voter needs no timers, and thousands of them are expensive.
+        // A single voter needs no timers, and running them for thousands of partitions is expensive.
         raft_handle.runtime_config().tick(voters.len() > 1);
     }
     let place = voters.iter().position(|voter| *voter == partition.replica());
@@ -124,7 +124,8 @@ pub(crate) async fn stop_raft_tasks(partitions: &[Arc<Partition>]) {
 }
 
 /// An effectively infinite election timeout and leader lease, so that a leader accepts writes immediately after any
-/// idle period. The lease never delays an election, because candidates set the flag that bypasses it.
+/// idle period. The lease never delays an election, because candidates set `leadership_transfer` in their vote
+/// requests, which bypasses the lease.
 const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
 /// Timers for data partitions in a cluster, whose elections are driven by node heartbeats.
@@ -143,8 +144,8 @@ pub(super) fn unwatched() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(300, 400, 500)?, run: true })
 }
 
-/// The openraft config. Ticks start disabled, since a single voter does not need them; groups that do enable them
-/// later.
+/// Builds the openraft config. Timer ticks start disabled, since a single voter does not need them. Raft groups that
+/// need ticks enable them later.
 fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc<Config>, ReplicationError> {
     let config = Config {
         cluster_name: "alluvium".to_owned(),
@@ -154,7 +155,8 @@ fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc
         install_snapshot_timeout: 10_000,
         enable_tick: false,
         enable_pre_vote: Some(true),
-        // a leader that lost an unsynced tail would overwrite entries in the same term
+        // Require an election after a restart. A leader that lost its unsynced log tail and resumed its term would
+        // write different entries under the same log IDs.
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: None,
         snapshot_policy: SnapshotPolicy::Never,

@@ -71,8 +71,9 @@ impl FileDisposition {
     }
 }
 
-/// Whether a replica's files may be deleted: the image allocated its ID, and has since deleted its topic or completed a
-/// reassignment without it. A reassignment completes only once the new replicas are caught-up voters.
+/// Whether a replica's files may be deleted: the metadata shows that the replica once existed, and that its topic was
+/// deleted or a completed reassignment removed the replica. A reassignment completes only once the new replicas are
+/// caught-up voters.
 fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
     let topic = image.topics_by_id.get(&topic);
     image.is_replica_id_allocated(replica)
@@ -175,8 +176,9 @@ impl Leaving {
         Ok(())
     }
 
-    /// Deletes replaced replicas that are obsolete or `dispensable`. Call only after the node has joined, when its new
-    /// metadata replica is complete.
+    /// Deletes the files kept from replaced replicas that are obsolete or whose partition is in `dispensable`. This
+    /// includes a replaced metadata replica, so call it only after the node has joined the cluster and its new metadata
+    /// replica is complete.
     pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
@@ -191,7 +193,8 @@ impl Leaving {
         }
     }
 
-    /// Whether `unclaimed/` has files that need an operator's attention.
+    /// Whether the `unclaimed/` directory, which keeps the files of removed replicas, has any that need an operator's
+    /// attention.
     pub(super) async fn has_unclaimed(&self) -> bool {
         let data_dir = self.options.data_dir.clone();
         self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
@@ -236,7 +239,7 @@ impl Leaving {
         let (topic, partition) = directory.rsplit_once('-').unwrap_or((directory, "0"));
         let unique = Uuid::from_u64_pair((self.options.entropy)(), (self.options.entropy)()).simple();
         let rest = format!("-{partition}.{unique}-delete");
-        // names of topics are ASCII
+        // Topic names are ASCII, so they can be cut at any byte.
         let topic = topic.get(..NAME_MAX - rest.len()).unwrap_or(topic);
         self.options.data_dir.join(format!("{topic}{rest}"))
     }
@@ -258,8 +261,8 @@ fn key(directory: &str) -> String {
     if log_store::sys::MAY_IGNORE_CASE { directory.to_ascii_lowercase() } else { directory.to_owned() }
 }
 
-/// Frees the name of a directory, if it exists: renames it to `aside`, or moves it to `<data>/unclaimed`. Returns whether
-/// the caller should remove `aside` now; this includes directories without records.
+/// Frees a directory's name, if the directory exists. Moves it to `<data>/unclaimed` if it has records that must be
+/// kept. Otherwise renames it to `aside` and returns `true`: the caller should then delete `aside`.
 fn clear(
     disk: &dyn Disk,
     data_dir: &Path,

@@ -27,7 +27,8 @@ use crate::{
 type Reply<T> = Result<T, Unreachable<TypeConfig>>;
 
 impl Replicas {
-    /// Appends a leader's entries. `is_needed` tells whether a partition lacks a majority with free space.
+    /// Appends a leader's entries. `is_needed` tells whether the partition can commit only if this follower uses its
+    /// reserved disk space.
     pub(crate) async fn append(
         &self,
         replica: ReplicaId,
@@ -46,7 +47,8 @@ impl Replicas {
             && let Err(full) = self.space.admit()
             && let bytes @ 1.. = new_bytes(&partition, &request)
         {
-            // Without these entries nothing after them commits, not even the trim that would free space.
+            // Use reserved disk space if the majority depends on this follower. Otherwise nothing more could commit,
+            // not even the `Trim` entry that would free space.
             let admitted =
                 if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
             admitted.map_err(ended)?;
@@ -82,8 +84,8 @@ impl Replicas {
                 return Ok(VoteResponse::new(own, last, grants));
             }
             if !may_lead && let Some(vote) = partition.vote() {
-                // Reject an outdated candidate here. openraft would adopt its term and depose the current leader, even
-                // for a removed replica.
+                // Reject a candidate with an outdated log here. openraft would adopt the candidate's term and depose
+                // the current leader, even if the candidate was removed from the group.
                 return Ok(VoteResponse::new(vote_to_raft(vote), last, false));
             }
         }
@@ -104,7 +106,7 @@ impl Replicas {
         raft_handle(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
     }
 
-    /// Takes a replica offline if the leader's log IDs conflict with its committed entries.
+    /// Takes a replica offline if entries that it has committed conflict with the log IDs in the leader's request.
     fn check_leader(
         &self,
         partition: &Partition,
@@ -152,8 +154,8 @@ impl Replicas {
     }
 }
 
-/// The batch bytes that a request would add to the log. Excludes a new leader's probes, whose batches are already in
-/// the log or beyond its end.
+/// The batch bytes that a request would add to the log. Excludes requests with which a new leader probes for the match
+/// index: their batches are already in the log or would leave a gap.
 fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     let end = partition.log().last_log_id().map(|last| last.index);
     if request.prev_log_id.map(|previous| previous.index) > end {

@@ -161,7 +161,8 @@ mod tests {
 
     use super::*;
 
-    /// Appends rely on this: when a Raft task exits, their tickets are dropped and so fail.
+    /// When a Raft task exits, its queued messages must be dropped, because dropping them is what fails the pending
+    /// appends.
     #[tokio::test]
     async fn dropping_the_receiver_drops_messages_and_wakes_senders() {
         let (sender, receiver) = LeanQueue::channel(1);

@@ -162,7 +162,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchReceiv
 {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
-            // created before the version is checked, so that no later change is missed
+            // Create the `notified` future before checking the version, so that no later change is missed.
             let notified = self.shared.changed.notified();
             {
                 let slot = self.shared.read();
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(*late.borrow_and_update(), 3);
     }
 
-    /// Each value is sent only after the previous one was seen, so a single lost wake stops the test.
+    /// Each value is sent only after the previous one was seen, so a single lost wakeup hangs the test.
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn no_wake_is_lost_between_threads() {
         const ROUNDS: u32 = 20_000;

@@ -1,4 +1,4 @@
-//! Manages WAL space: starts checkpoints, and grows or shrinks the ring.
+//! Manages WAL space: starts checkpoints, and adds or removes WAL files.
 
 use std::{
     fmt,
@@ -18,7 +18,8 @@ pub(super) const IDLE_WAL_FILES: usize = 2;
 /// The next WAL file is created once the current one is this percent full, so an idle node needs only one.
 const RESERVE_AT: u64 = 12;
 
-/// Replaces `RESERVE_AT` while a running checkpoint is about to free a file.
+/// While a running checkpoint is about to make a WAL file reusable, the next file is created only once the current one
+/// is this percent full (instead of `RESERVE_AT`).
 const RESERVE_BESIDE_CHECKPOINT_AT: u64 = 50;
 
 impl Flusher {
@@ -134,7 +135,7 @@ impl Flusher {
         }
     }
 
-    /// Starts a background checkpoint of the state as of the last complete WAL round. `soon` reduces throttling.
+    /// Starts a background checkpoint of the state as of the last complete group commit. `soon` reduces throttling.
     pub(super) fn begin_checkpoint(self: &Arc<Self>, durable: &mut Durable, soon: bool) {
         durable.checkpointing = true;
         durable.checkpoint_begun = (self.monotonic)();
@@ -196,8 +197,8 @@ impl Flusher {
                 false => {
                     // Mark the disk full even if the OS reports free space: a quota may be exhausted.
                     this.space.mark_full();
-                    // Delete a free WAL file to make room for the checkpoint. Without a checkpoint the WAL would fill
-                    // up, and topics could no longer be deleted to free space.
+                    // Delete an unused WAL file to make room for the checkpoint. Without a checkpoint the WAL would
+                    // fill up, and topics could no longer be deleted to free space.
                     let files = durable.wal.files();
                     this.files.remove(&durable.wal.shrink_to(files - 1));
                 }

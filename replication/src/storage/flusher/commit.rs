@@ -1,4 +1,5 @@
-//! Commits a round: applies it to the shadow state, writes and syncs it, and runs its callbacks.
+//! Finishes a group commit (`Round`): applies its records to the in-memory copy of the durable state, writes and syncs
+//! them, and runs the callbacks.
 
 use std::{
     collections::HashMap,
@@ -13,10 +14,10 @@ use tokio::sync::oneshot;
 use super::{Durable, Flusher, RETRY_BACKOFF, checkpoint::IDLE_WAL_FILES, queue::AfterDurable, round::Round};
 use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::Job, wait_for};
 
-/// A completion that a flush lane runs once a WAL round is durable.
+/// A completion to run on the submitter's runtime once a group commit is durable.
 pub(crate) enum Finished {
-    /// Completes all of a Raft group's appends in the round. Only the last openraft callback is needed, because it
-    /// covers all earlier entries.
+    /// Completes all of a Raft group's appends in the group commit. Only the last openraft callback is needed, because
+    /// it covers all earlier entries.
     Appended {
         partition: Arc<Partition>,
         last: LogId,
@@ -38,7 +39,7 @@ impl fmt::Debug for Finished {
 
 impl Finished {
     /// Supersedes an earlier completion for the same Raft group. Keeps the earlier callback if this completion has
-    /// none, which happens for part of a split append.
+    /// none, which happens when an append is split across group commits.
     pub(super) fn inherit(&mut self, before: Self) {
         if let (Self::Appended { callback: callback @ None, .. }, Self::Appended { callback: earlier, .. }) =
             (self, before)
@@ -65,8 +66,8 @@ impl Finished {
 }
 
 impl Flusher {
-    /// Writes and fsyncs the round, then runs its callbacks in order. Returns `false` if the WAL is full and the node
-    /// is stopping.
+    /// Writes and fsyncs a group commit (`round`), then runs its callbacks in order. Returns `false` if the WAL is full
+    /// and the node is stopping.
     pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
         self.place(round)?;
         test_hook! {
@@ -93,9 +94,10 @@ impl Flusher {
         Ok(written)
     }
 
-    /// Applies a round's records to the shadow state. Doing so before the write is safe, because a failed write aborts
-    /// the process. A record that is inconsistent with its Raft group's state would fail every recovery, so it is
-    /// dropped along with the group's later records, and only that group goes offline.
+    /// Applies a group commit's records to the in-memory copy of the durable state (`shadow`). Doing so before the
+    /// write is safe, because a failed write aborts the process. A record that is inconsistent with its Raft group's
+    /// state would fail every recovery, so it is dropped along with the group's later records, and only that group goes
+    /// offline.
     pub(super) fn fold(&self, durable: &mut Durable, round: &mut Round) {
         let mut rejected: HashMap<ReplicaId, String> = HashMap::new();
         round.records.retain(|record| {
@@ -135,8 +137,8 @@ impl Flusher {
         }
     }
 
-    /// Makes the round durable and applies its records to the shadow state. Returns `false` if the WAL is full and the
-    /// node is stopping.
+    /// Makes a group commit (`round`) durable and applies its records to the in-memory copy of the durable state.
+    /// Returns `false` if the WAL is full and the node is stopping.
     fn write(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
         if round.builder.is_empty() {
             return Ok(true);
@@ -153,7 +155,8 @@ impl Flusher {
                 self.begin_checkpoint(&mut durable, false);
             }
             if durable.checkpoint_after.is_some() && self.queue.is_stopping() {
-                // the disk is full: the waiting round was never acknowledged, so it may be dropped
+                // The disk is full and the node is stopping. This group commit was never acknowledged, so it may be
+                // dropped.
                 return Ok(false);
             }
             self.files.set_unthrottled(true);
@@ -189,7 +192,8 @@ impl Flusher {
         Ok(true)
     }
 
-    /// Runs the actions of a durable WAL round and passes the completions to the flush lanes.
+    /// Runs the follow-up actions of a durable group commit (`round`), and passes each completion to the flush queue
+    /// (`Lane`) that submitted the work.
     pub(super) fn respond(&self, round: &mut Round) {
         let lanes = lock(&self.lanes).clone();
         let mut completion_results: Vec<Vec<Finished>> = lanes.iter().map(|_| Vec::new()).collect();

@@ -31,7 +31,7 @@ pub(crate) enum Mutation {
 }
 
 impl Flusher {
-    /// Planted bug: writes a WAL round but defers its fsync while more work is queued.
+    /// Planted bug: writes a group commit but defers its fsync while more work is queued.
     pub(super) fn sync_late(self: &Arc<Self>, round: &mut Round) -> Result<(), LogStoreError> {
         let mut durable = lock(&self.durable);
         while !durable.wal.has_room(round.builder.padded_len()) {
@@ -81,7 +81,7 @@ impl Flusher {
         Some(earlier)
     }
 
-    /// Planted bug: runs an action before its WAL round is durable.
+    /// Planted bug: runs an `AfterDurable` action before its record is durable.
     pub(super) fn plant(&self, lane: usize, after: AfterDurable) -> AfterDurable {
         match (self.faults.mutation, after) {
             (Mutation::VotePastTheQueue, AfterDurable::Signal(sender)) => {

@@ -1,7 +1,8 @@
-//! The flusher's work queue, and the policy for when to close a WAL round (group commit).
+//! The flusher's work queue, and the policy for when a group commit (`Round`) stops collecting work and is written.
 //!
-//! One flusher thread at a time is the gatherer. It dequeues work until the previous round is durable and its own round
-//! is large enough (see `LingerEstimate`). The other thread is syncing a round or waiting to become the gatherer.
+//! One of the two flusher threads at a time is the gatherer: it dequeues work until the previous group commit is
+//! durable and its own is large enough (see `LingerEstimate`). The other thread is syncing a group commit or waiting to
+//! become the gatherer.
 
 use std::{
     collections::VecDeque,
@@ -85,7 +86,7 @@ impl Work {
         Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
     }
 
-    /// If this append is too large for one WAL round, splits off a prefix of at least one entry. Needed because
+    /// If this append is too large for one group commit, splits off a prefix of at least one entry. Needed because
     /// openraft merges many appends into one.
     fn split_off_front(&mut self, round_bytes: usize) -> Option<Self> {
         let Kind::Append { partition, writes, .. } = &mut self.kind else { return None };
@@ -132,26 +133,27 @@ impl Work {
         }
     }
 
-    /// Sets the flush lane that receives the completion.
+    /// Sets the flush queue (`lane`) that receives the completion.
     pub(crate) fn of_lane(mut self, lane: usize) -> Self {
         self.lane = lane;
         self
     }
 }
 
-/// Work of at least this many bytes is encoded while the previous round is still being synced.
+/// Work of at least this many bytes is encoded while the previous group commit is still being synced.
 const EARLY_BYTES: usize = 64 << 10;
 
-/// A WAL round of this size is synced immediately if no other round is syncing; later work goes into the next round.
-/// Otherwise producers would move in lockstep, with each round taking all their in-flight batches while they wait. With
-/// half this value, 16 producers of 16 KiB batches needed almost as many fsyncs as four.
+/// A group commit of this many bytes is synced immediately if no other is syncing; later work goes into the next one.
+/// Otherwise producers would move in lockstep, all waiting on one group commit that holds all their in-flight batches.
+/// With half this value, 16 producers of 16 KiB batches needed almost as many fsyncs as four producers.
 const PROMPT_BYTES: usize = 128 << 10;
 
-/// Maximum time that a WAL round lingers for expected producers: about one round trip to a producer on the same
-/// machine.
+/// Maximum time that a group commit waits for more batches from active producers: about one round trip to a producer on
+/// the same machine.
 const MAX_LINGER: Duration = Duration::from_micros(150);
 
-/// Rounds do not linger if more than this many entries are usually in flight, because they are large enough already.
+/// If more than this many entries are usually in flight, group commits are large enough already and do not wait for
+/// more.
 const FEW_ENTRIES: usize = 8;
 
 /// Maximum WAL overhead per entry, in bytes.
@@ -166,11 +168,11 @@ pub(super) fn write_bytes(write: &QueuedWrite) -> usize {
         }
 }
 
-/// The queue between the flush lanes and the flusher's threads.
+/// The shared queue that carries work from each runtime's flush queue (`Lane`) to the flusher's threads.
 #[derive(Default)]
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
-    /// Wakes the gathering thread when there is more work or the previous round is durable.
+    /// Wakes the gathering thread when there is more work or the previous group commit is durable.
     gathering: Condvar,
     /// Wakes the standby thread when no thread is gathering.
     standby: Condvar,
@@ -191,9 +193,9 @@ struct QueueState {
     estimate: LingerEstimate,
     /// The number of entries that the next group commit lingers for; 0 if it does not linger.
     wanted: usize,
-    /// Whether a thread is gathering work for the next round.
+    /// Whether a thread is gathering work for the next group commit.
     gatherer: bool,
-    /// Whether the gathering thread is waiting for work or for the previous round.
+    /// Whether the gathering thread is waiting for work or for the previous group commit.
     gatherer_waits: bool,
     /// Whether a group commit is being written and synced.
     syncing: bool,
@@ -203,8 +205,8 @@ struct QueueState {
 }
 
 impl QueueState {
-    /// Dequeues work until the round reaches `target_bytes` bytes, without exceeding `round_bytes`. An oversized record
-    /// gets a round of its own.
+    /// Dequeues work until the group commit reaches `target_bytes`, without exceeding the hard limit `round_bytes`. An
+    /// oversized record gets a group commit of its own.
     fn take(&mut self, gathered: &mut Gathered, round_bytes: usize, target_bytes: usize) -> Vec<Work> {
         let mut taken = Vec::new();
         while let Some(work) = self.work.front_mut() {
@@ -226,12 +228,12 @@ impl QueueState {
     }
 }
 
-/// Estimates how many entries are usually in flight, and how long a WAL round should linger for them.
+/// Estimates how many entries are usually in flight, and how long a group commit should linger for them.
 ///
 /// Synchronous producers send their next batch right after each acknowledgement. If an fsync is about as fast as that
-/// round trip, WAL rounds alternate between two halves of the producers, which doubles the number of fsyncs. A small
-/// round therefore lingers until it has the usual number of entries, but no longer than the last fsync took. At worst
-/// this doubles the round's latency, and the next round expects fewer entries.
+/// round trip, group commits alternate between two halves of the producers, which doubles the number of fsyncs. A small
+/// group commit therefore waits until it has the usual number of entries, but no longer than the last fsync took. At
+/// worst this doubles its latency, and the next group commit expects fewer entries.
 #[derive(Debug, Default)]
 struct LingerEstimate {
     expected: usize,
@@ -239,7 +241,8 @@ struct LingerEstimate {
 }
 
 impl LingerEstimate {
-    /// Records that a round of `entries` completed and that `queued` more arrived during its fsync.
+    /// Records a completed group commit: `entries` is how many entries it had, and `queued` how many more arrived
+    /// during its fsync.
     fn synced(&mut self, entries: usize, queued: usize, took: Duration) {
         let together = entries + queued;
         self.expected = together.max(usize::midpoint(self.expected, together));
@@ -298,13 +301,13 @@ impl Queue {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of completed WAL rounds, including empty ones.
+    /// The number of completed group commits, including empty ones.
     pub(crate) fn completed_rounds(&self) -> u64 {
         self.completed_rounds.load(Ordering::Relaxed)
     }
 
-    /// Passes queued work to `encode` until the round is large enough (at most `round_bytes`) and the previous round is
-    /// durable, then marks this round as syncing. Returns `None` once the queue is closed.
+    /// Passes queued work to `encode` until the group commit is large enough (at most `round_bytes`) and the previous
+    /// one is durable, then sets `syncing`. Returns `None` once the queue is closed.
     pub(super) fn gather(&self, round_bytes: usize, mut encode: impl FnMut(Vec<Work>)) -> Option<Gathered> {
         let mut gathered = Gathered::default();
         let mut deadline = None;
@@ -360,7 +363,7 @@ impl Queue {
         }
     }
 
-    /// Records a completed WAL round and the duration of its fsync.
+    /// Records a completed group commit and the duration of its fsync.
     pub(super) fn synced(&self, gathered: &Gathered, took: Duration) {
         let mut state = lock(&self.state);
         state.syncing = false;
@@ -419,7 +422,7 @@ impl Queue {
     }
 }
 
-/// The amount of work gathered into a WAL round.
+/// The amount of work gathered into a group commit.
 #[derive(Default)]
 pub(super) struct Gathered {
     bytes: usize,
@@ -442,7 +445,7 @@ mod tests {
         let took = Duration::from_micros(90);
         estimate.synced(1, 0, took);
         assert_eq!(missing(&estimate, 1), 0, "a producer alone never waits");
-        // Two pairs of producers are acknowledged in alternating rounds.
+        // Two pairs of producers are acknowledged in alternating group commits.
         estimate.synced(2, 2, took);
         assert_eq!((missing(&estimate, 2), missing(&estimate, 4)), (2, 0));
         assert_eq!(estimate.linger, took);

@@ -1,4 +1,4 @@
-//! Builds a round: writes the queued batches to their segments and encodes their WAL records.
+//! Builds a group commit (`Round`): writes the queued batches to their segments and encodes their WAL records.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,19 +27,19 @@ pub(super) const STORED_TO_WAL_RATIO: u64 = 8;
 /// Minimum disk space preallocated past the log end of each internal partition.
 const PREALLOCATED_BYTES: u64 = 64 << 10;
 
-/// A WAL round (group commit) under construction.
+/// A group commit under construction.
 pub(super) struct Round {
     pub(super) builder: RoundBuilder,
     pub(super) records: Vec<WalRecord>,
-    /// The first large batch and all later records, each with its batch's segment. Encoding is deferred until the round
-    /// is written, when a batch may be replaced by a reference to its segment position.
+    /// The first large batch and all later records, each with its batch's segment. They are encoded only when the group
+    /// commit is written, because the WAL may then get a pointer into the segment instead of the batch.
     deferred: Vec<(WalRecord, Option<Arc<Segment>>)>,
     pub(super) finished: Vec<(usize, Finished)>,
     /// The index in `finished` of each Raft group's append completion.
     pub(super) completion_index: HashMap<ReplicaId, usize>,
-    /// Other actions to run once the round is durable, as (lane, replica, action).
+    /// Other actions to run once the group commit is durable, as (flush queue index, replica, action).
     pub(super) after: Vec<(usize, Option<ReplicaId>, AfterDurable)>,
-    /// Time spent syncing the segments whose batches this WAL round stores by reference.
+    /// Time spent fsyncing the segments for whose batches this group commit writes only pointers to the WAL.
     pub(super) placing: Duration,
 }
 
@@ -73,7 +73,8 @@ impl Round {
 }
 
 impl Flusher {
-    /// Writes batches into their segments, and encodes all work into the round, in the order in which it was queued.
+    /// Writes batches into their segments, and encodes all work into the group commit (`round`), in the order in which
+    /// it was queued.
     pub(super) fn encode(&self, work: Vec<Work>, round: &mut Round) {
         let mut groups: Vec<(Arc<Partition>, Vec<QueuedWrite>)> = Vec::new();
         let mut at: HashMap<ReplicaId, usize> = HashMap::new();
@@ -140,7 +141,7 @@ impl Flusher {
         }
     }
 
-    /// Writes the batches of each group into its segments. Returns the groups for which that failed.
+    /// Writes each Raft group's batches to its segments. Returns the indexes in `groups` for which that failed.
     fn write_segments(&self, groups: &[(Arc<Partition>, Vec<QueuedWrite>)]) -> Vec<usize> {
         let mut failed = Vec::new();
         let mut dirty = Vec::new();
@@ -190,8 +191,8 @@ impl Flusher {
         }
     }
 
-    /// Encodes the deferred records. Syncs the segments that have enough bytes in this round, and refers to their batches
-    /// by position.
+    /// Encodes the deferred records of a group commit (`round`). Segments that received enough bytes are fsynced, and
+    /// the WAL gets only pointers to their batches.
     pub(super) fn place(&self, round: &mut Round) -> Result<(), LogStoreError> {
         if round.deferred.is_empty() {
             return Ok(());
@@ -207,7 +208,8 @@ impl Flusher {
         Ok(())
     }
 
-    /// Fsyncs segments so that the WAL can reference their batches. Returns the segments that may be referenced.
+    /// Fsyncs segments so that the WAL can store pointers to their batches instead of copies. Returns the segments that
+    /// the WAL may point into.
     pub(super) fn sync_placed(
         &self,
         segments: &[Arc<Segment>],

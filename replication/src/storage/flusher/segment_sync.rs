@@ -1,8 +1,9 @@
-//! Chooses the batches that a WAL round stores by reference instead of inline, and fsyncs their segments.
+//! Chooses the batches that are written only to their segments, with a pointer in the WAL ("placed" batches), and
+//! fsyncs those segments.
 //!
-//! An inline batch is written twice, to the WAL and to its segment, and costs an extra copy and checksum. In return,
-//! one fsync covers the whole round. Small amounts are therefore inlined and large ones referenced. The threshold
-//! depends on the disk: on a fast one, writing twice is cheaper than extra file system journal commits.
+//! A batch that is written to both the WAL and its segment costs an extra copy and checksum. In return, one fsync makes
+//! the whole group commit durable. The WAL therefore gets copies of small amounts of data, and pointers to large ones.
+//! The threshold depends on the disk: on a fast one, writing twice is cheaper than extra file system journal commits.
 
 use std::{
     collections::HashMap,
@@ -19,34 +20,36 @@ use log_store::{LogStoreError, Segment, WalRecord};
 use super::faults::{Fatal, FatalOnPanic};
 use crate::{lock, wait};
 
-/// Batches of at least this size are encoded only when their WAL round is written, because they may be stored by
-/// reference. Smaller ones are encoded during the previous round's fsync.
+/// Batches of at least this size are encoded only when their group commit is written, because the WAL may get just a
+/// pointer into their segment. Smaller ones are encoded during the previous group commit's fsync.
 pub(super) const LARGE_BATCH: usize = 64 << 10;
 
-/// Minimum bytes that a WAL round must have for a segment to fsync it and store references. Each such fsync costs a
-/// journal commit or a disk cache flush. In a microbenchmark with six files, 64 KiB per file gave 94 and 104 MB/s,
-/// against 142 MB/s when writing to one file first; 128 KiB gave 144 and 161 MB/s, against 144.
+/// Minimum bytes that a group commit must add to a segment before that segment is fsynced and the WAL gets pointers
+/// instead of the batches. Each such fsync costs a journal commit or a disk cache flush. In a microbenchmark, syncing
+/// six files with 64 KiB each gave 94 and 104 MB/s, against 142 MB/s when writing to one shared file first; 128 KiB
+/// each gave 144 and 161 MB/s, against 144.
 const MIN_PLACED: usize = 96 << 10;
 
-/// The per-segment threshold on a fast disk, where the node is CPU-bound. With 64 busy segments and about 128 KiB each
-/// per round, a gigabyte cost 0.93 to 0.97 CPU seconds inline and 1.10 to 1.32 by reference, at equal throughput.
+/// Replaces `MIN_PLACED` on a fast disk, where the node is CPU-bound. With 64 busy segments and about 128 KiB each per
+/// group commit, a gigabyte cost 0.93 to 0.97 CPU seconds when copied into the WAL, and 1.10 to 1.32 with segment
+/// fsyncs and pointers in the WAL, at equal throughput.
 const MIN_PLACED_FAST: usize = 256 << 10;
 
 /// The durable write rate, in bytes per second, at which a disk counts as fast.
 const FAST: u64 = 500 << 20;
 
-/// Minimum WAL round size for sampling disk throughput. Smaller rounds are dominated by fsync latency.
+/// Minimum size of a group commit for sampling disk throughput. Smaller ones are dominated by fsync latency.
 const MIN_SAMPLE_BYTES: u64 = 512 << 10;
 
 /// The number of group commits over which disk throughput is averaged.
 const AVERAGED: u64 = 16;
 
-/// Minimum total bytes per WAL round for storing batches by reference. Below this, inlining gives a synchronous
-/// producer lower latency.
+/// Minimum total bytes in a group commit before the WAL gets pointers into segments instead of the batches. Below this,
+/// copying the batches into the WAL gives a synchronous producer lower latency.
 const MIN_ROUND: usize = 512 << 10;
 
-/// The lower total that applies if the previous round also stored references, because pipelining producers contribute
-/// less to each round.
+/// Replaces `MIN_ROUND` if the previous group commit already wrote pointers to the WAL instead of batches. It is lower
+/// because pipelining producers contribute less to each group commit.
 const MIN_NEXT_ROUND: usize = 256 << 10;
 
 /// Number of helper threads for segment fsyncs. They saved 20% in a microbenchmark with 32 files of 128 KiB each.
@@ -56,7 +59,7 @@ const HELPERS: usize = 7;
 pub(super) struct Synced {
     /// The segment's index in the list being synced.
     pub(super) at: usize,
-    /// Whether the WAL may reference the segment: `false` if its files are being removed.
+    /// Whether WAL records may point into the segment: `false` if the segment's files are being removed.
     pub(super) stays: Result<bool, LogStoreError>,
     pub(super) took: Duration,
 }
@@ -86,7 +89,8 @@ impl Syncs {
     }
 }
 
-/// Fsyncs the segments that a WAL round references, one round at a time. Helper threads start on first use.
+/// Fsyncs the segments that WAL records will point into, for one group commit at a time. Helper threads start on first
+/// use.
 pub(super) struct SegmentSyncer {
     fatal: Fatal,
     /// Whether the previous group commit synced any segments.
@@ -101,7 +105,8 @@ impl SegmentSyncer {
         Self { fatal, placed: AtomicBool::new(false), rate: AtomicU64::new(0), helpers: OnceLock::new() }
     }
 
-    /// Updates the throughput estimate after a WAL round. `bytes` includes batches stored by reference.
+    /// Updates the disk throughput estimate after a group commit. `bytes` includes batches that were written only to
+    /// their segments.
     pub(super) fn note_round(&self, bytes: u64, took: Duration) {
         if bytes < MIN_SAMPLE_BYTES || took.is_zero() {
             return;
@@ -111,22 +116,23 @@ impl SegmentSyncer {
             0 => rate,
             before => before - before / AVERAGED + rate / AVERAGED,
         };
-        // No race: only one round is synced at a time.
+        // No race: only one group commit is synced at a time.
         self.rate.store(averaged, Ordering::Relaxed);
     }
 
-    /// The current per-segment byte threshold for storing batches by reference.
+    /// How many bytes a group commit must currently add to a segment for the WAL to get pointers instead of those
+    /// batches.
     fn min_placed_bytes(&self) -> usize {
         if self.rate.load(Ordering::Relaxed) >= FAST { MIN_PLACED_FAST } else { MIN_PLACED }
     }
 
-    /// Chooses the segments to sync for the next round: those for which it has enough bytes. `records` are the round's
-    /// deferred records, each with the segment of its batch.
+    /// Chooses the segments to fsync: those to which the next group commit adds enough bytes. `records` are the WAL
+    /// records not yet encoded, each with the segment of its batch.
     pub(super) fn choose(&self, records: &[(WalRecord, Option<Arc<Segment>>)]) -> Vec<Arc<Segment>> {
         let mut bytes: HashMap<*const Segment, (usize, &Arc<Segment>)> = HashMap::new();
         for (record, segment) in records {
-            // Skip segments with many recovered batches: those must be rewritten before an fsync, which would stall the
-            // round.
+            // Skip segments with many batches from crash recovery: those batches must be rewritten before an fsync,
+            // which would stall the group commit.
             if let (WalRecord::Batch { batch, .. }, Some(segment)) = (record, segment)
                 && !segment.needs_rewrite()
             {
@@ -144,12 +150,12 @@ impl SegmentSyncer {
         bytes.into_values().map(|(_, segment)| Arc::clone(segment)).collect()
     }
 
-    /// Fsyncs the segments that a WAL round will reference.
+    /// Fsyncs the segments that a group commit's WAL records will point into.
     ///
     /// # Errors
     /// I/O errors, which are fatal like fsync errors (durability rule 6).
     pub(super) fn sync(&self, segments: &[Arc<Segment>]) -> Result<Vec<Synced>, LogStoreError> {
-        // start writing all of them, so that the disk works on the others while the first one is synced
+        // Start writeback of all segments, so that the disk works on the others while the first one is fsynced.
         segments.iter().try_for_each(|segment| segment.start_write_back())?;
         let syncs = Arc::new(Syncs {
             segments: segments.to_vec(),

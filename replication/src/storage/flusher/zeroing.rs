@@ -13,7 +13,7 @@ use crate::lock;
 const WIPE_PAUSE: Duration = Duration::from_millis(5);
 
 impl Flusher {
-    /// Writes a checkpoint and wipes the WAL records that it covers. Blocks for seconds.
+    /// Writes a checkpoint and zeroes the WAL records that precede it. Blocks for seconds.
     pub(crate) fn wipe(self: &Arc<Self>) {
         if !lock(&self.durable).wal.needs_wiping() {
             return;

@@ -32,7 +32,7 @@ pub(super) enum Fault {
     /// The node's outbound connections drop all traffic; inbound ones work.
     NoOutbound,
     NoInbound,
-    /// The link between the node and the next one is cut.
+    /// The link between the faulty node and the next node in `members` is cut.
     Bridge,
     /// The node's large frames are dropped, so its heartbeats arrive but its records do not.
     LargeFramesDropped,
@@ -112,7 +112,8 @@ impl Cluster {
         }
     }
 
-    /// Sets a node's free disk space below the reserve, but above one eighth of it.
+    /// Makes a node's disk so full that it rejects produce requests, but can still use its reserved space for
+    /// replication (over an eighth of the reserve is free).
     pub(super) fn fill_disk(&self, at: usize) {
         self.set_free_bytes(at, 600 << 10);
     }
@@ -127,9 +128,9 @@ impl Cluster {
         }
     }
 
-    /// Copies a running node's data directory as a power cut would leave it. Checkpoints run in real time, so a copy
-    /// that overlaps one could mix the new checkpoint with old segments. The copy is therefore retried until it matches
-    /// the source.
+    /// Copies a running node's data directory as a power cut would leave it. Checkpoints run on a real thread, outside
+    /// simulated time, so a copy that overlaps one could mix the new checkpoint with old segments. The copy is
+    /// therefore retried until it matches the source.
     pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
         let (dir, kept) = (self.members[at].dir.path(), tempfile::tempdir().unwrap());
         let is_copied = |_| {
@@ -296,7 +297,7 @@ impl Cluster {
         panic!("seed {}: the cluster has not recovered a minute after all faults", self.seed);
     }
 
-    /// Lists the replica directories that a node has moved to its `UNCLAIMED` directory.
+    /// Lists the directories of removed replicas that a node has preserved under `unclaimed/`.
     pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
         use log_store::disk::Disk;
         let Member { disk, dir, .. } = &self.members[at];
@@ -340,7 +341,7 @@ impl Cluster {
         Some(offset)
     }
 
-    /// Checks that all replicas are identical and contain every record acknowledged to `write`.
+    /// Checks that all replicas are identical and contain every acknowledged record sent by `Cluster::write`.
     pub(super) async fn assert_nothing_lost(&self) {
         self.agree().await;
         for topic in &self.topics {

@@ -56,7 +56,7 @@ impl Cluster {
         assert!(gap <= RESUME_WITHIN, "no write for {gap:?}");
     }
 
-    /// The contents of the `orders` segments in a node's `UNCLAIMED` directory.
+    /// The contents of the `orders` segments that a node has preserved under `unclaimed/` after removing their replica.
     fn orders_set_aside(&self, at: usize) -> Vec<u8> {
         let mut files = segments(&self.members[at].dir.path().join(UNCLAIMED));
         files.retain(|file| file.to_string_lossy().contains("orders-0"));
@@ -104,7 +104,7 @@ fn a_leader_with_a_broken_network_is_replaced() {
 }
 
 /// The leader is unreachable, but its outbound connections work and clients keep appending, so a candidate's log is
-/// always behind the voter's.
+/// always behind that of the follower whose vote it needs.
 #[test]
 fn an_unreachable_busy_leader_transfers_leadership() {
     on_virtual_time(async {
@@ -148,8 +148,8 @@ fn an_unreachable_busy_leader_transfers_leadership() {
     });
 }
 
-/// An unreachable node must not start an election, even though the other nodes' slow disks keep their election running
-/// past its own timeout.
+/// An unreachable node must not start an election, even if its election timeout expires while the other nodes, whose
+/// disks are slow, are still electing a leader.
 #[test]
 fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     on_virtual_time(async {
@@ -199,8 +199,8 @@ fn a_leader_with_a_broken_disk_is_replaced() {
     test_leader_faults(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
 }
 
-/// One healthy replica has the longest log, and the other one the highest term. The third would vote for either, but
-/// its disk is too slow.
+/// A leader is elected even if one healthy replica has the longest log, the other has the highest term, and the third
+/// replica's disk is too slow for it to vote in time.
 #[test]
 fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     for round_time in [40 * SECOND, SECOND * 3 / 2] {
@@ -462,7 +462,7 @@ fn only_a_quorum_confirms_the_metadata() {
     });
 }
 
-/// The controller's heartbeats arrive, but a large metadata record does not.
+/// The controller is replaced if its heartbeats reach the other nodes but a large metadata record does not.
 #[test]
 fn a_controller_that_commits_nothing_is_replaced() {
     on_virtual_time(async {
@@ -486,8 +486,8 @@ fn a_controller_that_commits_nothing_is_replaced() {
     });
 }
 
-/// The new controller's first entry is sent together with a large entry that is dropped, so it is elected but never
-/// becomes active. Its connections keep failing and reconnecting.
+/// A new controller is replaced if it is elected but never becomes active. Here its first entry is sent together with a
+/// large entry that the network drops, so its connections keep failing and reconnecting.
 #[test]
 fn a_controller_that_cannot_begin_is_replaced() {
     on_virtual_time(async {
@@ -587,8 +587,8 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
     });
 }
 
-/// Retention runs three times a second, so the entries that the follower needs are deleted by the time it accepts
-/// appends again. By then the leader's retry backoff is one second.
+/// A follower catches up even though retention, running three times a second, keeps deleting the entries that it needs,
+/// and the leader's retry backoff has grown to one second.
 #[test]
 fn a_follower_catches_up_although_retention_runs_often() {
     on_virtual_time(async {
@@ -673,8 +673,8 @@ fn the_throttle_delays_no_commit() {
     });
 }
 
-/// The second corrupt replica becomes leader, and hits its corrupt byte while replicating to the first one's
-/// replacement.
+/// Two replicas are corrupt. While the first is being replaced, the second becomes leader and runs into its own corrupt
+/// byte when replicating to the replacement.
 #[test]
 fn two_corrupt_replicas_are_replaced_in_turn() {
     on_virtual_time(async {
@@ -704,8 +704,8 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
     });
 }
 
-/// The corruption is still undetected when the reassignment starts, and the corrupt replica's node restarts while the
-/// reassignment is pending.
+/// A reassignment must not leave a partition with only a corrupt replica. The corruption is still undetected when the
+/// reassignment starts, and the corrupt replica's node restarts while the reassignment is pending.
 #[test]
 fn a_reassignment_keeps_an_intact_replica() {
     on_virtual_time(async {
@@ -831,8 +831,8 @@ fn lost_writes_on_a_leader_are_detected() {
     });
 }
 
-/// The only node that could detect the lost writes misses them, and returns after the others have moved on without
-/// those records. Its diverged replica must keep its files.
+/// The leader loses acknowledged records undetected. The only other node that has them returns after the cluster has
+/// moved on without them. That node's diverged replica must keep its files.
 #[test]
 fn a_replica_that_diverged_keeps_its_files() {
     on_virtual_time(async {
@@ -864,8 +864,9 @@ fn a_replica_that_diverged_keeps_its_files() {
     });
 }
 
-/// Only the `witness` node still has a committed record, and none of its checkpoints covers it. Three cases: the new
-/// leader has a newer entry at that index, has an older one, or was elected in the record's own epoch.
+/// Only the `witness` node still has a committed record, and it committed the record after its last checkpoint. Three
+/// cases: the new leader's entry at that index is from a newer term, that entry is from an older term, or the leader
+/// was elected in the record's own term.
 #[test]
 fn a_killed_replica_remembers_what_was_committed() {
     for (stale_entries, has_new_epoch) in [(0, true), (5, true), (5, false)] {

@@ -56,7 +56,7 @@ struct State {
     silenced: Option<Instant>,
     /// A node whose large frames never arrive.
     small_frames_only: Option<i32>,
-    /// Stale DNS entries: the key node's host name resolves to the value node.
+    /// Stale DNS entries: an entry `(a, b)` makes node `a`'s host name resolve to node `b`.
     names: BTreeMap<i32, i32>,
     /// A node whose name does not resolve yet.
     unresolved: Option<i32>,

@@ -79,8 +79,8 @@ fn idle_followers_hibernate_until_needed() {
     });
 }
 
-/// A WAL record that is inconsistent with its replica's state would keep the replica offline permanently. It is not
-/// written, and only that replica stops.
+/// A WAL record that is inconsistent with its replica's state would keep the replica offline permanently. Such a record
+/// is not written, and only that replica stops.
 #[test]
 fn an_inconsistent_wal_record_stops_only_its_replica() {
     on_virtual_time(async {
@@ -101,7 +101,7 @@ fn an_inconsistent_wal_record_stops_only_its_replica() {
 }
 
 /// A replica that was offline while the leader deleted old records gets a snapshot at an offset within the deleted
-/// range. It then has the producer state of the purged batches, and later deletes its own segments.
+/// range. The replica then has the producer state of the purged batches, and later deletes its own segments.
 #[test]
 fn a_snapshot_includes_producer_state() {
     on_virtual_time(async {
@@ -141,9 +141,9 @@ fn a_snapshot_includes_producer_state() {
     });
 }
 
-/// A replica loses power at various points while installing a snapshot. It installs the next one and catches up.
+/// A replica loses power at various points while installing a snapshot. It installs a resent snapshot and catches up.
 ///
-/// Proves: fault R08.
+/// Proves: fault R08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_interrupted_snapshot_is_resent() {
     on_virtual_time(async {
@@ -169,7 +169,7 @@ fn an_interrupted_snapshot_is_resent() {
 
 /// A link that flaps five times a second causes no leader change, as long as both ends can reach the third node.
 ///
-/// Proves: fault N03.
+/// Proves: fault N03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_flapping_link_deposes_nobody() {
     on_virtual_time(async {
@@ -195,7 +195,7 @@ fn a_flapping_link_deposes_nobody() {
     });
 }
 
-/// Followers remove segments as their leader does, and count their age from when the leader appended them.
+/// Followers delete the same segments as their leader, and measure a segment's age from the leader's append time.
 #[test]
 fn followers_free_segments_too() {
     on_virtual_time(async {
@@ -400,7 +400,7 @@ fn one_full_disk_does_not_block_writes() {
 
 /// A follower that cannot keep up does not stop the leader from deleting old segments. It catches up from snapshots.
 ///
-/// Proves: fault R15.
+/// Proves: fault R15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_slow_follower_fills_no_disk() {
     on_virtual_time(async {
@@ -429,7 +429,7 @@ fn a_slow_follower_fills_no_disk() {
 /// Each sync takes ten seconds, first on a follower and then on the leader. Records are still acknowledged within five
 /// seconds, because the other two replicas have them.
 ///
-/// Proves: fault D24.
+/// Proves: fault D24. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn one_hung_disk_does_not_block_writes() {
     on_virtual_time(async {
@@ -457,7 +457,7 @@ fn one_hung_disk_does_not_block_writes() {
 /// Three nodes join, all replicas move to them under load, and the original nodes are decommissioned. One is
 /// partitioned during its decommissioning and learns of it later. Another restarts and is rejected.
 ///
-/// Proves: fault R05, fault R07.
+/// Proves: fault R05, fault R07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_cluster_moves_to_other_nodes() {
     on_virtual_time(async {
@@ -619,10 +619,10 @@ fn an_append_costs_one_request_for_each_follower() {
     });
 }
 
-/// A stale report of a Raft group's voters happens to match the target of a newer reassignment. It must not complete
-/// that reassignment, which would remove the replicas that hold the records.
+/// A stale report of a Raft group's voters happens to match the target of a newer reassignment. The report must not
+/// complete that reassignment, which would remove the replicas that hold the records.
 ///
-/// Proves: fault R06, fault R09.
+/// Proves: fault R06, fault R09. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_stale_report_does_not_complete_a_newer_reassignment() {
     on_virtual_time(async {
@@ -742,7 +742,7 @@ impl Cluster {
 /// A node restarts from an old backup. Its partitions with three replicas get a replacement replica, those with two
 /// re-replicate the lost records, and those with one stay as in the backup.
 ///
-/// Proves: fault D13, fault D19.
+/// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_node_that_lost_writes_rejoins() {
     for seed in 0..6 {
@@ -804,8 +804,8 @@ fn a_node_that_lost_writes_rejoins() {
     }
 }
 
-/// One of a partition's three nodes is down, and another has lost acknowledged writes. The latter deletes nothing, and
-/// rejoins once the first is back.
+/// One of a partition's three nodes is down, and a second has lost acknowledged writes. The second node deletes
+/// nothing, and rejoins once the first is back.
 #[test]
 fn a_node_that_lost_writes_waits_for_a_majority_of_others() {
     on_virtual_time(async {

@@ -29,8 +29,8 @@ use crate::api::produce::topic_key;
 
 /// A session idle for this long can be evicted by a new session of any size.
 const IDLE_MS: i64 = 120_000;
-/// Maximum number of unknown partitions in a session. Overlong topic names are never cached either, so a session's size
-/// is bounded by the partitions that exist in the cluster.
+/// Maximum number of unknown partitions in a cached fetch session. A session with an overlong topic name is not cached
+/// either. Together these rules bound a session's size by the partitions that exist in the cluster.
 const MAX_UNKNOWN: usize = 64;
 
 /// One partition to fetch.
@@ -88,7 +88,7 @@ struct Session {
 #[derive(Debug)]
 struct CachedPartition {
     target: Target,
-    /// High watermark and log start that were last sent to the client.
+    /// The high watermark and log start offset that were last sent to the client.
     last_sent: (i64, i64),
 }
 
@@ -278,12 +278,14 @@ impl Sessions {
 }
 
 impl Session {
-    /// Records the offsets in a partition's response. Returns whether it has anything new and so must be sent.
+    /// Remembers the high watermark and log start offset in a partition's fetch result. Returns true if the result has
+    /// anything new and must therefore be included in the incremental response.
     fn record_response(&mut self, position: u64, result: &FetchedPartition) -> bool {
         let Some(cached) = self.partitions.get_mut(&position) else { return true };
         let now = (result.high_watermark, result.log_start_offset);
         let changed = cached.last_sent != now;
-        // A failed read has offsets of -1, so the next response includes the partition too, as in Kafka.
+        // A failed read stores offsets of -1 here. The next successful read then counts as a change and is sent too, as
+        // in Kafka.
         cached.last_sent = now;
         if result.bytes() > 0 {
             if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
@@ -340,8 +342,8 @@ fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> boo
             .any(|target| matches!(&*target.fetch.topic, TopicKey::Name(name) if name.len() > MAX_NAME))
 }
 
-/// Ensures a free slot for a session with this many partitions, evicting another if needed. Returns false if none can
-/// be evicted.
+/// Makes room in the cache for a new fetch session of `partitions` partitions, evicting a cached session if needed.
+/// Returns false if the cache is full and no session can be evicted.
 fn evict_if_full(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
     if sessions.len() < slots {
         return true;
@@ -400,7 +402,7 @@ mod tests {
         sessions.finish(&fetch_context, &results, now_ms).1
     }
 
-    /// Proves: F15.
+    /// Proves: F15. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn incremental_response_has_only_changes_and_partitions_with_records_rotate() {
         let sessions = Sessions::new(10);
@@ -433,7 +435,7 @@ mod tests {
         );
     }
 
-    /// Proves: F14.
+    /// Proves: F14. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn unknown_session_wrong_epoch_and_topic_id_mismatch_return_errors() {
         let sessions = Sessions::new(10);
@@ -447,7 +449,7 @@ mod tests {
         assert_eq!(code(&request(id, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
     }
 
-    /// Proves: F15 (the epoch wraps to 1).
+    /// Proves: F15 (the epoch wraps to 1). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn epochs_wrap_to_one() {
         let sessions = Sessions::new(10);
@@ -460,7 +462,7 @@ mod tests {
     /// A session tolerates a few unknown partitions, which may be created later. A session with many is not cached, to
     /// save memory.
     ///
-    /// Proves: F14, F16.
+    /// Proves: F14, F16. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn sessions_with_many_unknown_partitions_are_not_cached() {
         let sessions = Sessions::new(10);
@@ -501,7 +503,7 @@ mod tests {
         );
     }
 
-    /// Proves: F16.
+    /// Proves: F16. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn full_cache_evicts_idle_or_smaller_sessions() {
         let sessions = Sessions::new(2);

@@ -7,7 +7,8 @@ use bytes::Bytes;
 /// for ten thousand partitions.
 const MAX_ENTRIES: usize = 4;
 
-/// The lock is held while a response is built, so that concurrent requests wait for it instead of building their own.
+/// The cache of encoded Metadata responses. Its mutex is held while a response is built, so that concurrent requests
+/// wait for that response instead of building their own.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataResponseCache(pub(super) tokio::sync::Mutex<CachedResponses>);
 
@@ -31,7 +32,7 @@ impl CachedResponses {
         self.0.iter().find(|it| (it.version, it.listener) == (version, listener)).map(|it| it.frame.clone())
     }
 
-    /// Evicts the oldest response if the cache is full.
+    /// Adds a response, evicting the oldest one if the cache is full.
     pub(super) fn insert(&mut self, response: CachedResponse) {
         self.0.truncate(MAX_ENTRIES - 1);
         self.0.insert(0, response);

@@ -91,7 +91,7 @@ pub(super) async fn check_long(
         let _ =
             check_result.send(result.map(|batch| Checked { batch, verification }).map_err(Rejection::Batch));
     });
-    // A panic drops the sender, which the receiver notices.
+    // If validation panics, the `check_result` sender is dropped, which its receiver notices.
     let _ = work.await;
     drop(permit);
 }

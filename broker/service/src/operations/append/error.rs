@@ -6,8 +6,8 @@ use log_store::batch::{BatchError, RejectionReason};
 
 use crate::error::{HasErrorCode, ServiceError};
 
-/// Messages omit the topic name, and most are static: they are repeated for every partition, and a request can list
-/// any number of partitions.
+/// The error for one batch. To keep responses small, messages omit the topic name and most are static: they are
+/// repeated for every partition, and a request can list any number of partitions.
 #[derive(Clone, Debug)]
 pub struct AppendError {
     pub code: ErrorCode,

@@ -25,8 +25,8 @@ use crate::{
     partitions::{Topic, TopicCounters},
 };
 
-/// Delay before first checking whether a pending request can still succeed. Its replicas may have gone offline, and it
-/// holds part of the memory budget while it waits.
+/// Delay before first checking whether a pending request can still succeed. The partition's replicas may have gone
+/// offline, and the request holds part of the memory budget while it waits.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
 /// Interval between later checks of a pending request. It is short so that the client learns of a leader change
 /// quickly.
@@ -38,7 +38,7 @@ const SLOT_BITS: u32 = 24;
 /// `fail_expired`.
 #[derive(Debug)]
 pub struct PendingAppend {
-    /// The timeout counts from here.
+    /// When the request was submitted. `timeout` is measured from this instant.
     pub started: Instant,
     /// When to next call `fail_expired`.
     pub deadline: Instant,
@@ -158,7 +158,8 @@ impl PendingAppend {
             let BatchSlot { topic, quorum_partition, result: None, .. } = &self.slots[slot] else { continue };
             let error = match quorum_partition {
                 _ if has_timed_out => timed_out(),
-                // A former leader with a stalled disk would never receive the result of the append.
+                // Leadership has moved, so fail the batch now. If this node's disk is stalled, the append would never
+                // complete.
                 Some(partition) if partition.has_remote_leader() => AppendError::from_static(
                     ErrorCode::NotLeaderOrFollower,
                     "this broker no longer leads the partition",

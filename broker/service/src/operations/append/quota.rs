@@ -6,12 +6,12 @@ use replication::metadata::access::Quota;
 
 use crate::{access::quotas::TokenBucket, caller::Caller};
 
-/// Returns the throttle time.
+/// Charges `bytes` to the caller's quota and returns the throttle time.
 pub(crate) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
     TokenBucket::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
 }
 
-/// Sleeps for the throttle time of earlier charges.
+/// Sleeps until the caller is back within its quota, if earlier requests exceeded it.
 pub(crate) async fn throttle(caller: &Caller, quota: Quota) {
     let delay = charge(caller, quota, 0);
     if !delay.is_zero() {

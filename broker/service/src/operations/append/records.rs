@@ -63,8 +63,8 @@ pub async fn append(
     }
     let bytes = batches.iter().flatten().map(|batch| batch.size()).sum();
     charge(caller, Quota::Produce, bytes);
-    // Charge the batches too: the `key` query parameter is copied into each record, so they can be larger than the
-    // body.
+    // Charge the encoded batches to the memory budget too. They can be larger than the HTTP request body, because the
+    // `key` query parameter is copied into each record.
     let _memory = caller.budget().charge(bytes);
     let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
@@ -81,9 +81,9 @@ pub async fn append(
     Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
-/// Derives the `producer` of `append` from an idempotency key. `content` is the parts of the request that determine its
-/// records, and `format` labels a non-default interpretation of them. All nodes must derive the same ID, whatever
-/// their version.
+/// Derives the producer ID to pass to `append` from an idempotency key. `content` is the parts of the request that
+/// determine its records, and `format` names their format if it is not the default. All nodes must derive the same ID,
+/// whatever their software version.
 pub fn single_use_producer_id<'a>(
     caller: &'a Caller,
     idempotency_key: &'a [u8],

@@ -1,4 +1,4 @@
-//! Appends on another node, as a Produce request.
+//! Forwards an append to another node as a Produce request.
 
 use alluvium_protocol::messages::produce::{PartitionData, ProduceRequest, TopicData};
 use bytes::Bytes;

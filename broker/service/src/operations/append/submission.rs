@@ -45,12 +45,13 @@ const ADMIN_CLIENT_ID: &str = "__admin_client";
 pub struct AppendOptions {
     /// The size that is charged to `producer_byte_rate`.
     pub request_bytes: usize,
-    /// An error rejects every batch. The quota is still charged, and a denied transactional ID takes precedence.
+    /// The requested acks level, or an error with which to reject every batch. Even with an error the quota is charged,
+    /// and an authorization failure on the transactional ID is reported instead of that error.
     pub acks: Result<Acks, AppendError>,
     pub timeout: Duration,
     pub transaction: Option<Transaction>,
     pub allows_zstd: bool,
-    /// Whether NOT_LEADER_OR_FOLLOWER comes with the current leader.
+    /// Whether a NOT_LEADER_OR_FOLLOWER error includes the current leader's ID and epoch.
     pub leader_hints: bool,
 }
 
@@ -109,7 +110,8 @@ impl<'a> Submission<'a> {
     }
 
     /// Requires WRITE on the topic, and submits each batch to the partition with the given index. `report` is called
-    /// for each in order: with its final error, or with `Ok` if its result will be in `PendingAppend::into_results`.
+    /// once per batch, in order: with the batch's final error, or with `Ok` if its result will be in
+    /// `PendingAppend::into_results`.
     pub fn submit(
         &mut self,
         topic: &TopicKey,
@@ -162,7 +164,8 @@ impl<'a> Submission<'a> {
         TopicCounters::add(&topic.counters.produce_requests, 1);
         match self.admit(topic, rules, acks, index, records) {
             Ok((partition, batch)) => self.start(topic, partition, acks, batch),
-            // The leader is looked up with the results, because it can change while the request waits.
+            // Defer this error to `into_results`, which adds the leader hint. The leader can change while the request
+            // waits for its other batches.
             Err(error) if self.options.leader_hints && error.code == ErrorCode::NotLeaderOrFollower => {
                 let slot = self.pending.add_slot(topic, index, None);
                 self.pending.set_result(slot, Err(error));
@@ -175,7 +178,7 @@ impl<'a> Submission<'a> {
         Ok(())
     }
 
-    /// Runs the checks that do not need to wait.
+    /// Runs the synchronous checks on a batch.
     fn admit(
         &self,
         topic: &Topic,
@@ -216,7 +219,7 @@ impl<'a> Submission<'a> {
         Ok((partition, batch))
     }
 
-    /// All errors are retriable.
+    /// Checks that the partition can accept writes right now. All errors are retriable.
     fn check_writable(
         &self,
         topic: &Topic,
@@ -245,7 +248,7 @@ impl<'a> Submission<'a> {
         }
     }
 
-    /// Appends an admitted batch, or starts its remaining checks.
+    /// Appends a batch that passed `admit`, or starts its asynchronous checks if it needs any.
     fn start(&mut self, topic: &Arc<Topic>, partition: Arc<Partition>, acks: Acks, batch: Validated) {
         let index = partition.index();
         let slot = self.pending.add_slot(topic, index, (acks == Acks::All).then(|| Arc::clone(&partition)));

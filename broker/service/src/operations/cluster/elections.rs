@@ -23,7 +23,7 @@ const MAX_CONCURRENT: usize = 32;
 pub enum ElectionType {
     Preferred,
     Unclean,
-    /// Reports the result of an unclean election without holding it.
+    /// A dry run: reports what an unclean election would do.
     UncleanPreview,
 }
 
@@ -85,7 +85,7 @@ pub async fn elect_leaders(
     Ok(topics.collect())
 }
 
-/// The name that clients and other brokers receive.
+/// The wire name for the data loss caused by an unclean election, as sent to clients and other brokers.
 pub fn loss_name(loss: Loss) -> &'static str {
     match loss {
         Loss::None => "none",

@@ -39,7 +39,8 @@ pub struct ReplicaUsage {
     pub compacted: Option<Compacted>,
 }
 
-/// `None` selects all local replicas. Requires DESCRIBE on the cluster.
+/// Describes the disk usage of the local replicas of `topics`, or of all local replicas if `None`. Requires DESCRIBE on
+/// the cluster.
 pub fn describe_log_dir(
     broker: &Broker,
     context: &Context,

@@ -20,7 +20,7 @@ pub struct QuorumDescription {
     pub high_watermark: i64,
     pub voters: Vec<QuorumMember>,
     pub observers: Vec<QuorumMember>,
-    /// By node ID.
+    /// Each node's endpoints, keyed by node ID.
     pub endpoints: BTreeMap<i32, Vec<Endpoint>>,
 }
 

@@ -44,7 +44,8 @@ pub async fn alter_reassignments(
         .await
 }
 
-/// `None` selects all topics. Unknown partitions are omitted. Requires DESCRIBE on the cluster.
+/// Lists the ongoing reassignments of `topics`, or of all topics if `None`. Unknown partitions are omitted. Requires
+/// DESCRIBE on the cluster.
 pub fn list_reassignments(
     broker: &Broker,
     context: &Context,

@@ -1,4 +1,5 @@
-//! Forwards operations to the controller as Kafka requests. `local` runs instead if this node is the controller.
+//! Forwards operations to the controller as Kafka requests. If this node is the controller, a function awaits its
+//! `local` argument instead.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use crate::{
     routing::{on_controller, send_to_controller},
 };
 
-/// The results of unclean elections are in tagged fields, which need this version.
+/// The results of unclean elections are returned in tagged fields, which require ElectLeaders v2.
 const ELECT_LEADERS_VERSION: i16 = 2;
 
 pub(super) async fn alter_reassignments(

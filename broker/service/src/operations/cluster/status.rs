@@ -31,7 +31,7 @@ pub fn feature_levels(broker: &Broker) -> Arc<FeatureLevels> {
     Arc::clone(&broker.node.metadata().features)
 }
 
-/// How long the disk has completed no write, if it is stalled.
+/// If the disk is stalled, returns how long it has gone without completing a write.
 pub fn disk_stall(broker: &Broker) -> Option<Duration> {
     broker.node.disk_stall()
 }
@@ -62,7 +62,8 @@ pub fn lagging_replicas(broker: &Broker) -> usize {
     })
 }
 
-/// The `unclaimed`, `cluster` and `metadata` checks are included only if they fail.
+/// Runs this broker's health checks. The checks named `cluster`, `metadata` and `unclaimed` (files whose partition is
+/// not in the metadata) are included only if they fail.
 pub async fn health_checks(broker: &Broker) -> Vec<HealthCheck> {
     let assessment = health::assess(broker).await;
     let mut checks = vec![partitions(broker, &assessment)];
@@ -91,7 +92,7 @@ pub async fn health_checks(broker: &Broker) -> Vec<HealthCheck> {
 }
 
 /// Counts this broker's partitions whose ISR fails `is_enough`. While there are any, it is unsafe to stop another
-/// broker. Single-replica partitions are ignored, because waiting would not help them.
+/// broker. Single-replica partitions are ignored, because they have no follower to wait for.
 fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
     let partitions = broker.node.partitions();
     let behind = partitions.iter().filter(|(topic, index, _)| {
@@ -155,7 +156,8 @@ fn check(name: &'static str, ok: bool, reason: &str) -> HealthCheck {
     HealthCheck { name, ok, reason: reason.to_owned() }
 }
 
-/// Connections stop reading produce requests while too many bytes wait for the disk.
+/// Returns the disk flusher's statistics. Connections use them for backpressure: they stop reading produce requests
+/// while too many bytes are waiting to be written.
 pub fn flusher_stats(broker: &Broker) -> replication::FlusherStats {
     broker.node.flusher_stats()
 }
@@ -165,7 +167,8 @@ pub fn has_withdrawn(broker: &Broker) -> bool {
     broker.node.has_withdrawn()
 }
 
-/// Whether this node's view of the cluster may be stale, so that clients should look up leaders on another one.
+/// Whether this node's view of the cluster may be stale, in which case clients should get their metadata from another
+/// broker.
 pub fn has_stale_view(broker: &Broker) -> bool {
     broker.node.has_stale_view()
 }

@@ -45,8 +45,9 @@ pub async fn alter(
     with_api(caller, "IncrementalAlterConfigs", 1).run(operation).await
 }
 
-/// Changes individual settings. Requires ALTER_CONFIGS on each resource, and for a group's dead-letter settings also
-/// permission to move the records.
+/// Changes individual settings. Requires ALTER_CONFIGS on each resource. Setting a group's dead-letter topic also
+/// requires READ on the group and WRITE on that topic, and enabling the copying of records to it requires READ on the
+/// group.
 pub async fn alter_configs(
     broker: &Arc<Broker>,
     context: &Context,
@@ -95,7 +96,8 @@ fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {
     (&change.name, change.value.as_deref().filter(|_| change.kind != DELETE))
 }
 
-/// Applies each resource's changes to what `base` keeps of its current overrides.
+/// Applies each resource's changes. `base` maps the resource's current overrides to the ones that the changes start
+/// from.
 async fn alter_locally(
     broker: &Arc<Broker>,
     resources: &[Alteration],

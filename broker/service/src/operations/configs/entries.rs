@@ -58,7 +58,7 @@ impl ConfigEntry {
     }
 }
 
-/// Describes the settings of a topic with the overrides `own`, restricted to `keys` if given.
+/// Describes the settings of a topic, restricted to `keys` if given. `own` holds the topic's config overrides.
 pub(crate) fn topic_entries(
     broker: &Broker,
     own: &BTreeMap<String, String>,
@@ -95,8 +95,8 @@ fn topic_entry(
     if let Some((name, _)) = setting.synonyms.first() {
         synonyms.extend(dynamic_values(broker, name));
     }
-    // Kafka lists only the primary broker setting as a synonym. A value from a coarser one (`log.retention.hours`) is
-    // reported as a default.
+    // Kafka lists only the primary broker setting as a synonym. A value from a variant with a coarser unit
+    // (`log.retention.hours`) is reported as a default.
     let of_broker = setting.broker_value(configured);
     let (fine, coarse) = match of_broker {
         Some((name, value)) if setting.synonyms.first().is_some_and(|(first, _)| *first == name) => {

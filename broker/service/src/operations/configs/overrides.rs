@@ -65,7 +65,7 @@ pub(super) async fn update(
             let node = match name.as_str() {
                 "" => None,
                 name if name == own.to_string() => Some(own),
-                // The request was forwarded by another broker.
+                // The resource names another broker, which forwarded the request to this controller.
                 name if image.brokers.keys().any(|id| id.to_string() == name) => name.parse().ok(),
                 _ => {
                     let reason = format!("this is broker {own}; send the request to broker '{name}'");

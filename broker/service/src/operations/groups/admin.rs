@@ -37,7 +37,7 @@ const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 pub struct Described<T> {
     pub group_id: Str,
     pub result: Result<T, OperationError>,
-    /// A bit set (KIP-430), if it was requested.
+    /// Bit set of the operations that the client may perform on the group (KIP-430), if requested.
     pub authorized_operations: Option<i32>,
 }
 
@@ -91,7 +91,7 @@ pub async fn describe_classic(
     groups
 }
 
-/// Requires DESCRIBE on each group and on every topic in its assignments. A group of another kind gets
+/// Requires DESCRIBE on each group and on every topic in its assignments. A group whose type is not `kind` gets
 /// GROUP_ID_NOT_FOUND.
 pub async fn describe_assigned(
     broker: &Broker,

@@ -181,7 +181,8 @@ pub fn compile_anchored_regex(pattern: &str) -> Result<Regex, ServiceError> {
     })
 }
 
-/// Returns the metadata offset and the topics that match `pattern` and are visible to the client.
+/// Returns the metadata log offset at which the match was made, and the topics that match `pattern` and are visible to
+/// the client.
 fn matching(
     broker: &Broker,
     context: &Context,

@@ -82,7 +82,7 @@ pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) 
     errors
 }
 
-/// Requires DELETE on the group and READ on each topic.
+/// Deletes committed offsets. Requires DELETE on the group and READ on each topic.
 pub async fn delete_offsets(
     broker: &Broker,
     context: &Context,

@@ -28,14 +28,15 @@ pub enum CoordinatorType {
     Transaction,
 }
 
-/// A coordinator's advertised address on the client's listener.
+/// A coordinator's advertised address for the listener that the client connected to.
 pub struct CoordinatorAddress {
     pub node_id: i32,
     pub host: Str,
     pub port: i32,
 }
 
-/// Requires DESCRIBE on each group or transactional ID. Creates the internal topic if any key is allowed.
+/// Requires DESCRIBE on each group or transactional ID. If at least one is authorized, creates the offsets or
+/// transaction state topic if it is missing.
 pub async fn find_coordinators(
     broker: &Broker,
     context: &Context,

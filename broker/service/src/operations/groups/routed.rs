@@ -176,7 +176,7 @@ pub async fn lag(caller: &Caller, group: &str) -> Result<Vec<PartitionLag>, Serv
     Ok(partitions)
 }
 
-/// `member` is the member ID and epoch, or `None` to commit for an empty group.
+/// Commits offsets in one topic. `member` is the member ID and epoch, or `None` to commit for a group without members.
 pub async fn commit(
     caller: &Caller,
     group: &str,
@@ -278,7 +278,7 @@ fn check(code: ErrorCode) -> Result<(), ServiceError> {
 
 const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// Every heartbeat copies and authorizes each name.
+/// Limits the topics in a subscription, because every heartbeat copies and authorizes each topic name.
 const MAX_SUBSCRIBED_TOPICS: usize = 100_000;
 
 fn check_subscription(topics: usize) -> Result<(), ServiceError> {

@@ -158,7 +158,7 @@ pub async fn delete_share_offsets(
     Ok(ShareOffsetChanges { result, topics })
 }
 
-/// Keyed by topic ID and partition count, then by partition.
+/// Start offsets, keyed by (topic ID, the topic's partition count) and then by partition index.
 type StartOffsets = BTreeMap<(Uuid, i32), BTreeMap<i32, i64>>;
 
 async fn reset(

@@ -1,4 +1,4 @@
-//! Acknowledges records by receipt, without a share session.
+//! Acknowledges records without a share session. Each record is identified by the `Receipt` it was delivered with.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -43,7 +43,7 @@ impl fmt::Display for Receipt {
 }
 
 pub struct AckFailure {
-    /// The positions of the receipts that failed. A repeated receipt is listed once.
+    /// The indexes, in the request, of the receipts that could not be acknowledged. A repeated receipt is listed once.
     pub failed: Vec<usize>,
     /// The error for the first entry of `failed`.
     pub error: ServiceError,

@@ -1,4 +1,4 @@
-//! Acquires records from all leaders of a topic, without a share session.
+//! Acquires records from all partition leaders of a topic, without a share session.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub struct ReceiveOptions {
 
 pub struct Received {
     pub records: Vec<Delivery>,
-    /// Charges the records to the memory budget until it is dropped.
+    /// The records' reservations in the memory budget, released on drop.
     pub memory: Vec<Share>,
 }
 
@@ -71,7 +71,7 @@ pub async fn receive(
         );
         // Start at a random leader, so that none is starved.
         for (node, indexes) in rotate_randomly(leaders) {
-            // Send leaderless partitions to the local node, which returns the appropriate error.
+            // Treat leaderless partitions as local, so that the local call returns the appropriate error for them.
             let node = node.unwrap_or(caller.broker.config.node_id);
             let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
             // Reserve memory for the batches before acquiring any record locks.
@@ -152,7 +152,8 @@ async fn deliveries(
     taken: AcquiredBatches,
     (bytes_left, memory): (&mut usize, &mut Vec<Share>),
 ) -> Result<Vec<Delivery>, ServiceError> {
-    // Charge the quota but throttle only the next request, because these records' locks are already counting down.
+    // Charge the quota but throttle only the next request, because these records' acquisition locks could expire during
+    // a delay.
     quota::charge(caller, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
@@ -176,7 +177,7 @@ async fn deliveries(
     let too_large =
         format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
     for (offsets, verdict, reason) in [
-        // Offsets still in `counts` were removed by compaction, so accept them.
+        // Offsets still in `counts` were removed by compaction, so acknowledge them with `Accept`.
         (counts.into_keys().collect(), Some(AckType::Accept), None),
         (rest.into_keys().collect(), None, None),
         (picked.too_large, Some(AckType::Release), Some(too_large)),

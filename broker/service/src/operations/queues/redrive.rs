@@ -1,4 +1,5 @@
-//! Runs a redrive in the broker. Each step is an operation with the caller's permissions and quotas.
+//! Runs a redrive, which sends dead-lettered records back to their queue, inside the broker. Each step uses the
+//! caller's permissions and quotas.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -24,7 +25,8 @@ use crate::{
     },
 };
 
-/// Requires READ on the group that holds the progress. A node runs one redrive of a queue at a time.
+/// Sends dead-lettered records back to their queue. Requires READ on the group whose committed offsets track the
+/// redrive's progress. A node runs at most one redrive per queue at a time.
 pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
     authorize_join(caller, &redrive_group(&group))?;
     let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());

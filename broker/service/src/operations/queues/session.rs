@@ -41,7 +41,7 @@ pub struct SessionRequest<A> {
     /// Partitions to remove from the session.
     pub forgotten: Vec<(Uuid, Vec<i32>)>,
     pub renews_locks: bool,
-    /// `None` only acknowledges, and does not add `partitions` to the session.
+    /// If `None`, the request only acknowledges records, and does not add `partitions` to the session.
     pub fetch: Option<FetchLimits>,
 }
 
@@ -64,7 +64,7 @@ impl FetchLimits {
 
 pub struct SessionResponse {
     pub partitions: Results,
-    /// The nodes that `current_leader` refers to.
+    /// The endpoints of the nodes named in `PartitionResult::current_leader`.
     pub leaders: Vec<LeaderEndpoint>,
     pub lock_timeout_ms: i32,
     pub throttle_time_ms: i32,
@@ -88,8 +88,8 @@ pub struct LeaderEndpoint {
     pub rack: Option<Str>,
 }
 
-/// Advances the session, persists the acknowledgements, and then acquires records. Authorization errors may have an
-/// empty message.
+/// Updates the share session, persists the acknowledgements, and then acquires records. Authorization errors may have
+/// an empty message.
 pub async fn share_fetch(
     broker: &Arc<Broker>,
     context: &Context,

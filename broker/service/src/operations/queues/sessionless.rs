@@ -15,10 +15,12 @@ use crate::{
     queues::calls::Call,
 };
 
-/// How often this node tells a group's coordinator that the group has active sessionless consumers.
+/// How often this node tells a group's coordinator that the group has active consumers without a share session, such as
+/// HTTP workers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks the ACLs, then enables queues in the cluster. The node that receives a `Call` does not check them again.
+/// Checks the ACLs, then enables the cluster's `QUEUES` feature. A node to which the request is forwarded as a `Call`
+/// does not check the ACLs again.
 pub(super) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require_group_read(group).and_then(|()| access.shares(topic))?;
@@ -45,7 +47,7 @@ pub(super) async fn report_consumer(caller: &Caller, group: &str) {
                 lock(&broker.queues.reported).1.remove(&group);
             }
         });
-        // The record locks are already counting down, so do not wait for a slow coordinator.
+        // Do not wait long for the coordinator, because the acquisition locks on the records could expire meanwhile.
         let _ = timeout(Duration::from_millis(50), report).await;
     }
 }

@@ -71,8 +71,8 @@ impl Cursor {
         }
     }
 
-    /// Starts reading one partition or all, at a position that `locate` accepts. Requires READ on the topic, as every
-    /// later fetch does.
+    /// Starts reading one partition, or all if `partition` is `None`. `start` is parsed as in `locate`. Requires READ
+    /// on the topic, as every later fetch does.
     pub async fn open(
         caller: &Caller,
         topic: Arc<Topic>,
@@ -165,8 +165,8 @@ impl Cursor {
         }
     }
 
-    /// A waiting fetch requests just one byte because it only serves as a wake-up: when one
-    /// node responds, the fetches to the others are cancelled.
+    /// Builds the fetch for one node. With a nonzero `wait` it requests just one byte, because it only signals that
+    /// records have arrived: when one node responds, the fetches to the others are cancelled.
     fn request(&self, indexes: &[i32], wait: Duration) -> NodeFetch {
         let wanted = |index: &i32| PartitionFetch {
             partition: *index,

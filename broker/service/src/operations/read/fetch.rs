@@ -34,14 +34,14 @@ use crate::{
 pub struct FetchOptions<'a> {
     pub isolation: Isolation,
     pub min_bytes: usize,
-    /// The first batch is returned even if it is larger.
+    /// The response size limit. The first batch is returned even if it exceeds the limit.
     pub max_bytes: usize,
     pub max_wait: Duration,
     /// The client's rack; empty if unknown.
     pub rack: &'a str,
     /// Whether the client claims to be a replica, which requires CLUSTER_ACTION instead of READ.
     pub is_replica: bool,
-    /// Whether NOT_LEADER_OR_FOLLOWER and FENCED_LEADER_EPOCH come with the current leader.
+    /// Whether NOT_LEADER_OR_FOLLOWER and FENCED_LEADER_EPOCH errors include the current leader's ID and epoch.
     pub leader_hints: bool,
 }
 
@@ -81,7 +81,7 @@ pub struct FetchedPartition {
     pub preferred_replica: Option<i32>,
     /// The current leader's node ID and epoch; see `FetchOptions::leader_hints`.
     pub leader: Option<(i32, i32)>,
-    /// The producer ID and first offset of each.
+    /// The producer ID and first offset of each aborted transaction.
     pub aborted_transactions: Option<Vec<(i64, i64)>>,
     /// Whole batches. The first may begin before the requested offset.
     pub records: Vec<LogSlice>,
@@ -120,7 +120,7 @@ impl FetchedPartition {
     }
 }
 
-/// The records would exceed the client's quota. It can retry after this time.
+/// The records would exceed the client's quota. Holds the time that the client must wait before retrying.
 #[derive(Debug)]
 pub struct Throttled(pub Duration);
 

@@ -30,7 +30,8 @@ use crate::{
 /// Maximum number of concurrent partition lookups per topic.
 const MAX_CONCURRENT: usize = 64;
 
-/// Items under their topic's name. Results keep the order of the request, except that denied topics come last.
+/// Per-partition items, grouped by topic name. Results keep the order of the request, except that denied topics come
+/// last.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;
 pub type PartitionResult<T> = (i32, Result<T, ErrorCode>);
 
@@ -50,7 +51,7 @@ pub enum OffsetQuery {
     Earliest,
     /// The record with the largest timestamp.
     MaxTimestamp,
-    /// The last offset in tiered storage. There is no tiered storage, so none is found.
+    /// The last offset in tiered storage. This broker has no tiered storage, so the lookup never finds an offset.
     LatestTiered,
     /// The first record with this timestamp or a later one.
     Timestamp(i64),

@@ -18,7 +18,8 @@ pub fn format_cursor(positions: &Positions) -> String {
     positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
 }
 
-/// Resolves a cursor or a CLI-style offset expression to offsets, in one partition or in all.
+/// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,
+/// or an offset expression as the CLI accepts.
 pub async fn locate(
     caller: &Caller,
     topic: &Topic,

@@ -80,7 +80,7 @@ pub(super) struct LoadedPartition {
     pub(super) batches: Bytes,
 }
 
-/// Makes one attempt, and charges no quota.
+/// Fetches from `leader` once, without retrying or charging a quota.
 pub(super) async fn fetch(
     caller: &Caller,
     leader: Option<i32>,
@@ -109,7 +109,7 @@ async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<Loade
     let targets: Vec<_> = request.partitions.into_iter().map(target).collect();
     let results = super::fetch(&caller.broker, &caller.context, options, &targets).await;
     let results = results.map_err(|_| ErrorCode::ThrottlingQuotaExceeded)?;
-    // The same retriable error as when another node fails to load its response.
+    // If the batches cannot be loaded, return the retriable `NotLeader`, as a fetch from another node would.
     let mut batches = load(&caller, &results).await.ok_or(ReplicationError::NotLeader)?;
     let loaded = results.into_iter().map(|result| LoadedPartition {
         partition: result.partition,

@@ -137,7 +137,8 @@ pub struct AclFilter {
 
 impl AclFilter {
     pub const ANY: i8 = 1;
-    /// The pattern type that matches every pattern that applies to the named resource.
+    /// Kafka's MATCH pattern type: selects every ACL that applies to the named resource, whether literal, wildcard or
+    /// prefixed.
     pub const MATCH: i8 = 2;
 
     /// A malformed filter matches nothing.

@@ -34,8 +34,8 @@ pub struct CredentialUpsertion {
 /// One result per distinct user, sorted by name.
 pub type UserResults<T> = Vec<(Str, Result<T, ServiceError>)>;
 
-/// Returns the mechanism and iteration count of each credential of `users`, or of all users if it is empty. Requires
-/// DESCRIBE on the cluster.
+/// Returns the mechanism and iteration count of each credential of `users`, or of all users if `users` is empty.
+/// Requires DESCRIBE on the cluster.
 pub fn describe_credentials(
     broker: &Broker,
     context: &Context,
@@ -64,7 +64,7 @@ pub fn describe_credentials(
     Ok(results.collect())
 }
 
-/// A user may appear only once in the two lists. Requires ALTER on the cluster.
+/// A user may appear only once across `deletions` and `upsertions`. Requires ALTER on the cluster.
 pub async fn alter_credentials(
     broker: &Broker,
     context: &Context,

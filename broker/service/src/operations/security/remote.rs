@@ -95,8 +95,8 @@ pub(super) async fn alter_quotas(
     on_controller(broker, context, request, read, local).await
 }
 
-/// Implements `From` in both directions; the Kafka handlers and the CLI use these conversions too. Fields after `;` have
-/// another name in the message.
+/// Implements `From` in both directions between a service type and a Kafka message type. The Kafka handlers and the CLI
+/// use these conversions too. Fields listed after `;` are named differently in the two types.
 macro_rules! conversions {
     ($($own:ident = $message:ident { $($field:ident),* $(; $($ours:ident = $theirs:ident),*)? })*) => {$(
         impl From<&$message> for $own {

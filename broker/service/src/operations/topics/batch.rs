@@ -40,7 +40,8 @@ pub(super) fn deadline_after(timeout_ms: i32) -> Instant {
     Instant::now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0))
 }
 
-/// Reads an item of the controller's response. Unlike `ServiceError::check`, it adds no default message.
+/// Converts the error fields of one item in the controller's response to a `Result`. Unlike `ServiceError::check`, it
+/// adds no default message.
 pub(crate) fn remote_result(code: i16, message: Option<Str>) -> Result<(), ServiceError> {
     ServiceError::check(code, None)
         .map_err(|it| ServiceError::new(it.error, message.as_deref().unwrap_or_default()))

@@ -22,7 +22,7 @@ use crate::{
 /// IDEMPOTENT_WRITE.
 const CLUSTER_OPERATIONS: i32 = 1 << 5 | 1 << 7 | 1 << 8 | 1 << 9 | 1 << 10 | 1 << 11 | 1 << 12;
 
-/// What a broker advertises on the caller's listener.
+/// A broker's advertised address for the listener that the caller connected to.
 pub struct BrokerAddress {
     pub node_id: i32,
     pub host: Str,
@@ -43,7 +43,7 @@ pub struct ClusterDescription {
     pub controller: Option<i32>,
     pub brokers: Vec<BrokerDescription>,
     pub health: Vec<Check>,
-    /// Bit set of the caller's operations on the cluster (KIP-430).
+    /// Bit set of the operations that the caller may perform on the cluster (KIP-430).
     pub authorized_operations: Option<i32>,
 }
 
@@ -99,7 +99,7 @@ pub struct ClusterStatus {
 
 pub struct NodeStatus {
     pub id: i32,
-    /// `None` if the node lacks the caller's listener.
+    /// The advertised host and port. `None` if the node does not have the listener that the caller connected to.
     pub address: Option<(Str, i32)>,
     pub rack: Option<String>,
     pub is_alive: bool,
@@ -170,7 +170,7 @@ pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
 }
 
 pub(super) fn add_recently_stopped(broker: &Broker, context: &Context, listed: &mut Vec<BrokerAddress>) {
-    /// Three times librdkafka's maximum reconnect backoff.
+    /// How long a stopped broker stays in the broker list: three times librdkafka's maximum reconnect backoff.
     const LISTED_FOR: Duration = Duration::from_secs(30);
     let image = broker.node.metadata();
     if !image.topics.contains_key(TRANSACTION_STATE) {

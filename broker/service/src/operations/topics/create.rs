@@ -34,7 +34,8 @@ pub struct TopicSpec {
     pub num_partitions: i32,
     /// -1 selects the broker's default.
     pub replication_factor: i16,
-    /// The index and replicas of each partition. If this is not empty, both counts must be -1.
+    /// The index and replicas of each partition. If this is not empty, `num_partitions` and `replication_factor` must
+    /// be -1.
     pub assignments: Vec<(i32, Vec<i32>)>,
     pub configs: Vec<(Str, Option<Str>)>,
 }

@@ -24,9 +24,9 @@ use crate::{
 
 pub struct NewPartitions {
     pub name: Str,
-    /// The topic's new total.
+    /// The topic's total partition count after the addition.
     pub count: i32,
-    /// The replicas of each added partition. With `None`, the controller places them.
+    /// The replicas of each added partition. With `None`, the controller assigns the replicas.
     pub assignments: Option<Vec<Vec<i32>>>,
 }
 

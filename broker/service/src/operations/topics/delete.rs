@@ -54,8 +54,8 @@ pub async fn delete_topics(
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
 }
 
-/// An unknown topic ID is rejected rather than forwarded, because the controller might know the ID and have no
-/// authorizer.
+/// Authorizes the deletion of one topic. A topic ID unknown to this node cannot be authorized, so it is rejected rather
+/// than forwarded: a controller that knows the ID but has no authorizer would delete the topic unchecked.
 fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> Result<(), ErrorCode> {
     let image = access.broker.node.metadata();
     let name = match (&topic.name, image.topics_by_id.get(&topic.id)) {

@@ -27,7 +27,7 @@ const PARTITIONS_PER_YIELD: usize = 200;
 pub struct MetadataQuery {
     /// `None` selects all topics that the caller may describe.
     pub topics: Option<Vec<TopicRef>>,
-    /// Rejects a topic that has an ID or no name with INVALID_REQUEST.
+    /// If set, a topic that is requested by ID or without a name fails with INVALID_REQUEST.
     pub names_only: bool,
     pub auto_create: bool,
     pub include_topic_operations: bool,
@@ -41,7 +41,7 @@ pub struct Metadata {
     pub controller: Option<i32>,
     pub brokers: Vec<BrokerAddress>,
     pub topics: Vec<TopicMetadata>,
-    /// Bit set of the caller's operations on the cluster (KIP-430).
+    /// Bit set of the operations that the caller may perform on the cluster (KIP-430).
     pub authorized_operations: Option<i32>,
     pub throttle_time_ms: i32,
 }
@@ -54,7 +54,7 @@ pub struct TopicMetadata {
     pub id: Uuid,
     pub is_internal: bool,
     pub partitions: Vec<PartitionMetadata>,
-    /// Bit set of the caller's operations on the topic (KIP-430).
+    /// Bit set of the operations that the caller may perform on the topic (KIP-430).
     pub authorized_operations: Option<i32>,
 }
 
@@ -98,8 +98,8 @@ pub fn may_describe_all_topics(broker: &Broker, context: &Context) -> bool {
 
 /// Describes all topics that the caller may describe. It never yields, so call it on a blocking thread.
 ///
-/// There is no version if the result must not be cached: ACLs apply, or a partition has no leader, which may change at
-/// any time.
+/// The returned `MetadataVersion` (the cache key) is `None` if the result must not be cached: either ACLs apply to the
+/// caller, or a partition is leaderless and may get a leader at any time.
 pub fn all_metadata(broker: &Broker, context: &Context) -> (Metadata, Option<MetadataVersion>) {
     let access = AccessCheck::new(broker, context);
     // Read the version first, so that a concurrent leader change invalidates the cached result.
@@ -193,7 +193,7 @@ fn by_id(access: &AccessCheck<'_>, id: Uuid, include_operations: bool) -> TopicM
     }
 }
 
-/// Auto-creates the topic if it is missing and that is allowed.
+/// Describes a topic by name. A missing topic is created if auto-creation is allowed.
 async fn by_name(
     broker: &Arc<Broker>,
     access: &AccessCheck<'_>,

@@ -30,7 +30,8 @@ pub struct Mutations<K, T = ()> {
     pub throttle_time_ms: i32,
 }
 
-/// Charges `partitions` to the quota. A count that no valid request can have is free.
+/// Charges `partitions` to the quota. A count outside `1..=MAX_PARTITIONS` is not charged, because such a request is
+/// invalid.
 pub(super) fn charge(
     access: &AccessCheck<'_>,
     partitions: Option<i64>,

@@ -14,7 +14,7 @@ use crate::{
 /// Kafka's `max.request.partition.size.limit`.
 const MAX_PARTITIONS: i32 = 2_000;
 
-/// The first partition of a page.
+/// The topic and partition at which a page of results starts.
 #[derive(Default)]
 pub struct PageCursor {
     pub topic: Str,
@@ -27,8 +27,8 @@ pub struct TopicPage {
     pub next: Option<PageCursor>,
 }
 
-/// Describes at most `limit` partitions, in the order of topic names. Requires DESCRIBE on each topic. An empty list
-/// selects all topics that the caller may describe.
+/// Describes at most `limit` partitions, in the order of topic names. Requires DESCRIBE on each topic. An empty
+/// `requested` selects all topics that the caller may describe.
 pub fn describe_topic_partitions(
     broker: &Broker,
     context: &Context,

@@ -75,7 +75,8 @@ pub async fn list(
     context: &Context,
     filter: ListFilter<'_>,
 ) -> Result<Vec<Listing>, ErrorCode> {
-    /// Separate from the regex workers of consumer groups, because any client can send this request without an ACL.
+    /// Runs the regex matching. It is separate from the regex workers of consumer groups, because ListTransactions
+    /// needs no ACL, so any client could keep those workers busy.
     static WORKERS: Workers = Workers::new(1);
     /// Serializes requests with a pattern, so that waiting requests do not each hold a list of all transactions.
     static PATTERN_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

@@ -16,9 +16,11 @@ use crate::{
     transactions::markers::{End, Targets, write_locally},
 };
 
-/// Returns a producer ID and epoch. A transactional producer passes its `current` ones to bump the epoch (KIP-360).
+/// Returns a producer ID and epoch. A transactional producer passes its existing ID and epoch as `current` to bump the
+/// epoch (KIP-360).
 ///
-/// Requires WRITE on the transactional ID. Without one, requires WRITE on any topic or IDEMPOTENT_WRITE on the cluster.
+/// Requires WRITE on the transactional ID. A producer without a transactional ID needs WRITE on any topic or
+/// IDEMPOTENT_WRITE on the cluster.
 pub async fn init_producer(
     broker: &Arc<Broker>,
     context: &Context,
@@ -102,8 +104,8 @@ async fn next_producer_id(broker: &Broker) -> Result<i64, ErrorCode> {
     match broker.node.next_producer_id().await {
         Ok(id) => Ok(id),
         Err(error) => match error.code() {
-            // Kafka returns this code while it has no producer IDs, and clients simply retry. Other codes would trigger
-            // a coordinator lookup.
+            // Kafka returns COORDINATOR_LOAD_IN_PROGRESS while it has no producer IDs, and clients simply retry. Other
+            // codes would trigger a coordinator lookup.
             ErrorCode::NotLeaderOrFollower => Err(ErrorCode::CoordinatorLoadInProgress),
             code => Err(code),
         },

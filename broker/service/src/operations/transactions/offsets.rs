@@ -23,7 +23,8 @@ use crate::{
     transactions::{VerificationMode, add, verify_or_add},
 };
 
-/// Adds a group's offsets partition to a transaction. Requires WRITE on the transactional ID and READ on the group.
+/// Adds a group's `__consumer_offsets` partition to a transaction. Requires WRITE on the transactional ID and READ on
+/// the group.
 pub async fn add_offsets(
     broker: &Broker,
     context: &Context,
@@ -48,7 +49,8 @@ pub struct TransactionalCommit<'a> {
     pub member_id: &'a str,
     pub instance_id: Option<&'a str>,
     pub generation: i32,
-    /// How the group's offsets partition becomes part of the transaction.
+    /// Whether to add the group's `__consumer_offsets` partition to the transaction, or only verify that the client
+    /// added it.
     pub mode: VerificationMode,
     pub topics: ByTopic<PartitionOffset>,
 }

@@ -54,7 +54,8 @@ pub async fn add_partitions(
     Ok(results(topics, |_, _| added))
 }
 
-/// A partition leader's request to the coordinator, before it appends the first batch of a transaction (KIP-890).
+/// The request that a partition leader sends to the transaction coordinator before appending a transaction's first
+/// batch (KIP-890).
 pub struct LeaderCheck<'a> {
     pub transactional_id: &'a str,
     pub producer: Producer,
@@ -85,8 +86,8 @@ pub async fn add_or_verify_partitions(
     Ok(all)
 }
 
-/// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker, so
-/// it keeps producer state even if the producer never writes to it.
+/// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker,
+/// which creates producer state there even if the producer writes no records.
 fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], producer: i64) -> bool {
     let bytes =
         topics.iter().map(|(name, indexes)| TOPIC_BYTES + name.len() + PARTITION_BYTES * indexes.len());

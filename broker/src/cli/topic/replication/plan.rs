@@ -1,4 +1,5 @@
-//! Chooses the replicas to add or remove. No replica moves, and a preferred leader that is in sync stays.
+//! Chooses the replicas to add or remove when the replication factor changes. Existing replicas are never moved, and an
+//! in-sync preferred leader is never removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -51,7 +51,8 @@ fn mean(loads: &Loads) -> f64 {
 }
 
 impl Dimension {
-    /// A dimension of counts. Tolerates the integers adjacent to the mean and those within `slack` of it.
+    /// A load dimension that counts replicas or leaders. A count has no cost if it is the mean rounded up or down, or
+    /// within `slack` of the mean.
     fn of_counts(loads: Loads, slack: f64) -> Self {
         let mean = mean(&loads);
         let slack = slack.max(mean * TOLERANCE);
@@ -59,7 +60,7 @@ impl Dimension {
         Self { loads, mean: mean.max(1.0), tolerated, friction: 0.0 }
     }
 
-    /// A dimension of measured amounts. Any imbalance is tolerated if the mean is below `min`.
+    /// A load dimension that measures bytes or traffic. Any imbalance is tolerated if the mean is below `min`.
     fn of_amounts(loads: Loads, min: f64) -> Self {
         let mean = mean(&loads);
         let slack = if mean < min { f64::INFINITY } else { mean * TOLERANCE };
@@ -92,7 +93,8 @@ impl Dimension {
     }
 }
 
-/// The three balancing dimensions of either replicas or preferred leaders.
+/// Per-node load in three dimensions (total count, bytes or traffic, and count per topic), for either replicas or
+/// preferred leaders.
 struct Side {
     count: Dimension,
     amount: Dimension,
@@ -101,7 +103,7 @@ struct Side {
     topics: Vec<Dimension>,
 }
 
-/// One partition's contribution to the dimensions of a `Side`.
+/// One partition's contribution to a node's replica load or leader load.
 #[derive(Clone, Copy)]
 struct Share {
     topic: usize,
@@ -409,9 +411,11 @@ mod tests {
             for sizes in &clusters {
                 let (placed, copied) = converged("     ", on_three_nodes(sizes.len()), sizes, &[]);
                 let [replicas, bytes, traffic] = [(&vec![1; sizes.len()], 3), (sizes, 3), (sizes, 1)].map(|(sizes, take)| deviation(&placed, sizes, take));
-                // one partition may be more than a fifth of a node's traffic
+                // A single partition may exceed the 20% tolerance on a node's traffic, so also tolerate a deviation the
+                // size of the largest one.
                 let largest = 5.0 * *sizes.iter().max().unwrap() as f64 / sizes.iter().sum::<u64>() as f64;
-                // The fair share of two new nodes out of five is 1.2 replicas per partition.
+                // The two new nodes out of five should get 2/5 of each partition's three replicas: 1.2 copies per
+                // partition.
                 let excess = copied as f64 / (1.2 * sizes.len() as f64) - 1.0;
                 let beyond = [replicas - 0.2, bytes - 0.2, traffic - largest.max(0.2), excess - 0.1];
                 prop_assert!(beyond.iter().all(|it| *it < 0.2), "{beyond:?} with {sizes:?}");
