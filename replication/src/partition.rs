@@ -757,7 +757,7 @@ impl Partition {
         lock(&self.producers).expire_marker_only();
     }
 
-    /// Whether this replica has state for the producer.
+    /// Whether this replica has state from batches of the producer. An entry that only a marker created does not count.
     pub fn knows_producer(&self, producer: i64) -> bool {
         lock(&self.producers).knows(producer)
     }

@@ -45,6 +45,14 @@ fn memory_limit_rejects_only_new_producers() {
     run_ok(&broker, "topic create t", "");
     let mut wire = Wire::open(&broker.bootstrap);
     let transactional = Transactional::begin(&mut wire, "writer");
+    let commit_offset = |wire: &mut Wire, producer: &Transactional, group: i32| {
+        let mut request = producer.offset_request("t", 0);
+        request.group_id = format!("group-{group}").into();
+        wire.call(&request, 5).topics[0].partitions[0].error_code
+    };
+    wire.call(&FindCoordinatorRequest { key: "group-0".into(), ..Default::default() }, 3);
+    let committer = Transactional::begin(&mut wire, "committer");
+    eventually("an offset is committed", || commit_offset(&mut wire, &committer, 0) == 0);
     let mut connection = Connection::open(&broker.bootstrap).expect("a connection");
     let mut produce = |producers, sequence| produce(&mut connection, 0, producers, sequence);
     let rejected =
@@ -57,6 +65,11 @@ fn memory_limit_rejects_only_new_producers() {
         wire.call(&add, 3).results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code,
         15
     );
+    let rejects_commit = |id| {
+        let producer = Transactional::begin(&mut wire, &format!("id-{id}"));
+        (0..50).any(|group| commit_offset(&mut wire, &producer, group) == 15)
+    };
+    assert!((0..400).any(rejects_commit), "offset commits add producer state without a limit");
     assert_eq!(produce(1000..1001, 0), (0, 0), "a retry is still recognized");
     assert_eq!(produce(1000..1001, 1).0, 0);
 }

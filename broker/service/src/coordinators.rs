@@ -289,7 +289,7 @@ impl<M: StateMachine> fmt::Debug for Coordinators<M> {
 
 /// The coordinator of one partition, with its waiting requests and appends.
 pub(crate) struct Host<M: StateMachine> {
-    partition: Arc<Partition>,
+    pub(crate) partition: Arc<Partition>,
     node: std::sync::Weak<replication::Node>,
     clock: Clock,
     empty: Arc<dyn Fn() -> M + Send + Sync>,

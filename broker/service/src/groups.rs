@@ -177,6 +177,9 @@ impl Groups {
         let admitted =
             self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
         admitted.map_err(|error| code(error.into()))?;
+        if !crate::producer_memory::admits(broker, context, &host.partition, producer.0) {
+            return Err(ErrorCode::CoordinatorNotAvailable);
+        }
         let verification = host.start_verification(producer);
         if verification.is_some() {
             join(host.index()).await?;

@@ -160,6 +160,9 @@ impl VerificationGuard {
 #[derive(Debug, Default)]
 pub(crate) struct Producers {
     committed: ProducerState,
+    /// Producers that have written here, but whose batches a marker with a new epoch has cleared from `committed`. They
+    /// do not count as marker-only. This set is not stored, so it is empty after a restart.
+    bumped_writers: HashSet<i64>,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     entries: VerificationState,
     /// The lowest rejected sequence of each unknown (producer ID, epoch), and when it was rejected.
@@ -331,6 +334,10 @@ impl Producers {
 
     /// Applies a transaction marker.
     pub(crate) fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
+        let before = self.committed.get(header.producer_id);
+        if before.is_some_and(|it| !it.batches().is_empty() && it.epoch != header.producer_epoch) {
+            self.bumped_writers.insert(header.producer_id);
+        }
         self.committed.end_transaction(header, marker, now_ms);
         self.entries.ending.remove(&header.producer_id);
     }
@@ -397,6 +404,8 @@ impl Producers {
     /// Removes producers that appended nothing since `before_ms` (`producer.id.expiration.ms`).
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
+        self.bumped_writers.retain(|id| self.committed.get(*id).is_some());
+        self.bumped_writers.shrink_to_fit();
         self.rejected.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
         let VerificationState { verifications, next, forgotten, swept, .. } = &mut self.entries;
         if swept.is_none_or(|(at, _)| at.elapsed() >= VERIFICATION_TTL) {
@@ -412,15 +421,22 @@ impl Producers {
     }
 
     pub(crate) fn marker_only_count(&self) -> usize {
-        self.committed.iter().filter(|(_, it)| it.is_marker_only()).count()
+        self.committed
+            .iter()
+            .filter(|(id, it)| it.is_marker_only() && !self.bumped_writers.contains(id))
+            .count()
     }
 
     pub(crate) fn expire_marker_only(&mut self) {
-        self.committed.retain(|id, it| !it.is_marker_only() || self.in_flight.contains_key(&id));
+        self.committed.retain(|id, it| {
+            !it.is_marker_only() || self.bumped_writers.contains(&id) || self.in_flight.contains_key(&id)
+        });
     }
 
     pub(crate) fn knows(&self, producer: i64) -> bool {
-        self.committed.get(producer).is_some() || self.in_flight.contains_key(&producer)
+        self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
+            || self.bumped_writers.contains(&producer)
+            || self.in_flight.contains_key(&producer)
     }
 
     /// Starts with the committed state of a recovered log.
@@ -451,6 +467,24 @@ mod tests {
     use log_store::batch::BatchBuilder;
 
     use super::*;
+
+    #[test]
+    fn a_marker_neither_makes_a_producer_known_nor_makes_a_writer_unknown() {
+        let (mut committed, mut batch) =
+            (ProducerState::default(), BatchBuilder::default().producer(1, 0, 0));
+        batch.append(0, None, None, &[]);
+        committed.apply(&batch.build().header(), 0);
+        let (mut producers, marker) =
+            (Producers::from_committed(committed), Marker { commits: true, coordinator_epoch: 0 });
+        for (id, epoch) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            producers.end_transaction(&marker.into_batch(id, epoch, 0).header(), marker, 0);
+        }
+        assert_eq!((producers.knows(1), producers.knows(2), producers.marker_only_count()), (true, false, 1));
+        producers.expire_marker_only();
+        assert_eq!((producers.knows(1), producers.count()), (true, 1));
+        producers.expire(1);
+        assert!(!producers.knows(1));
+    }
 
     #[test]
     fn no_batch_overtakes_a_rejected_one_when_a_marker_only_entry_expires() {
