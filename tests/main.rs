@@ -1,6 +1,6 @@
 //! The suites that test the real binary from outside. They are one target, so that they share their support code and are linked once.
 //!
-//! A test that plain `cargo test` skips gives the command for its CI tier as the reason:
+//! If plain `cargo test` skips a test, the test's `ignore` attribute names the command that runs its CI tier:
 //! `#[ignore = ".ci/run cluster"]`. `README.md` describes the tiers.
 
 #[macro_use]

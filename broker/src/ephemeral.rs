@@ -59,8 +59,8 @@ impl Drop for Ephemeral {
     }
 }
 
-/// Removes the directories left by killed servers. Those that are in use or cannot be removed are left for the next
-/// startup.
+/// Removes the directories that killed servers left behind. Skips a directory that is in use or cannot be removed, and
+/// leaves it for the next startup.
 fn remove_leftovers(parent: &Path) {
     let Ok(entries) = std::fs::read_dir(parent) else { return };
     for entry in entries.flatten() {

@@ -121,8 +121,8 @@ pub(crate) fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> any
     }
 }
 
-/// Runs a server until `stop` completes or, if it is `None`, until a signal arrives. Calls `ready` once clients are
-/// being served. Meant for embedded brokers, so it does not set up logging.
+/// Runs a server until `stop` completes. If `stop` is `None`, runs until a signal arrives. Calls `ready` once clients
+/// are being served. This function is meant for embedded brokers, so it does not set up logging.
 ///
 /// # Errors
 /// The server failed to start.
@@ -532,7 +532,8 @@ async fn watch_signals(stopping: &Stopping) {
         tracing::error!("could not watch for signals");
         return;
     };
-    // SIGHUP is sent when the terminal closes. Under `nohup` it is ignored at startup, and must stay ignored.
+    // SIGHUP is sent when the terminal closes. Under `nohup`, the process starts with SIGHUP ignored. Install no
+    // handler in that case, so that the signal stays ignored.
     let mut hangup = match sys::is_signal_ignored(SignalKind::hangup().as_raw_value()) {
         true => None,
         false => signal(SignalKind::hangup()).ok(),

@@ -40,7 +40,8 @@ use crate::{
 
 /// Member epoch in the heartbeat of a member that leaves the group.
 pub const LEAVE_GROUP_EPOCH: i32 = -1;
-/// Member epoch in the heartbeat of a static member that leaves temporarily and keeps its partitions.
+/// The member epoch that a static member sends in its heartbeat to leave the group temporarily. The member keeps its
+/// partitions.
 pub const STATIC_LEAVE_EPOCH: i32 = -2;
 /// Minimum interval between evaluations of a member's subscription regex.
 const MATCH_INTERVAL_MS: i64 = 10_000;
@@ -160,7 +161,8 @@ impl AssignedGroup {
         } else {
             self.member(&id, heartbeat.instance_id.as_deref())?.check_epoch(&heartbeat)?;
         }
-        // A client that lost a response resends all fields, and needs its assignment again.
+        // A client that lost a response sends all fields in its next heartbeat. The response to such a full heartbeat
+        // must therefore repeat the assignment.
         let is_full = (heartbeat.names.is_some() || heartbeat.pattern.is_some())
             && (self.head.kind == Kind::Share
                 || heartbeat.owned.is_some() && heartbeat.rebalance_timeout_ms.is_some());
@@ -342,8 +344,8 @@ impl AssignedGroup {
         loses || !gains.is_empty()
     }
 
-    /// The member's target partitions that are not yet assigned to it and that no other member still owns. Share groups
-    /// ignore ownership.
+    /// Returns the partitions of the member's target assignment that the member does not have yet. Omits partitions
+    /// that another member still owns, except in a share group, where ownership does not matter.
     fn free_for<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = PartitionId> + 'a {
         let lacking = member.target.iter().copied().filter(|it| !member.assigned.contains_key(it));
         lacking.filter(|it| self.head.kind == Kind::Share || !self.owned.contains(it))
@@ -477,8 +479,9 @@ impl Member {
         self.assigned.keys().chain(self.revoking.keys()).copied()
     }
 
-    /// Validates a heartbeat's member epoch. The response with the new epoch may have been lost, so the previous epoch
-    /// is accepted if the member owns only partitions in its assignment.
+    /// Validates a heartbeat's member epoch. The response that carried the new epoch may have been lost, so the
+    /// previous epoch is also accepted. In that case, a consumer group member must not own any partition outside its
+    /// assignment.
     fn check_epoch(&self, heartbeat: &MemberHeartbeat) -> Result<(), GroupError> {
         let owns_no_more = || {
             heartbeat.kind == Kind::Share

@@ -47,11 +47,12 @@ use crate::{
     },
 };
 
-/// Limit on the total size of a member's protocol metadata, as a multiple of the maximum record size. All its protocols
-/// are kept in memory but only the selected one is stored, so nothing else limits them.
+/// Limit on the total size of a member's protocol metadata, as a multiple of the maximum record size. All of the
+/// member's protocols are kept in memory, but only the selected one is written to the log. Without this limit, the
+/// others would be unbounded.
 const MAX_PROTOCOLS_SIZE_FACTOR: usize = 4;
-/// Minimum time by which the join phase is extended when no member has rejoined. The usual extension is the rebalance
-/// timeout, which clients may set to zero.
+/// If no member has rejoined, the join phase is extended by the rebalance timeout. Clients may set that timeout to
+/// zero, so the extension is at least this long.
 const MIN_JOIN_WAIT_MS: i64 = 1_000;
 
 /// The coordinator state that a group can access while it handles one request or timeout.
@@ -138,7 +139,8 @@ pub(crate) struct ClassicGroup {
     subscribed: Option<HashSet<Arc<str>>>,
     initial_delay: Option<InitialDelay>,
     rebalances: VecDeque<Rebalance>,
-    /// The value of the last group metadata record written, which a reload would restore.
+    /// The value of the last group metadata record that was written. Reloading the coordinator would restore the group
+    /// from this value.
     stored: Option<Bytes>,
 }
 
@@ -165,7 +167,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Approximate size of the in-memory state that the group's stored record may not include.
+    /// Approximate size in bytes of the group's in-memory state that might be missing from its stored record.
     pub(crate) fn unstored_bytes(&self) -> usize {
         let members = self.members.values().map(|it| {
             it.client_id.len() + it.instance_id.as_deref().map_or(0, str::len) + protocol_bytes(&it.protocols)

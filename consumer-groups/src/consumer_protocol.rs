@@ -1,7 +1,7 @@
 //! The subscriptions and assignments that consumers embed in JoinGroup and SyncGroup.
 //!
-//! Version 0 is written, which every consumer supports. Decoders ignore trailing fields, and return `None` for
-//! malformed input.
+//! The encoders write version 0, which every consumer supports. The decoders ignore trailing fields, and return `None`
+//! for malformed input.
 
 use std::sync::Arc;
 

@@ -83,8 +83,8 @@ impl Default for GroupConfig {
 
 impl Request {
     /// Returns the error response for a request that is invalid regardless of group state. `Coordinator::handle` runs
-    /// this check first. Callers also run it before looking up the coordinator, so that, as in Kafka, the client gets
-    /// this error even if the coordinator is on another broker or still loading.
+    /// this check first. Callers also run the check before looking up the coordinator. As in Kafka, the client then
+    /// gets this error even if the coordinator is on another broker or still loading.
     pub fn rejection(&self, config: &GroupConfig) -> Option<Response> {
         match self {
             Self::JoinGroup(join) => join.check(config).err().map(|error| Response::JoinGroup(Err(error))),
@@ -162,9 +162,10 @@ fn offset_key(stored: StoredOffset<'_>) -> OffsetKey {
 
 /// The state machine of one partition of `__consumer_offsets`.
 ///
-/// Every change is applied in memory immediately. The caller appends the records of each `Outcome` in order, and sends
-/// its responses (even if it has no records) once everything appended so far is committed. If an append fails, the
-/// state is ahead of the log: the caller must drop the coordinator and load a new one.
+/// Every change is applied in memory immediately. The caller must append the records of each `Outcome` in order. The
+/// caller may send an outcome's responses only when everything appended so far is committed, even if that outcome has
+/// no records. If an append fails, the in-memory state is ahead of the log, so the caller must drop the coordinator and
+/// load a new one.
 #[derive(Debug)]
 pub struct Coordinator {
     config: GroupConfig,
@@ -216,8 +217,8 @@ impl Coordinator {
         self.config.max_record_bytes = max_record_bytes;
     }
 
-    /// Delays offset expiration by `ms`. Used when the clock may be wrong, because an expired offset cannot be
-    /// restored.
+    /// Delays offset expiration by `ms`. An expired offset cannot be restored, so this is used as a precaution when the
+    /// clock may be wrong.
     pub fn delay_expiry(&mut self, ms: i64) {
         self.expiry_delay_ms = ms;
     }
@@ -233,8 +234,9 @@ impl Coordinator {
                     let committed = CommittedOffset::decode(value)?;
                     let stored =
                         self.groups.get(&group_id).and_then(|it| it.offsets.get(&topic)?.get(&partition));
-                    // Compacting this log appends a copy of every live offset. Skip such a copy: treated as a new
-                    // commit, it would supersede pending transactional offsets.
+                    // Compacting this log appends a copy of every live offset. If such a copy were treated as a new
+                    // commit, it would supersede pending transactional offsets. So skip a record that equals the stored
+                    // offset.
                     if stored != Some(&committed) {
                         self.put_offset(&group_id, &topic, partition, committed, 0);
                     }
@@ -275,8 +277,8 @@ impl Coordinator {
     ) -> Result<(), RecordError> {
         if let (Key::Offset { group_id, topic, partition }, Some(value)) = (Key::decode(key)?, value) {
             let (offset_key, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
-            // Compacting this log appends a copy of every pending offset. Skip such a copy, so that the offset keeps
-            // its original place in the write order.
+            // Compaction of this log appends a copy of every pending transactional offset. If the offset is already
+            // pending, skip the copy, so that the offset keeps its original place in the write order.
             if !self.pending.contains(producer, &offset_key, &committed) {
                 self.put_pending(producer, offset_key, committed);
             }
@@ -444,8 +446,8 @@ impl Coordinator {
         outcome
     }
 
-    /// Removes the offsets of one deleted topic without scanning other topics. Keeps offsets with a different topic ID
-    /// (a recreated topic of the same name) or an unknown one.
+    /// Removes the offsets of one deleted topic without scanning other topics. An offset with a different topic ID
+    /// belongs to a recreated topic of the same name, so it is kept. Offsets with an unknown topic ID are also kept.
     pub fn remove_topic(&mut self, name: &str, id: Uuid) -> Outcome {
         let mut deleted = Vec::new();
         for group_id in self.topic_groups.get(name).into_iter().flatten() {
@@ -460,8 +462,8 @@ impl Coordinator {
         self.remove_offsets(deleted, |known| known == id)
     }
 
-    /// Removes the offsets of all deleted topics, identified by the topic ID recorded at commit time. Keeps offsets
-    /// with an unknown topic ID.
+    /// Removes the offsets of all deleted topics. `is_deleted` is called with the topic ID that was recorded when the
+    /// offset was committed. Offsets without a recorded topic ID are kept.
     pub fn remove_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let known = self.offsets().filter(|stored| !stored.committed.topic_id.is_nil());
         let mut deleted: Vec<OffsetKey> =
@@ -521,9 +523,9 @@ impl Coordinator {
         self.live_bytes + self.ledger.bytes()
     }
 
-    /// The whole state as records, used to compact the log. Replaying them into an empty coordinator is equivalent to
-    /// replaying the log. A failover can interrupt compaction, so replaying the old log followed by any prefix of these
-    /// records must give the same state too.
+    /// Returns the whole state as records, for compacting the log. Replaying these records into an empty coordinator
+    /// gives the same state as replaying the log. A failover can interrupt compaction, leaving the old log followed by
+    /// a prefix of these records. Replaying such a log must also give the same state.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         let groups = self.groups.iter().filter_map(|(group_id, group)| {
             let value = group.classic.stored()?.clone();
@@ -544,8 +546,9 @@ impl Coordinator {
                 Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
             })
         };
-        // On replay the last write wins. So transactional offsets that a later commit superseded go before the
-        // committed offsets, and the other transactional offsets go after them.
+        // The order matters, because the last write wins on replay. First come the pending transactional offsets that a
+        // later offset commit has superseded. The committed offsets follow, and then the remaining transactional
+        // offsets.
         pending(true).chain(stored).chain(pending(false))
     }
 
@@ -799,7 +802,8 @@ impl Coordinator {
         }
     }
 
-    /// Looks up the group for a request that only members send. A missing group is UNKNOWN_MEMBER_ID.
+    /// Looks up the group for a request that only group members send. Fails with UNKNOWN_MEMBER_ID if the group does
+    /// not exist.
     fn member_group(&self, group_id: &Arc<str>) -> Result<&Group, GroupError> {
         self.groups.get(group_id).ok_or(GroupError::UnknownMember)
     }

@@ -1,9 +1,9 @@
 //! Record sizes and expiration of committed offsets.
 //!
-//! An offset is removed when its retention period ends. The period starts when the group becomes empty. It starts at
-//! commit time instead if no member ever joined (a standalone consumer) or the group no longer subscribes to the topic.
-//! Offsets of subscribed topics and of rebalancing groups never expire. An expiry time requested by the client
-//! (OffsetCommit v2 to v4) overrides the retention period.
+//! An offset is removed when its retention period ends. The period normally starts when the group becomes empty. In two
+//! cases it starts at commit time instead: no member ever joined the group (a standalone consumer), or the group no
+//! longer subscribes to the topic. An offset never expires while the group subscribes to its topic or is rebalancing.
+//! An expiry time requested by the client (OffsetCommit v2 to v4) overrides the retention period.
 //!
 //! Source: KIP-211.
 
@@ -193,8 +193,8 @@ mod tests {
         assert!(run.topics().is_empty());
     }
 
-    /// Offsets of subscribed topics are kept regardless of age, and their retention period starts when the group
-    /// becomes empty. Offsets of topics that are no longer subscribed expire.
+    /// While the group has members, offsets of subscribed topics never expire. Their retention period starts only when
+    /// the group becomes empty. Offsets of topics that the group no longer subscribes to do expire.
     ///
     /// Proves: O9. `tests/CODES.md` defines this requirement ID.
     #[test]
@@ -222,8 +222,9 @@ mod tests {
         assert!(run.topics().is_empty());
     }
 
-    /// Offsets of a deleted topic are removed by the topic ID recorded at commit time. Offsets of a recreated topic
-    /// with the same name, or with an unknown topic ID, are kept. A replay gives the same result.
+    /// Each committed offset stores its topic ID, and deleting a topic removes the offsets with that ID. The offsets of
+    /// a recreated topic with the same name are kept, and so are offsets whose topic ID is unknown. Replaying the log
+    /// gives the same result.
     ///
     /// Proves: O11. `tests/CODES.md` defines this requirement ID.
     #[test]

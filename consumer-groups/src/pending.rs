@@ -1,6 +1,7 @@
 //! Pending transactional offsets, which take effect when the producer's transaction commits (KIP-98).
 //!
-//! For each partition, the offset written to the log last wins, regardless of the order in which transactions commit.
+//! For each partition, the most recently appended offset wins. The order in which the transactions commit does not
+//! matter.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -73,8 +74,9 @@ impl Pending {
         !self.offset_keys.is_empty() && self.offset_keys.contains_key(offset_key)
     }
 
-    /// Called when an offset takes effect for this key: marks pending offsets written before it as superseded. `order`
-    /// is that offset's write sequence number, or `None` if it is the latest write.
+    /// Called when an offset commit takes effect for this key. Marks the pending offsets that were written before that
+    /// commit as superseded. `order` is the commit's write sequence number, or `None` if the commit is the latest
+    /// write.
     pub(crate) fn supersede(&mut self, offset_key: &OffsetKey, order: Option<u64>) {
         if !self.has(offset_key) {
             return;
@@ -103,7 +105,8 @@ impl Pending {
         bytes
     }
 
-    /// Removes the offsets of an ended transaction. Returns those not superseded, and the bytes freed.
+    /// Removes the pending offsets of an ended transaction. Returns the offsets that no later offset commit has
+    /// superseded, and the number of bytes freed.
     pub(crate) fn take(&mut self, producer_id: i64) -> (Vec<(OffsetKey, CommittedOffset, u64)>, usize) {
         let Some((_, offsets)) = self.transactions.remove(&producer_id) else { return (Vec::new(), 0) };
         let mut bytes = 0;
@@ -128,7 +131,8 @@ impl Pending {
         self.select(|_| true)
     }
 
-    /// Like `all`, filtered by whether the offset is superseded.
+    /// Like `all`, but returns only the superseded offsets if `is_superseded` is true, and only the other offsets if it
+    /// is false.
     pub(crate) fn superseded(&self, is_superseded: bool) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
         self.select(|pending| pending.is_superseded == is_superseded)
     }

@@ -276,8 +276,8 @@ impl GroupMetadata {
 }
 
 pub(crate) fn put_string(out: &mut BytesMut, text: &str) {
-    // Client input cannot trigger this assertion: group IDs, member IDs and metadata in requests have the same or a
-    // lower length limit.
+    // Client input cannot trigger this assertion. The group IDs, member IDs and metadata in requests are already
+    // limited to this length or less.
     assert!(
         text.len() <= i16::MAX as usize,
         "a string of {} bytes is too long for an int16 length",

@@ -1,8 +1,8 @@
 //! Coordinator requests and responses, independent of protocol version.
 //!
-//! The broker converts Kafka requests to these types and fills in fields that older versions lack (the session timeout
-//! for a missing rebalance timeout, a one-member list for an old LeaveGroup). Strings and bytes are copied out of the
-//! request frame, because many of them live as long as the group.
+//! The broker converts Kafka requests to these types, and fills in the fields that older request versions lack. A
+//! missing rebalance timeout defaults to the session timeout, and an old LeaveGroup gets a list of one member. Many
+//! strings and byte arrays live as long as the group, so they are copied out of the request frame.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -45,8 +45,8 @@ pub enum Response {
     LeaveGroup(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// One result per partition, in request order. Also used for transactional commits.
     OffsetCommit(Result<Vec<Result<(), GroupError>>, GroupError>),
-    /// The committed offsets (partitions without one are omitted) and, if requested, the partitions with pending
-    /// transactional offsets.
+    /// The first field holds the committed offsets, and omits partitions that have none. The second lists the
+    /// partitions with pending transactional offsets, if the request asked for them.
     OffsetFetch(OffsetsByTopic, Partitions),
     /// `None` if the group does not exist.
     DescribeGroup(Option<GroupDescription>),

@@ -225,8 +225,8 @@ impl Script {
 
     fn name(&self, id: &str) -> String {
         let found = self.names.iter().find(|(known, _)| **known == *id);
-        // A member ID that no response has carried yet has no script name, so show its prefix: the client ID or
-        // instance ID.
+        // A member ID gets its name in the script when it first appears in a response. Until then, show the ID's
+        // prefix, which is the client ID or instance ID.
         let beginning = || id.split_once("-00000000").map_or(id, |(name, _)| name).to_owned();
         found.map_or_else(beginning, |(_, name)| name.clone())
     }

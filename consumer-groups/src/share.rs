@@ -45,7 +45,8 @@ impl Bits {
     }
 }
 
-/// The persisted state of the records whose delivery is not complete, in a range of 1,024 offsets.
+/// The persisted delivery state of one range of 1,024 offsets. It tracks the records in that range whose delivery is
+/// not complete.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     open: Bits,
@@ -55,7 +56,7 @@ pub struct Page {
     tried: Vec<(i64, FailedDeliveries)>,
 }
 
-/// The failed delivery attempts of a record whose delivery is not complete.
+/// Tracks the failed attempts to deliver one record, until that record's delivery is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FailedDeliveries {
     count: i16,
@@ -85,8 +86,8 @@ pub struct Progress {
     end: i64,
     /// The default delivery delay that was used to compute the due times in `pages`.
     delay_ms: i64,
-    /// The state of each range of 1,024 offsets, keyed by base offset. `None` deletes a range in which all deliveries
-    /// are complete.
+    /// The state of each range of 1,024 offsets, keyed by base offset. `None` means that all deliveries in the range
+    /// are complete, so its stored state is to be deleted.
     pages: BTreeMap<i64, Option<Page>>,
     /// Number of records written to the dead-letter topic.
     #[serde(deserialize_with = "or_default")]

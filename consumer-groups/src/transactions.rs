@@ -34,7 +34,8 @@ pub type Producer = (i64, i16);
 /// Topics and partitions.
 pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 
-/// The highest epoch given to a producer, after which it gets a new producer ID. `i16::MAX` is reserved for fencing.
+/// The highest epoch that a producer is given. A producer that exhausts its epochs gets a new producer ID. `i16::MAX`
+/// is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,7 +272,7 @@ impl Transactions {
         self.inherited = self.ending.clone();
     }
 
-    /// Whether a previous coordinator may have sent markers for this ID that are still in flight.
+    /// Whether markers that a previous coordinator sent for this transactional ID may still be in flight.
     pub fn is_inherited(&self, id: &str) -> bool {
         self.inherited.contains(id)
     }
@@ -401,7 +402,8 @@ impl Transactions {
             self.store(id, begun, outcome);
             return Ok((new_id, 0));
         };
-        // A producer that exhausted its epoch may have missed the response with its new producer ID.
+        // A producer that exhausts its epoch gets a new producer ID. It may have missed that response, so accept its
+        // previous ID too.
         let had = |(id, epoch): Producer| id == known.previous_id && epoch >= LAST_EPOCH;
         let has = |id: i64| id == known.producer_id || known.is_next_id(id);
         if producer.is_some_and(|producer| !has(producer.0) && !had(producer)) {
@@ -570,8 +572,8 @@ impl End {
                 Err(TransactionError::Fenced)
             }
             (_, true) if is_repeated && is_same == Some(true) => Ok(false),
-            // The Java client aborts after any failure, even without an ongoing transaction, and relies on the epoch
-            // bump.
+            // After any failure, the Java client sends an abort even if no transaction is ongoing. It relies on that
+            // abort to bump the producer epoch, so accept the abort.
             (_, true) if is_current && !self.commits => Ok(true),
             (_, true) => Err(TransactionError::InvalidState),
         }
@@ -590,7 +592,8 @@ impl Transaction {
         partitions
     }
 
-    /// Whether this is the new producer ID returned by EndTxn, which takes effect only once the markers are written.
+    /// Whether `producer_id` is the new ID that EndTxn returned. The new ID takes effect only after the transaction
+    /// markers are written.
     fn is_next_id(&self, producer_id: i64) -> bool {
         self.next_id != -1 && self.next_id == producer_id
     }
@@ -601,8 +604,9 @@ impl Transaction {
         (self.producer_id, self.epoch) = (new_id, 0);
     }
 
-    /// Starts an abort after a timeout or InitProducerId, bumping the epoch to fence the current producer. `may_resume`
-    /// means that no new producer took over, so the old one can obtain the new epoch with InitProducerId (KIP-360).
+    /// Starts aborting the transaction because of a timeout or an InitProducerId request. The epoch is bumped to fence
+    /// the current producer. `may_resume` means that no new producer took over. The fenced producer can then obtain the
+    /// new epoch with InitProducerId (KIP-360).
     fn fenced(mut self, may_resume: bool, now_ms: i64) -> Self {
         self.last_epoch = if may_resume && self.epoch < LAST_EPOCH { self.epoch } else { -1 };
         self.epoch = self.epoch.saturating_add(1);

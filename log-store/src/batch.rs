@@ -235,8 +235,8 @@ impl RecordBatch {
     /// Parses `bytes` as exactly one batch. Checks the length and magic, but not the CRC.
     ///
     /// # Errors
-    /// As [`BatchHeader::parse`]; [`BatchError::Truncated`] or [`BatchError::TrailingBytes`] where `bytes` is shorter or
-    /// longer than the header says.
+    /// Any error from [`BatchHeader::parse`]. [`BatchError::Truncated`] if `bytes` is shorter than the header says, and
+    /// [`BatchError::TrailingBytes`] if it is longer.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, BatchError> {
         let size = BatchHeader::parse(&bytes)?.size();
         if bytes.len() < size {
@@ -248,8 +248,8 @@ impl RecordBatch {
         Ok(Self::split(bytes))
     }
 
-    /// Removes the first batch from `bytes`. Returns `None` and leaves `bytes` unchanged if only a partial batch
-    /// remains: Kafka may truncate the last batch of a fetch at the size limit.
+    /// Removes and returns the first batch of `bytes`. Kafka may truncate the last batch of a fetch at the size limit.
+    /// If only such a partial batch remains, returns `None` and leaves `bytes` unchanged.
     ///
     /// # Errors
     /// As [`BatchHeader::parse`].
@@ -593,8 +593,8 @@ pub enum BatchError {
     /// A record's timestamp overflows 64 bits (INVALID_TIMESTAMP).
     #[error("base timestamp {base_timestamp} plus timestamp delta {delta} overflows")]
     TimestampOverflow { base_timestamp: i64, delta: i64 },
-    /// Records that the topic does not accept, reported in `record_errors` (INVALID_TIMESTAMP if any has a timestamp
-    /// error, otherwise INVALID_RECORD).
+    /// The topic does not accept some of the records, which are listed in `record_errors`. The error code is
+    /// INVALID_TIMESTAMP if any record has a timestamp error, and INVALID_RECORD otherwise.
     #[error("{} record(s) rejected; first: record {}, {}", .0.len(), .0[0].index, .0[0].reason)]
     Rejected(Vec<RejectedRecord>),
 }

@@ -10,9 +10,10 @@
 //! ```
 //! Retained records keep their offsets and timestamps. A tombstone is retained for `delete.retention.ms` after the first compaction that sees it, so a consumer that reads the whole log within that time sees every tombstone. The delete horizon is stored in the batch, as in Kafka (KIP-534). A tombstone is also retained until every other replica has compacted past it. Otherwise a replica that missed it, or a new replica that got the older record from another leader, would keep that record forever.
 //!
-//! Like tombstones, commit markers expire after `delete.retention.ms`, once the transaction's records are gone from
-//! every replica. Abort markers are kept: a consumer that knows of an aborted transaction treats all later records of
-//! that producer as aborted until it sees the marker.
+//! Once a transaction's records are gone from every replica, its commit marker expires after `delete.retention.ms`,
+//! like a tombstone. Abort markers are kept, because consumers need them to find the end of an aborted transaction. A
+//! consumer that knows of the transaction treats all later records of that producer as aborted until it sees the
+//! marker.
 //!
 //! `OffsetMap` has a fixed size. If it fills up, compaction stops early and the next run resumes from there.
 
@@ -124,13 +125,14 @@ pub(crate) struct Filter<'a> {
     pub(crate) keys: &'a OffsetMap,
     pub(crate) rules: &'a Rules<'a>,
     pub(crate) log_start: i64,
-    /// `keys` covers only offsets below this one. Later tombstones must not get a delete horizon, because older records
-    /// with their key are still in the log.
+    /// The exclusive end of the offset range that `keys` covers. For a tombstone beyond that range, older records with
+    /// the same key are still in the log. Such a tombstone must therefore not get a delete horizon.
     pub(crate) upto: i64,
     /// The previous compaction's offset map ended at this offset.
     pub(crate) compacted_before: i64,
-    /// Producers whose next transaction marker must be retained, because this pass has seen a batch of that transaction
-    /// that has records or preserves the producer's last sequence number.
+    /// The producers whose next transaction marker must be retained. A producer is added when this compaction pass sees
+    /// a transactional batch that still needs its marker. A batch needs its marker if it has records, or if it
+    /// preserves the producer's last sequence number.
     pub(crate) in_transactions: HashSet<i64>,
 }
 
@@ -207,9 +209,10 @@ impl Filter<'_> {
         let is_needed = self.in_transactions.remove(&header.producer_id)
             || !Marker::read(batch).is_ok_and(|marker| marker.commits)
             || (self.rules.is_last_of_active_producer)(header);
-        // The transaction's records are gone here, but a less compacted replica may still have them. After a leader
-        // change, a new replica could end up with those records followed by the rest of this log, and would need the
-        // marker. So keep the marker until all replicas have compacted as far.
+        // Compaction has removed the transaction's records from this log, but another replica may still have them. A
+        // new replica could copy those records from there and, after a leader change, copy the rest from this log. The
+        // new replica would then need the marker. So keep the marker until all replicas have compacted as far as this
+        // one.
         let is_gone_everywhere = header.last_offset() < self.compacted_before
             && self.compacted_before <= self.rules.peers_compacted_upto;
         Ok(match self.deadline(header) {
@@ -240,8 +243,8 @@ fn rewrite(
     };
     header.last_offset_delta = i32::try_from(last - base_offset).map_err(|_| too_far)?;
     if header.base_sequence >= 0 {
-        // The base offset moved back by `earlier`, so move the base sequence too. The last sequence number then stays
-        // the same.
+        // The base offset was lowered by `earlier`. Lower the base sequence by the same amount, so that the batch's
+        // last sequence number stays the same.
         header.base_sequence = header.base_sequence.wrapping_sub(earlier) & i32::MAX;
     }
     if let Some(deadline) = deadline {
@@ -339,10 +342,11 @@ impl Gap {
 
 /// Adjusts a batch received from another replica so that it starts at the local log end offset, `next_offset`.
 ///
-/// Compaction merges emptied batches and loses their boundaries. Replicas compact independently, so they may give the
-/// same emptied Raft entry different offsets (`BatchHeader::entry`). Each original entry had at least one offset, so a
-/// follower that receives such entries, even from several leaders, can fall behind the original offsets but never get
-/// ahead. The next retained batch is extended backwards to close the difference.
+/// Compaction merges emptied batches and loses the boundaries between them. Replicas compact independently, so they may
+/// assign different offsets to the same emptied Raft entry (see `BatchHeader::entry`). Each original entry had at least
+/// one offset. After receiving emptied entries, a follower's log end offset may therefore be lower than in the original
+/// log, but never higher. This holds even if the entries came from several leaders. To close the gap, the base offset
+/// of the next retained batch is lowered to `next_offset`.
 ///
 /// # Errors
 /// The records cannot be read.
@@ -358,15 +362,15 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
     }
     match header.base_offset > next_offset {
         true => rewrite(&batch, next_offset, None, |_| true),
-        // Overlapping offsets: the caller detects the mismatch.
+        // The batch overlaps earlier offsets. Return it unchanged, and the caller will detect the offset mismatch.
         false => Ok(batch),
     }
 }
 
 impl BatchHeader {
-    /// The number of Raft log entries this batch represents. Compaction replaces a run of batches with one empty batch
-    /// and stores their count, negated, in the base sequence. That field is normally -1 in batches without a producer
-    /// ID, and clients ignore it there.
+    /// The number of Raft log entries that this batch represents. Compaction can replace several consecutive batches
+    /// with one empty batch. It stores the number of replaced batches, negated, as the empty batch's base sequence. In
+    /// a batch without a producer ID, the base sequence is normally -1 and clients ignore it.
     pub fn entries(&self) -> u32 {
         match self.record_count == 0 && self.producer_id < 0 && self.base_sequence < -1 {
             true => self.base_sequence.unsigned_abs(),
@@ -374,9 +378,9 @@ impl BatchHeader {
         }
     }
 
-    /// Compaction merges several emptied Raft entries into one batch; this builds a separate empty batch for the entry
-    /// at position `at` among them. The original boundaries are lost, so each entry gets one offset and the last entry
-    /// gets the remaining offsets.
+    /// Builds an empty batch for one of the emptied Raft entries that compaction merged into this batch. `at` is the
+    /// entry's position among the merged entries. Their original offset ranges are lost, so each entry gets one offset,
+    /// except that the last entry gets all remaining offsets.
     pub fn entry(&self, at: u32) -> RecordBatch {
         let first = self.base_offset + i64::from(at);
         let next_offset = if at + 1 == self.entries() { self.next_offset() } else { first + 1 };

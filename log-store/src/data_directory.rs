@@ -41,7 +41,8 @@ pub const FORMAT_VERSION: u32 = 1;
 /// The identity file.
 pub const META: &str = "meta.toml";
 pub const LOCK: &str = ".lock";
-/// File that stores how far each peer has reported writing, used to detect a peer that has lost writes.
+/// The file that stores the write progress that each peer has reported. It is used to detect that a peer has lost
+/// writes.
 pub const PEER_PROGRESS_FILE: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
@@ -82,23 +83,23 @@ pub struct DataDirectory {
     wal_dir: PathBuf,
     meta: Meta,
     fresh: bool,
-    /// For `undo_first_start`: the WAL and data directories with their entries before opening (`None` if the directory
-    /// did not exist). Empty unless this is the first start.
+    /// What the WAL directory and the data directory contained before they were opened. `None` means that the directory
+    /// did not exist. The list is filled only on the first start, for use by `undo_first_start`.
     initial_entries: Vec<(PathBuf, Option<Vec<DirEntry>>)>,
     _locks: Vec<Arc<dyn DiskFile>>,
 }
 
 impl DataDirectory {
-    /// Validates and locks a data directory, creating it if missing. Writes nothing else, and nothing at all if its
-    /// contents are rejected.
+    /// Validates and locks a data directory, and creates the directory if it is missing. Creating and locking are the
+    /// only writes. If the directory's contents are rejected, nothing is written.
     ///
     /// # Errors
     /// [`LogStoreError::Rejected`] if the directory is in use, belongs to another node, or has a newer format;
     /// [`LogStoreError::Io`].
     pub fn open(disk: Arc<dyn Disk>, path: &Path, opener: &Opener) -> Result<Self, LogStoreError> {
         let wal_dir = opener.wal_dir.clone().unwrap_or_else(|| path.join("wal"));
-        // Check before locking, so that a rejected directory gets no lock file. Check again below: another process may
-        // have used the directory before it was locked.
+        // Check the directory before locking it, so that a rejected directory gets no lock file. Another process may
+        // use the directory between this check and the locking, so the check is repeated below.
         check(&*disk, path, &wal_dir, opener)?;
         let as_found = |dir: &Path| (dir.to_owned(), disk.list(dir).ok());
         let mut initial_entries = vec![as_found(&wal_dir), as_found(path)];
@@ -173,8 +174,8 @@ impl DataDirectory {
         self.write_meta(&Meta { cluster_id: cluster_id.to_owned(), ..self.meta.clone() })
     }
 
-    /// Removes the files created by the node's first start, which must not have created any replica yet. Does nothing
-    /// if the directory was already initialized when it was opened.
+    /// Removes the files that the node's first start created. Must be called before any replica is created. Does
+    /// nothing if the directory was already initialized when it was opened.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -182,7 +183,8 @@ impl DataDirectory {
         if self.initial_entries.is_empty() {
             return Ok(());
         }
-        // With this order, a crash at any step leaves a directory that is either valid or treated as new.
+        // The order of these removals matters. After a crash at any step, the data directory is either still valid or
+        // treated as new.
         let disk = &*self.disk;
         for name in [LAST_ROUND, META] {
             remove_file(disk, &self.path.join(name))?;
@@ -231,8 +233,9 @@ fn make_dirs(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
         disk.sync_dir(parent).map_err(LogStoreError::io("sync", parent))?;
     }
     if missing.is_empty() {
-        // If an earlier process created the directory and was killed, the entry may exist only in the page cache, so
-        // sync the parent. Errors are ignored: a parent that cannot be read was not created by that process.
+        // An earlier process may have created the directory and then been killed. The directory entry may then exist
+        // only in the page cache, so sync the parent. Ignore errors: if the parent is unreadable, that process did not
+        // create it.
         _ = disk.sync_dir(parent_of(path));
     }
     Ok(())
@@ -394,8 +397,8 @@ fn check_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path, meta: &Meta) -> R
     Ok(())
 }
 
-/// A node writes nothing to the WAL until its data directory is initialized. So if the data directory is new, a
-/// non-empty WAL belongs to another one.
+/// Checks that the WAL of a new data directory is empty. A node writes nothing to the WAL until its data directory is
+/// initialized, so a non-empty WAL must belong to a different data directory.
 fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(), LogStoreError> {
     for entry in list_if_exists(disk, wal_dir)? {
         if wal::file_number(&entry.name).is_none() {

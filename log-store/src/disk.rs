@@ -96,7 +96,7 @@ pub struct DirEntry {
 pub trait Disk: Debug + Send + Sync + 'static {
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Moves a file or directory, replacing a file of the new name.
+    /// Moves a file or directory. If a file already exists at `to`, it is replaced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Unlinks a file. Open handles and memory maps remain usable.
@@ -120,7 +120,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Makes everything on the file system of `path` durable.
     ///
     /// # Errors
-    /// I/O errors; unsupported with [`sys::IS_PORTABLE`].
+    /// Any I/O error. If [`sys::IS_PORTABLE`] is true, the operation is unsupported.
     fn sync_file_system(&self, path: &Path) -> io::Result<()>;
 
     /// Available bytes on the file system that contains `path`.
@@ -179,9 +179,10 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Allocates `len` bytes and zero-fills them, so later writes in that range change no file metadata. Durable after
-    /// `DiskFile::sync`. `wants_zeros` is called before each chunk and may block to throttle the writes. Once it
-    /// returns `false`, the remainder is allocated but not written, and still reads as zeros.
+    /// Allocates `len` bytes and fills them with zeros, so that later writes in that range change no file metadata. The
+    /// allocation is durable after `DiskFile::sync`. The callback `wants_zeros` runs before each chunk is written, and
+    /// may block to throttle the writes. Once the callback returns `false`, the remaining bytes are only allocated.
+    /// They still read as zeros.
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()>;
 
     /// Reserves disk space for bytes that are not written yet, so that they can be written even when the disk is full. The
@@ -197,8 +198,9 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Memory-maps `range` read-only; `None` on simulated disks, where callers must use reads. The mapping may extend
-    /// past the end of the file and then shows later writes, but bytes past the current end must not be accessed.
+    /// Memory-maps `range` read-only. Simulated disks return `None`, and the caller must then read the file instead.
+    /// The mapping may extend past the end of the file. Bytes in that part must not be accessed until later writes have
+    /// extended the file to include them.
     fn map(&self, range: Range<u64>) -> io::Result<Option<Bytes>>;
 
     /// The file descriptor for `sendfile`, if any.
@@ -493,7 +495,8 @@ fn write_all(
     }
 }
 
-/// Continues [`write_all`] after a short write: the slices are our own copies and may be advanced.
+/// Continues [`write_all`] after a short write. `slices` is a copy of the original slice list, so this function may
+/// advance the slices in place.
 fn write_rest(
     mut slices: &mut [IoSlice<'_>],
     mut position: u64,
@@ -529,7 +532,8 @@ mod tests {
         RealDisk.lock(&path).unwrap();
     }
 
-    /// Writes to a file in memory that takes at most `limit` bytes per call and interrupts every other call.
+    /// Writes `slices` to a simulated file and returns the bytes written. Each write call accepts at most `limit`
+    /// bytes, and every second call fails with `EINTR`.
     fn write_in_pieces(slices: &[IoSlice<'_>], limit: usize) -> Vec<u8> {
         let mut file = vec![0xAA; 7];
         let mut calls = 0;

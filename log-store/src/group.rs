@@ -89,9 +89,9 @@ impl GroupState {
         (index <= self.end.last?.index).then_some(row.term)
     }
 
-    /// Sets the committed entry and log start offset from the running partition, clamped to the log end. Without
-    /// clamping, openraft would purge the whole log (applied entry past the end) or fail to start (committed entry past
-    /// the end).
+    /// Stores the running partition's committed entry and log start offset, and clamps both to the log end. openraft
+    /// needs the clamping: it purges the whole log if the applied entry is past the end, and it fails to start if the
+    /// committed entry is.
     pub fn clamp(&mut self, committed: Option<LogId>, log_start: i64) {
         self.committed = match (committed, self.end.last) {
             (Some(committed), Some(last)) => {
@@ -143,7 +143,8 @@ impl GroupState {
     }
 
     fn fold_control(&mut self, log_id: LogId, offset: i64, payload: &Bytes) -> Result<(), LogStoreError> {
-        // Index gaps are allowed, because openraft's storage test suite appends non-batch entries with such gaps.
+        // Allow gaps between Raft indexes, because openraft's storage test suite skips indexes when it appends control
+        // entries.
         if log_id.index < self.next_index() || offset != self.end.next_offset {
             return Err(self
                 .invalid(format!("control entry {log_id:?} at offset {offset}, the end is {:?}", self.end)));
@@ -274,7 +275,7 @@ impl GroupState {
             );
         }
         if self.holds(log_id) {
-            // keep the entries after the snapshot: the replica may have acknowledged them to a leader
+            // The replica may have acknowledged the entries after the snapshot to a leader, so keep those entries.
             if next_offset > self.end.next_offset {
                 return Err(
                     self.invalid(format!("snapshot {log_id:?} of offset {next_offset} above the end"))
@@ -340,7 +341,7 @@ impl GroupStates {
         self.groups.get(&replica)
     }
 
-    /// The state of a replica, for [`GroupState::clamp`].
+    /// Returns a replica's state, so that the caller can update it with [`GroupState::clamp`].
     pub fn get_mut(&mut self, replica: ReplicaId) -> Option<&mut GroupState> {
         self.groups.get_mut(&replica)
     }

@@ -1,20 +1,21 @@
 //! Leader epochs (= Raft terms) and the offsets at which they begin (KIP-101), computed from the term table of a Raft
 //! group.
 //!
-//! `leader-epoch-checkpoint` is Kafka's text file: version 0, the number of rows, then a row `epoch offset` for each.
-//! It is derived from the term table, for Kafka's tools, and has no row for a term without batches: that term never
-//! wrote a record, so no client can name it.
+//! `leader-epoch-checkpoint` is a text file in Kafka's format: the version (0), the number of rows, then one
+//! `epoch offset` row per epoch. It is generated from the term table so that Kafka's tools can read it. A term without
+//! batches gets no row: it wrote no record, so no client can refer to it.
 
 use std::fmt::Write as _;
 
 use crate::TermStart;
 
-/// The largest epoch at or below `epoch` that has records, and its end offset: where the next epoch with records begins.
-/// The latest epoch ends at the log's end, even before it has a record.
+/// Finds the largest leader epoch that has records and is not above `epoch`. Returns that epoch and its end offset. An
+/// epoch ends where the next epoch with records begins. The latest epoch ends at the log end offset, even if it has no
+/// records yet.
 ///
-/// If `epoch` is below the first known epoch, returns `epoch` itself and the first known epoch's start offset: earlier
-/// records were deleted, and a consumer at or after that offset misses nothing. Returns `None` if `epoch` is above the
-/// latest epoch or the log has no epochs.
+/// If `epoch` is below the first known epoch, the result is `epoch` itself and the start offset of the first known
+/// epoch. The records before that offset were deleted, so a consumer at or after it misses nothing. Returns `None` if
+/// `epoch` is above the latest epoch or the log has no epochs.
 ///
 /// `end_offset` is the end of the log. A term without records begins and ends at the same offset, and does not count.
 ///
@@ -71,7 +72,8 @@ pub struct MalformedCheckpoint {
 /// Reads the rows of a `leader-epoch-checkpoint`.
 ///
 /// # Errors
-/// An unknown version, a malformed or out-of-order row, or a row count that differs from the header.
+/// Fails if the version is unknown, if a row is malformed or out of order, or if the number of rows differs from the
+/// count in the header.
 pub fn from_checkpoint(text: &str) -> Result<Vec<(i32, i64)>, MalformedCheckpoint> {
     let malformed = |line| MalformedCheckpoint { line };
     let mut lines = text.lines();
@@ -130,8 +132,8 @@ mod tests {
 
     #[test]
     fn a_consumer_past_deleted_epochs_can_continue() {
-        // Records up to offset 24 were trimmed, and epoch 6 with them: a consumer at offset 25 with epoch 6 misses
-        // nothing.
+        // Records up to offset 24 were deleted, including all records of epoch 6. A consumer at offset 25 with epoch 6
+        // has already read them, so it misses nothing.
         assert_eq!(end_offset_for(&terms()[4..], 40, 6), Some((6, 25)));
     }
 

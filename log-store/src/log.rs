@@ -12,9 +12,9 @@
 //! need neither a memory map nor the disk. Older batches are found through the sparse indexes: those of the active and of rolled
 //! segments are in memory, those of sealed segments in the pool.
 //!
-//! Control entries (Raft no-ops, membership changes and log trims) are never written to a `.log` file; they stay in
-//! memory until purged. So a batch's Raft index is the first index of its segment, plus the number of batches and
-//! control entries that precede it in that segment.
+//! Control entries (Raft no-ops, membership changes and log trims) are never written to a `.log` file, and stay in
+//! memory until they are purged. They still take up Raft indexes. To get a batch's Raft index, count the batches and
+//! control entries that precede it in its segment, and add the segment's first index.
 //!
 //! Invariants: Raft indexes and base offsets are contiguous, and terms never decrease. Applied entries are never
 //! truncated. Slices of a memory map are handed out only below the committed end, so truncation cannot invalidate them.
@@ -82,19 +82,20 @@ pub struct LogRead {
     pub slices: Vec<LogSlice>,
     /// Total size of `slices`.
     pub bytes: usize,
-    /// An exclusive upper bound on the offsets read, not necessarily tight.
+    /// All offsets read are below this offset. It may be more than one past the last offset read.
     pub below: i64,
     /// The read would have blocked on disk I/O; retry it on a thread that may block.
     pub would_wait: bool,
-    /// The read stopped before the upper bound because it reached `max_bytes`, found corruption or would have blocked.
+    /// Whether the read stopped before its upper bound. A read stops early if it reaches `max_bytes`, finds corruption
+    /// or would block.
     pub is_cut_short: bool,
-    /// Base offsets of segments written before the last restart that this read accessed for the first time.
-    /// `Log::scrub` verifies their checksums.
+    /// Base offsets of segments whose checksums `Log::scrub` should verify. These segments were written before the last
+    /// restart, and this read is the first to access them since.
     pub unchecked: Vec<i64>,
 }
 
-/// Minimum number of log bytes between offset index entries. Kafka's 4 KiB would cost more memory, and only save
-/// reading a few batch headers in each search.
+/// Minimum number of log bytes between offset index entries. Kafka's interval of 4 KiB would cost more memory for
+/// little gain: each search would read only a few batch headers less.
 const MIN_INDEX_INTERVAL: u64 = 32 << 10;
 
 /// The log of one partition. All methods may be called from any thread.
@@ -149,8 +150,9 @@ struct Slot {
     stats: SegmentStats,
     /// Log ID of the segment's first batch, if known.
     first: Option<LogId>,
-    /// Starting point for mapping batches to Raft indexes: (number of purged batches in the segment, Raft index). The
-    /// first unpurged batch has this index, or, if non-batch entries occupy it, the first index after them.
+    /// The starting point for mapping batches to Raft indexes: (number of purged batches in the segment, Raft index).
+    /// The first unpurged batch normally has this Raft index. If non-batch entries start at this index, the batch comes
+    /// directly after those entries.
     anchor: (u32, u64),
     /// The segment's offset and time indexes, held in memory until a background worker has written the index files.
     index: Option<Arc<SegmentIndex>>,
@@ -237,7 +239,8 @@ impl State {
             index.offsets.len() >= index_bytes / OFFSET_ENTRY_BYTES
                 || index.times.len() + 1 >= index_bytes / TIME_ENTRY_BYTES
         });
-        // the age is measured by record timestamps, not by the clock: batches with old timestamps never roll a segment
+        // If the segment's records have timestamps, its age is measured by those and not by the clock. A batch with old
+        // timestamps therefore never causes a time-based roll.
         let age = match stats.first_timestamp {
             first if first >= 0 => header.max_timestamp.saturating_sub(first),
             _ => now_ms.saturating_sub(stats.first_append_ms),
@@ -280,7 +283,8 @@ impl State {
         (index <= self.last?.index).then_some(row.term)
     }
 
-    /// Makes `floor` the last purged entry, and forgets the non-batch entries and terms that end at or before it.
+    /// Makes `floor` the last purged entry. Forgets the non-batch entries up to and including `floor`, and the terms
+    /// that have no entry after `floor`.
     fn raise_floor(&mut self, floor: LogId, offset: i64) {
         self.floor = Some((floor, offset));
         let kept = self.controls.partition_point(|control| control.log_id.index <= floor.index);
@@ -293,8 +297,9 @@ impl State {
 }
 
 impl Log {
-    /// Creates the directory of a new, empty replica with the initial `state`. Does not sync: the directory becomes
-    /// durable when its parent is synced, and its contents when a written segment is synced.
+    /// Creates the directory of a new, empty replica with the initial `state`. Syncs nothing. The directory becomes
+    /// durable when its parent directory is synced. The directory's contents become durable when a segment has been
+    /// written and synced.
     pub fn create(
         pool: &Arc<SegmentPool>,
         dir: &Path,
@@ -439,8 +444,8 @@ impl Log {
         state.segments.iter().enumerate().map(summary).collect()
     }
 
-    /// Closes all files of a dropped log, so that their disk space becomes free once they are removed, even if other code
-    /// still refers to the log. Readers that are using a file can finish.
+    /// Closes all files of a log that is being removed. Deleting the files then frees their disk space, even if other
+    /// code still holds a reference to the log. Reads in progress can finish.
     pub fn close(&self) {
         let state = self.state();
         state

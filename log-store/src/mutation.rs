@@ -30,7 +30,8 @@ pub enum Mutation {
     NothingRescued,
 }
 
-/// Whether `$mutation` is the bug `$bug`. Without the feature `mutants` this is `false`, and evaluates nothing.
+/// Whether `$mutation` is the planted bug `$bug`. Without the `mutants` feature, the macro yields `false` and does not
+/// evaluate its arguments.
 #[cfg(feature = "mutants")]
 macro_rules! planted {
     ($mutation:expr, $bug:ident) => {

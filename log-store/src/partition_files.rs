@@ -29,7 +29,8 @@ pub(crate) fn parse_name(name: &str) -> Option<(i64, &str)> {
     Some((digits.parse().ok().filter(|_| is_ours)?, extension))
 }
 
-/// Whether a directory may be a partition's: `<topic>-<n>`, or one that is being deleted.
+/// Whether `name` looks like the name of a partition directory, `<topic>-<n>`. The name of a directory that is being
+/// deleted, which ends in `-delete`, also matches.
 pub(crate) fn is_partition_name(name: &str) -> bool {
     let name = match name.strip_suffix("-delete") {
         Some(dying) => dying.rsplit_once('.').map_or(dying, |(name, _)| name),
@@ -106,8 +107,8 @@ pub(crate) fn is_directory_of(disk: &dyn Disk, dir: &Path, topic_id: Uuid) -> bo
         .is_ok_and(|bytes| bytes == text.as_bytes())
 }
 
-/// Syncs a replica's `partition.metadata`, its directory and the parent directory. Recovery treats a directory without
-/// that file as belonging to a deleted replica, and empties it.
+/// Syncs a replica's `partition.metadata` file, the replica's directory and the parent directory. If a crash lost that
+/// file, recovery would assume that the replica was deleted, and would empty the directory.
 pub fn sync_directory(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.open(&dir.join(PARTITION_METADATA), Access::Existing)?.sync()?;
     disk.sync_dir(dir)?;

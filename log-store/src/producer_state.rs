@@ -1,5 +1,5 @@
-//! Per-partition state of idempotent producers (the epoch and last five batches of each), and the `.snapshot` files
-//! that store it as of the start of a segment.
+//! Tracks the epoch and the last five batches of each idempotent producer in a partition. A `.snapshot` file stores
+//! this state as it was at the start of a segment.
 //!
 //! ```text
 //! .snapshot: version int16 = 1, CRC-32C uint32 of the rest, row count int32, then 46 bytes per row:
@@ -8,13 +8,15 @@
 //! ```
 //! The first rows list the transactions aborted in the previous segment, with coordinatorEpoch -2, the marker's offset as lastOffset and the first record's offset as currentTxnFirstOffset. A read_committed fetch from a closed segment gets its aborted transactions from this file alone.
 //!
-//! The format is identical to Kafka's. Kafka writes one row per producer, for its last batch, so after a restart it
-//! rejects a retry of an earlier batch as out of order. Alluvium writes up to five rows per producer, oldest first.
-//! Kafka's parser keeps only the last row, the one Kafka would have written; Alluvium keeps all five. Duplicates are
-//! therefore still detected after a restart, from the snapshot and the headers of later batches.
+//! The file format is identical to Kafka's. Kafka writes only one row per producer, which describes the producer's last
+//! batch. After a restart, Kafka therefore rejects a retry of an earlier batch as out of order. Alluvium writes up to
+//! five rows per producer, oldest first, and loads all of them. With these rows and the headers of later batches,
+//! Alluvium still detects duplicates after a restart. Kafka's parser keeps only each producer's last row, which is the
+//! row that Kafka would have written.
 //!
-//! This module only provides the checks, `check_sequence` and `Producer::find`. The caller checks a new batch against
-//! the producer's in-flight batches if there are any, and otherwise against `ProducerState`.
+//! This module provides the sequence checks (`check_sequence` and `Producer::find`), but the caller chooses what to
+//! check a new batch against. If the producer has batches in flight, the caller uses those. Otherwise it uses
+//! `ProducerState`.
 //!
 //! Source: KIP-98, KIP-360; `ProducerStateManager`, `ProducerAppendInfo` of Kafka.
 
@@ -25,11 +27,11 @@ use crate::{BatchHeader, Marker, batch::crc32c};
 /// Number of batches tracked per producer. Clients keep at most this many in flight.
 pub const RECENT_BATCHES: usize = 5;
 
-/// Producer IDs from this value up are never allocated to clients. Each is used for only one request, so a partition
-/// keeps only the newest `MAX_SINGLE_USE` of them.
+/// The first single-use producer ID. IDs from this value up are never allocated to clients, and each is used for only
+/// one request. A partition therefore keeps state for only the newest `MAX_SINGLE_USE` such IDs.
 pub const FIRST_SINGLE_USE: i64 = 1 << 62;
-/// Maximum number of per-request producer IDs (see `FIRST_SINGLE_USE`) that a partition tracks, which takes about 10
-/// MB.
+/// Maximum number of single-use producer IDs (see `FIRST_SINGLE_USE`) that a partition tracks. Tracking this many takes
+/// about 10 MB.
 pub const MAX_SINGLE_USE: usize = 50_000;
 
 /// Metadata of a recently appended batch, for duplicate detection.
@@ -148,8 +150,9 @@ pub enum SequenceCheck {
     },
 }
 
-/// Checks a batch against the producer's newest (epoch, last sequence), where -1 means no sequence yet. An unknown
-/// producer (it expired, or its records were deleted) may begin with any sequence; a new epoch begins at 0.
+/// Checks a batch's epoch and first sequence number. `newest` is the producer's latest (epoch, last sequence), where a
+/// sequence of -1 means none yet. A producer becomes unknown when it expires or its records are deleted. An unknown
+/// producer may begin with any sequence. A new epoch must begin at sequence 0.
 pub fn check_sequence(newest: Option<(i16, i32)>, epoch: i16, first_sequence: i32) -> SequenceCheck {
     let Some((current, last_sequence)) = newest else { return SequenceCheck::InOrder };
     if epoch < current {
@@ -169,14 +172,14 @@ pub struct EndedTransaction {
     pub last_offset: i64,
 }
 
-/// The producers of one partition, as of a prefix of its log.
+/// The state of one partition's producers, after applying the partition's log up to some point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
     producers: HashMap<i64, Producer>,
     /// Open transactions as (first offset, producer ID).
     open: BTreeSet<(i64, i64)>,
-    /// Producer IDs that are used for only one request, as (offset of first write, producer ID), for evicting the
-    /// oldest.
+    /// The producers whose ID is used for only one request, as (offset of first write, producer ID). Sorting by offset
+    /// lets the oldest be evicted first.
     single_use: BTreeSet<(i64, i64)>,
     /// Transactions aborted since [`ProducerState::begin_segment`], in the order of their markers.
     aborted: Vec<EndedTransaction>,
@@ -200,8 +203,9 @@ impl ProducerState {
         self.producers.iter().map(|(id, producer)| (*id, producer))
     }
 
-    /// Adds a batch that is already in the log, so it is not checked. Batches without a producer, and markers (see
-    /// [`ProducerState::end_transaction`]), change nothing.
+    /// Updates the producer state with a batch. The batch is already in the log, so it is not validated. Ignores
+    /// batches without a producer ID. Also ignores transaction markers, which [`ProducerState::end_transaction`]
+    /// handles.
     pub fn apply(&mut self, header: &BatchHeader, now_ms: i64) {
         if !header.has_producer() || header.is_control() {
             return;
@@ -221,7 +225,8 @@ impl ProducerState {
         }
     }
 
-    /// If `producer_id` is a new per-request ID, tracks it and evicts the oldest such ID once the limit is reached.
+    /// Starts tracking `producer_id` if it is a new single-use ID (an ID used for only one request). If
+    /// `MAX_SINGLE_USE` IDs are already tracked, evicts the oldest one.
     fn track_single_use(&mut self, producer_id: i64, offset: i64) {
         if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
             return;
@@ -235,7 +240,7 @@ impl ProducerState {
         self.single_use.insert((offset, producer_id));
     }
 
-    /// Applies a control batch with the marker that it contains.
+    /// Applies a control batch that ends a transaction. `marker` is the batch's commit or abort marker.
     pub fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
         let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
         let producer = self.producers.entry(producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
@@ -263,7 +268,8 @@ impl ProducerState {
         &self.aborted
     }
 
-    /// Takes the list of aborted transactions on a segment roll. The new segment's snapshot file already contains them.
+    /// Called on a segment roll. Returns the list of aborted transactions and clears it. The new segment's snapshot
+    /// file already contains these transactions.
     pub fn begin_segment(&mut self) -> Vec<EndedTransaction> {
         std::mem::take(&mut self.aborted)
     }
@@ -318,7 +324,8 @@ impl ProducerState {
         bytes
     }
 
-    /// Reads a `.snapshot` file. It does not say when its producers last wrote, so `now_ms` is used.
+    /// Reads a `.snapshot` file. The file does not store when each producer last wrote, so that time is set to
+    /// `now_ms`.
     ///
     /// # Errors
     /// The bytes are not a complete, undamaged snapshot of a known version. The caller can use an earlier snapshot, because

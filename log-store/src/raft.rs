@@ -35,8 +35,9 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// Whether this vote may replace the persisted vote `before`. A replica votes for only one candidate per term, but
-    /// if another candidate wins the term, it stores a committed vote for the winner.
+    /// Whether this vote may replace the persisted vote `before`. A replica votes for only one candidate per term.
+    /// However, if another candidate wins that term, the replica replaces its vote with a committed vote for the
+    /// winner.
     pub fn may_follow(self, before: Self) -> bool {
         match self.term.cmp(&before.term) {
             Ordering::Less => false,

@@ -13,11 +13,15 @@
 //! ```
 //! After kill -9 the segments are complete, because their data is still in the page cache. Recovery then writes no batches and reads only the WAL records and the unverified segment tails. After a power failure it rewrites the batches that never reached the disk.
 //!
-//! In unusual cases recovery does not resume the existing WAL. It rewrites every batch in the WAL to its segment, syncs
-//! everything, and starts an empty WAL with a checkpoint and a new salt before the node serves requests. This happens
-//! on the first start, if a log cannot be opened, if the checkpoint differs from its copy, or if the WAL files have an
-//! unexpected size or count or are full. It also happens if the previous recovery resumed the WAL (marked by an empty
-//! group commit) and no checkpoint followed; otherwise a crash loop would fill the WAL and block all acknowledgements.
+//! In unusual cases, recovery does not resume the existing WAL. Instead, it copies every batch from the WAL to its
+//! segment and syncs everything. It then starts an empty WAL with a checkpoint and a new salt, all before the node
+//! serves requests. These are the cases:
+//! - The node starts for the first time.
+//! - A log cannot be opened.
+//! - The checkpoint differs from its copy.
+//! - The WAL files are full, or their size or number is unexpected.
+//! - The previous recovery resumed the WAL, and no checkpoint followed. Each resumption is marked by an empty group
+//!   commit. Without this rule, a crash loop would fill the WAL and block all acknowledgements.
 //!
 //! A crash during recovery does no harm: the checkpoint and the WAL records after it stay as they are, and the next
 //! recovery repeats every step with the same result. The work is bounded by the total size of the WAL files.
@@ -39,12 +43,12 @@
 //! `<data>/<replica>.rescued`. The next recovery that can write the partition restores these batches and durably
 //! removes that file before anything is served.
 //!
-//! A file or directory is removed only for a durable record that names its replica: `Dropped`, `Cut`, `Purge`,
-//! `Installed`. Directories that no record refers to are moved to `<data>/unclaimed` ([`unclaimed`](crate::unclaimed))
-//! if they contain records, and removed if not.
+//! A replica's file or directory is removed only if a durable WAL record for that replica requires it: `Dropped`,
+//! `Cut`, `Purge` or `Installed`. A directory that no WAL record refers to is moved to `<data>/unclaimed`
+//! ([`unclaimed`](crate::unclaimed)) if it contains Kafka records. Otherwise it is removed.
 //!
-//! Batches that already appear intact are still rewritten before they are synced (`Segment::sync`): after a failed
-//! write-back, the page cache holds correct data but the disk does not.
+//! After a failed write-back, a batch can be correct in the page cache but not on disk. So even batches that appear
+//! intact are written again before they are synced (`Segment::sync`).
 //!
 //! `history` replays the WAL in memory, `redo` updates the files, and `ring` finds the WAL files to reuse. `spill` keeps batches
 //! that could not be written to their partition.
@@ -108,7 +112,8 @@ pub struct RecoveryOptions<'a> {
     /// Returns the log configuration of a replica.
     pub config: &'a dyn Fn(&GroupState) -> LogConfig,
     pub progress: &'a mut dyn FnMut(Progress),
-    /// The replica that the node cannot run without: its possible IDs, and a description for error messages.
+    /// Identifies the replica that the node needs in order to run. Holds the range that the replica's ID lies in, and a
+    /// description of the replica for error messages.
     pub required: Option<(Range<u64>, &'a str)>,
     /// A deliberate bug to enable, for mutation tests.
     #[doc(hidden)]
@@ -130,9 +135,10 @@ pub struct Recovered {
     pub lost: Vec<ReplicaId>,
     /// Replica states as of the last group commit in the WAL. They initialize the flusher's copy of the durable state.
     pub states: GroupStates,
-    /// The corrupt state bytes of the `lost` replicas, carried forward in later checkpoints.
+    /// The unreadable state of the replicas in `lost`, as raw bytes. Later checkpoints include these bytes unchanged.
     pub damaged: Vec<DamagedGroup>,
-    /// Segments with batches that are still in the WAL. They must be synced before the next checkpoint.
+    /// The segments that hold batches that are still in the WAL. These segments must be synced before the next
+    /// checkpoint.
     pub dirty: Vec<Arc<Segment>>,
     /// Replicas with WAL records since the checkpoint.
     pub touched: HashSet<ReplicaId>,
@@ -223,8 +229,8 @@ pub fn recover(
     }
     if let Some(rounds) = &mut rounds {
         let all = history.states.iter().map(|state| state.replica).collect();
-        // Rewrite even batches that look identical, because the disk may differ from the page cache. Write only to
-        // existing files, since the segment may have been deleted.
+        // The disk may differ from the page cache, so rewrite a batch even if its segment seems to contain it already.
+        // A segment may have been deleted, so write only to files that exist.
         redo.write_batches(&all, Access::Existing, rounds, &mut options)?;
         redo.rescue(rounds, mutation)?;
     }
@@ -244,7 +250,7 @@ pub fn recover(
 /// The result of a recovery dry run.
 #[derive(Debug, Default)]
 pub struct Examination {
-    /// Every replica, and the error that its log would fail with.
+    /// The state of every replica. If recovering a replica's log would fail, the entry also holds the error.
     pub groups: Vec<(GroupState, Option<LogStoreError>)>,
     /// Replicas whose state is damaged in the checkpoint and in its copy: only their ids are known.
     pub lost: Vec<ReplicaId>,
@@ -255,7 +261,7 @@ pub struct Examination {
 /// A read-only dry run of `recover`.
 ///
 /// # Errors
-/// As [`recover`], if the directory cannot be read.
+/// The directory cannot be read. The errors are those that [`recover`] returns in that case.
 pub fn examine(
     pool: &Arc<SegmentPool>,
     directory: &DataDirectory,
@@ -358,8 +364,8 @@ fn record_rounds(disk: &dyn Disk, directory: &DataDirectory, wal: &mut WalWriter
     }
 }
 
-/// Fails if the checkpoint's state is corrupt for the replica that the node cannot run without. Runs before any write,
-/// so that replica's WAL records still exist when the operator restores the checkpoint.
+/// The node cannot run without one required replica. Fails if that replica's state in the checkpoint is corrupt. This
+/// check runs before any write, so the replica's WAL records still exist when the operator restores the checkpoint.
 fn check_required_replica(
     data: &Path,
     checkpoint: &Checkpoint,
@@ -376,8 +382,9 @@ fn check_required_replica(
     )))
 }
 
-/// Fails if the replica that the node cannot run without has a log that cannot be opened. Runs before any WAL records
-/// are discarded, so the next startup can still replay them after a repair.
+/// Fails if the required replica's log could not be opened, because the node cannot run without that replica. This
+/// check runs before any WAL records are discarded. After a repair, the next startup can therefore still replay those
+/// records.
 fn check_required_log(
     data: &Path,
     groups: &[RecoveredGroup],

@@ -10,11 +10,11 @@
 
 use crate::{config::LogConfig, segment::SegmentSummary};
 
-/// The new start of the log after retention: the offset after the last segment that `config` does not keep. `None` if
-/// everything is kept. Nothing at or above `high_watermark` is removed.
+/// The log start offset after retention: the end offset of the last segment that `config` allows to be deleted. `None`
+/// if everything is kept. Nothing at or above `high_watermark` is removed.
 ///
-/// Retention by time may remove the active segment, too (the caller closes it first). Retention by size keeps it, and
-/// always leaves at least `retention.bytes`.
+/// Time-based retention may also remove the active segment, which the caller closes first. Size-based retention keeps
+/// the active segment, and always leaves at least `retention.bytes`.
 pub fn retention_start(
     segments: &[SegmentSummary],
     config: &LogConfig,
@@ -56,7 +56,8 @@ mod tests {
     const HOUR: i64 = 3_600_000;
     const NOW: i64 = 1_000 * HOUR;
 
-    /// Segments of 10 records and 100 bytes: (largest timestamp, last append) in hours before now; the last is active.
+    /// Builds segments of 10 records and 100 bytes each. `ages` gives each segment's (largest timestamp, last append
+    /// time), in hours before now. The last segment is the active one.
     fn segments(ages: &[(i64, i64)]) -> Vec<SegmentSummary> {
         let summary = |(at, &(timestamp, append)): (usize, &(i64, i64))| SegmentSummary {
             base_offset: at as i64 * 10,

@@ -9,8 +9,9 @@
 //! ```
 //! A segment is created in memory; its files are created when its first batch is written.
 //!
-//! `pool` caches open segments (`mapped`), `walk` iterates over their batches, and `sync` makes them durable. `index` maintains
-//! the files that [`offset_index`], [`time_index`] and [`raft_file`] define.
+//! Submodules: `mapped` defines an open segment, and `pool` caches open segments. `walk` iterates over a segment's
+//! batches. `sync` makes a segment durable. `index` maintains the index files, whose formats are defined in
+//! [`offset_index`], [`time_index`] and [`raft_file`].
 
 mod index;
 mod mapped;
@@ -68,8 +69,8 @@ pub struct Segment {
     dir_dirty: AtomicBool,
     /// The directory entry of the `.log` file or of the partition directory may be unsynced.
     path_unsynced: AtomicBool,
-    /// Whether a write-back or sync has failed. This mutex is held during those calls, so a second thread either finds
-    /// the data durable or sees the first thread's failure, which the OS reports only once.
+    /// Whether a write-back or sync has failed. The OS reports such a failure only once, so this mutex is held during
+    /// both calls. A second thread then either finds the data durable or sees the first thread's failure.
     failed: Mutex<bool>,
     /// The segment is being deleted; its file closes when the last reader finishes.
     gone: AtomicBool,
@@ -78,13 +79,13 @@ pub struct Segment {
     rename_pending: AtomicBool,
     /// The range of bytes written since the last sync.
     unsynced: Mutex<Range<u64>>,
-    /// Byte range of batches that recovery found already in the file. They are rewritten before the next sync, because
-    /// after a failed write-back the page cache is correct but the disk is not. This mutex is held while rewriting them
-    /// and while truncating the file.
+    /// The byte range of the batches that recovery found already present in the file. If an earlier write-back failed,
+    /// these bytes may be correct in the page cache but not on disk. They are therefore written again before the next
+    /// sync. This mutex is held during that write, and while the file is truncated.
     found: Mutex<Range<u64>>,
     persisted: Mutex<Persisted>,
-    /// Whether the next read can skip triggering a verification of the segment: this process created the segment, or an
-    /// earlier read already triggered it.
+    /// While this is `false`, the next read triggers a verification of the segment. It is `true` if this process
+    /// created the segment, or if an earlier read already triggered the verification.
     checked: AtomicBool,
     /// Positions of the corrupt batches found by the last scrub.
     damaged: Mutex<Vec<u64>>,
@@ -162,8 +163,8 @@ impl Segment {
         self.file("log")
     }
 
-    /// Returns `true` once, on the first read of a segment written before the last restart, to trigger its
-    /// verification.
+    /// Whether the caller should trigger verification of this segment. Returns `true` only on the first read, and only
+    /// if the segment was written before the last restart.
     pub(crate) fn wants_check(&self) -> bool {
         !self.checked.load(Ordering::Relaxed) && !self.checked.swap(true, Ordering::Relaxed)
     }
@@ -190,7 +191,8 @@ impl Segment {
     /// Returns the segment's open file, opening it if necessary.
     ///
     /// # Errors
-    /// Those of the system; [`io::ErrorKind::NotFound`] where its files are being removed (see `is_missing`).
+    /// Returns any I/O error from opening the file. Returns [`io::ErrorKind::NotFound`] if the segment's files are
+    /// being removed (see `is_missing`).
     pub(crate) fn handle(&self) -> Result<Arc<OpenSegment>, LogStoreError> {
         let open = self.opened()?;
         // Check after opening: the path may already belong to a newer replica of the partition.
@@ -215,12 +217,13 @@ impl Segment {
         Ok(open)
     }
 
-    /// Puts the open file into the pool, unless the segment's files are being removed: the disk space of an unlinked file
-    /// becomes free only when it is closed.
+    /// Caches the open file in the pool, unless the segment is being deleted. Keeping a deleted file open would prevent
+    /// its disk space from being freed.
     fn keep(&self, open: Arc<OpenSegment>) {
         self.pool.insert(self.key, open);
-        // `forget` sets the `gone` flag and then removes the file from the pool. This function inserts the file and
-        // then checks the flag, so if the two race, at least one of them removes the file.
+        // This function can race with `forget`, which sets the `gone` flag and then removes the file from the pool.
+        // This function inserts the file first and checks the flag afterwards. At least one of the two functions
+        // therefore removes the file.
         if self.is_gone() {
             self.pool.remove(self.key);
         }
@@ -231,8 +234,8 @@ impl Segment {
         self.gone.load(Ordering::SeqCst)
     }
 
-    /// Opens the file for writing. When writing the segment's first batch, `first` is its log ID, which is stored in a
-    /// new `.raft` file.
+    /// Opens the file for writing. If the caller is about to write the segment's first batch, it passes that batch's
+    /// log ID as `first`. The ID is then stored in a new `.raft` file.
     fn handle_for_writing(&self, first: Option<LogId>) -> Result<Arc<OpenSegment>, LogStoreError> {
         let mut pinned = lock(&self.pinned);
         if let Some(open) = &*pinned {
@@ -268,7 +271,8 @@ impl Segment {
         position: u64,
     ) -> Result<bool, LogStoreError> {
         let open = self.handle_for_writing(first)?;
-        // another program may have truncated the file: writing after its end would leave a hole of zeros
+        // Another program may have truncated the file. Check the length, because a write past the end would leave a
+        // hole of zeros.
         let len = open.file.len().map_err(LogStoreError::io("measure", self.path()))?;
         if len < position {
             return Err(LogStoreError::cut_short(&self.path(), len, position));
@@ -290,8 +294,8 @@ impl Segment {
         Ok(self.make_dirty())
     }
 
-    /// Moves the open file to the LRU cache of open segments, which may close it. Called once no more batches will be
-    /// written to it.
+    /// Moves the open file to the LRU cache of open segments. The cache may then close the file. Called after the
+    /// segment's last batch has been written.
     pub(crate) fn unpin(&self) {
         if let Some(open) = lock(&self.pinned).take() {
             self.keep(open);

@@ -1,7 +1,8 @@
 //! System calls that need `unsafe` or differ between platforms. This is the only `unsafe` code of the project.
 //!
-//! This file has what Linux and macOS share. `sys/linux.rs` and `sys/portable.rs` implement the rest with the same signatures.
-//! macOS uses the portable one, and so does Linux with the `portable` feature. Both keep the crate's durability rules.
+//! This file has the code that Linux and macOS share. `sys/linux.rs` and `sys/portable.rs` each implement the rest,
+//! with the same signatures. `sys/portable.rs` is used on macOS, and on Linux if the `portable` feature is enabled.
+//! Both implementations follow the crate's durability rules.
 //!
 //! Memory maps are handed out as `Bytes` that keep the mapping alive, so a slice stays readable after the file is
 //! unlinked. Truncating a mapped file is not safe, so soundness rests on one rule: **bytes handed out from a mapping
@@ -61,8 +62,9 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
 /// The usual size of a huge page.
 pub(crate) const HUGE_PAGE: usize = 2 << 20;
 
-/// Zeroed memory, aligned to pages. Only the part that is used takes physical memory. A large buffer uses huge pages, if
-/// the system has them: a direct write handles its memory page by page, so fewer, larger pages are cheaper.
+/// Allocates zeroed, page-aligned memory. Only the part that is used takes physical memory. A direct I/O write
+/// processes its buffer page by page, so larger pages are cheaper. A large buffer therefore uses huge pages if the
+/// system has them.
 pub(crate) fn pages(bytes: usize) -> MmapMut {
     let Ok(pages) = MmapMut::map_anon(bytes) else {
         handle_alloc_error(Layout::array::<u8>(bytes).unwrap_or(Layout::new::<u8>()));
@@ -176,7 +178,7 @@ mod tests {
 
     const VICTIM: &str = "ALLUVIUM_TEST_SIGBUS_FILE";
 
-    /// Helper that the next test runs in a child process, because it aborts.
+    /// A helper for the next test. The helper aborts its process, so that test runs it in a child process.
     #[test]
     fn a_process_that_touches_a_cut_byte() {
         let Some(path) = std::env::var_os(VICTIM) else { return };

@@ -1,14 +1,15 @@
 //! Quarantine for partition directories that neither the checkpoint nor the WAL refers to.
 //!
 //! Recovery deletes a partition's files only when a durable record for that replica says so. The checkpoint or WAL may
-//! be a stale copy, in which case deleting unknown directories would destroy acknowledged records. Recovery moves them
-//! to `<data>/unclaimed` instead, and reports them at every startup until the operator removes them.
+//! be a stale copy, so a partition directory that they do not mention may still hold acknowledged records. Recovery
+//! therefore moves such directories to `<data>/unclaimed`, and reports them at every startup until the operator removes
+//! them.
 //!
-//! The files of a replica that is being replaced are kept in `<data>/unclaimed` as well (see `Replaced`). They are not
-//! reported, and are deleted once the new replica has caught up.
+//! While a replica is being replaced, its old files are also kept in `<data>/unclaimed` (see `Replaced`). These files
+//! are not reported to the operator. They are deleted once the new replica has caught up.
 //!
-//! Segments that do not belong to their partition's log are moved to `<data>/unclaimed` too. They are reported only
-//! once, because after a power failure they may simply be unacknowledged.
+//! Segments that do not belong to their partition's log are moved to `<data>/unclaimed` too. After a power failure,
+//! such segments may hold nothing but unacknowledged records, so they are reported only once.
 
 use std::path::{Path, PathBuf};
 
@@ -23,8 +24,9 @@ use crate::{
 /// Name of the quarantine directory within the data directory.
 pub const UNCLAIMED: &str = "unclaimed";
 
-/// Marker file that makes recovery quarantine a partition directory even if its replica was dropped. It is deliberately
-/// not a known partition file, so no version will delete a directory that contains it.
+/// If a partition directory contains this marker file, recovery quarantines the directory even if its replica was
+/// dropped. No version deletes a directory that contains an unknown file, so this name is deliberately not among the
+/// known partition files.
 const KEEP: &str = "keep";
 /// Directory name suffix of a `Replaced` replica.
 const REPLACED: &str = "-replaced";
@@ -78,8 +80,8 @@ impl Replaced {
     }
 }
 
-/// Renames the replaced replicas selected by `is_obsolete` with a `-delete` suffix. Returns the new paths for the
-/// caller to delete.
+/// Prepares the directories of replaced replicas for deletion. Each directory that `is_obsolete` selects gets a new
+/// name ending in `-delete`. Returns the new paths for the caller to delete.
 pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> bool) -> Vec<PathBuf> {
     let release = |name: &str, replaced: Replaced| {
         let from = data.join(UNCLAIMED).join(name);
@@ -97,8 +99,9 @@ pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> b
     released.collect()
 }
 
-/// Prepares a partition directory to be quarantined after its replica is dropped. Adds a marker file so that recovery
-/// does not delete it, and syncs its segments, because the WAL will no longer restore their batches.
+/// Prepares a partition directory that will be quarantined once its replica is dropped. Adds a marker file, so that
+/// recovery does not delete the directory. The WAL will no longer restore the replica's batches, so this also syncs the
+/// segments.
 pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let keep = dir.join(KEEP);
     disk.open(&keep, Access::Write)

@@ -81,11 +81,12 @@ const BLOCK: usize = DIRECT_ALIGNMENT;
 pub const ROUND_BYTES: usize = 8 << 20;
 /// Number of files that the WAL may always grow to, regardless of free disk space.
 pub const RING_FILES: usize = 8;
-/// Maximum number of WAL files, disk space permitting: enough for about ten seconds of writes at full speed. Segment
-/// write-back is deferred during such a burst, because writing each byte to both the WAL and its segment at once would
-/// halve throughput.
+/// Maximum number of WAL files, if disk space permits. They can absorb a burst of about ten seconds of writes at full
+/// speed. Writing each byte to both the WAL and its segment at the same time would halve throughput, so segment
+/// write-back is deferred during a burst.
 const MAX_RING_FILES: usize = 48;
-/// The WAL may use the free disk space divided by this value, but always gets its minimum number of files.
+/// The WAL's size limit is the free disk space divided by this value. The WAL may always have its minimum number of
+/// files, even above that limit.
 const FREE_SPACE_DIVISOR: u64 = 16;
 /// Minimum number of blocks in a WAL file: with fewer, no group commit would fit.
 const MIN_BLOCKS: u64 = 2;
@@ -115,9 +116,9 @@ pub struct WalOptions {
 }
 
 impl WalOptions {
-    /// Configures a WAL in `dir`, on a disk with `free_bytes` of free space. `file_bytes` is rounded down to whole
-    /// blocks, because direct I/O could not zero a partial block. With files smaller than [`FILE_BYTES`], the WAL never
-    /// has more than [`RING_FILES`] of them.
+    /// Configures a WAL in `dir`, on a disk with `free_bytes` of free space. Direct I/O cannot zero a partial block, so
+    /// `file_bytes` is rounded down to whole blocks. If `file_bytes` is below [`FILE_BYTES`], the WAL is limited to
+    /// [`RING_FILES`] files.
     pub fn new(dir: PathBuf, file_bytes: u64, free_bytes: u64) -> Self {
         let blocks = (file_bytes / BLOCK as u64).max(MIN_BLOCKS);
         let mut options = Self { dir, file_bytes: blocks * BLOCK as u64, files: RING_FILES };

@@ -215,7 +215,7 @@ fn every_flipped_bit_of_a_segment_is_found() {
             .sum::<usize>()
     };
     assert_eq!(faults(&file), 0);
-    // Only the batch with the flipped bit and the next one have to be read.
+    // For each flipped bit, it is enough to read the batch that contains the bit and the following batch.
     for (at, start) in starts.iter().enumerate() {
         let end = starts.get(at + 2).copied().unwrap_or(file.len());
         let own_end = starts.get(at + 1).copied().unwrap_or(file.len());
@@ -225,8 +225,8 @@ fn every_flipped_bit_of_a_segment_is_found() {
             piece[place] ^= 1 << (bit % 8);
             let found: usize = BatchReader::new(&piece[..], at as i64 * 2, piece.len() as u64)
                 .map(|batch| match batch {
-                    // A partition's reader knows the expected leader epoch and base offset. This reader does not, so
-                    // check them here.
+                    // Unlike a partition's log reader, `BatchReader` does not know which leader epoch and base offset
+                    // to expect. The test therefore checks those fields itself.
                     Ok(stored)
                         if stored.batch.base_offset() == at as i64 * 2
                             && stored.batch.leader_epoch() != 3 =>

@@ -6,7 +6,8 @@
 //! removing tombstones, a replica checks how far the other replicas have compacted. A log whose compaction fails is
 //! skipped for a while so that it does not starve the others.
 //!
-//! Internal topics are skipped: their state machines re-append the live state and delete the older records.
+//! The cleaner skips internal topics. Their state machines compact them instead, by appending the live state again and
+//! deleting the older records.
 
 use std::{
     collections::HashMap,
@@ -51,8 +52,8 @@ struct Limits {
     pace: u64,
 }
 
-/// A compaction sleeps this many times as long as it works. That leaves the disk free most of the time, and slows
-/// compaction further when other writes keep the disk busy.
+/// The ratio of a compaction's sleep time to its work time. The sleeps leave the disk free most of the time. When other
+/// writes keep the disk busy, the work takes longer, so the sleeps get longer too.
 const SLEEP_RATIO: u32 = 3;
 /// Compactions smaller than this are logged at debug level.
 const LOGGED_BYTES: u64 = 16 << 20;
@@ -137,8 +138,9 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
     }
 }
 
-/// Picks the next log to compact. If a log is due but its segments are not checkpointed yet, waits briefly for the
-/// checkpoint instead of a whole backoff interval.
+/// Picks the next log to compact. A log that is due for compaction may first need a checkpoint to cover its segments.
+/// If no other log is ready, waits briefly for that checkpoint, so that compaction is not delayed by a whole backoff
+/// interval.
 async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, DirtyRange)> {
     for _ in 0..MAX_CHECKPOINT_POLLS {
         let (dirtiest, lacks_checkpoint) = cleaner.upgrade()?.dirtiest();
@@ -254,7 +256,8 @@ impl Partition {
         peers_compacted_upto: i64,
     ) -> Result<Option<CompactionResult>, ReplicationError> {
         let log = self.log();
-        // Most logs have no transactions, so load the aborted ones lazily, at the first transactional batch.
+        // Most logs have no transactions, so load the list of aborted transactions only when the first transactional
+        // batch is found.
         let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
         let load_aborted = || {
             let ended =

@@ -1,4 +1,5 @@
-//! The control loops, and the handlers of the requests that they send to other nodes.
+//! The cluster's control loops. The loops send requests to other nodes, and the handlers of those requests are also in
+//! this module.
 //!
 //! | module | job |
 //! | --- | --- |

@@ -23,7 +23,8 @@ use crate::{
     supervise,
 };
 
-/// How long the response to a forwarded request waits for the change to reach the local metadata.
+/// After forwarding a request, a node waits up to this long for the change to appear in its own metadata before it
+/// responds.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The state that all components of a node share. The data directory stays locked until this struct is dropped.
@@ -51,8 +52,8 @@ impl NodeContext {
         self.store.image()
     }
 
-    /// The metadata, if it is known to be up to date without asking other nodes. That is possible only if this node is
-    /// the sole metadata voter: any other controller may have been deposed without knowing it.
+    /// Returns the metadata if this node can tell, without asking other nodes, that it is up to date. Only a sole
+    /// metadata voter can tell. With several voters, even the controller may have been deposed without knowing it.
     pub(crate) fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
         let image = self.metadata();
         let committed = self.metadata.offsets().ok()?.high_watermark;
@@ -105,7 +106,7 @@ impl NodeContext {
             .map(|it| it.id)
     }
 
-    /// Waits for a metadata image that includes all records below an offset, at most for [`CATCH_UP`].
+    /// Waits until the metadata image includes all records below `offset`. Gives up after [`CATCH_UP`].
     pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
         let caught_up = async {
             while self.metadata().next_offset < offset {
@@ -126,7 +127,8 @@ impl NodeContext {
         image.brokers.values().find(has).map(|broker| broker.id)
     }
 
-    /// Allocates a metadata replica ID: the reserved one for an initial voter that joins late, otherwise a new one.
+    /// Allocates a metadata replica ID. An initial voter that joins late gets the ID that was reserved for it. Any
+    /// other node gets a new ID.
     pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
         let initial_voters = self
             .peer_transport

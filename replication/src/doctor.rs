@@ -21,7 +21,7 @@ pub fn metadata_replica() -> GroupState {
     GroupState::new(METADATA_REPLICA, METADATA_TOPIC_ID, METADATA_TOPIC.to_owned(), 0)
 }
 
-/// The initial state of each replica that the metadata in `log` assigns to `node`.
+/// Reads the metadata log `log` to find the replicas assigned to `node`. Returns an initial state for each of them.
 ///
 /// # Errors
 /// The metadata cannot be read, or belongs to a multi-node cluster.
@@ -42,7 +42,8 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
     Ok(replicas)
 }
 
-/// The replicas in a Raft group's last committed membership and all later ones. Empty if unknown.
+/// The replicas that are in a Raft group's last committed membership or in any later, uncommitted membership. Empty if
+/// no membership is known.
 pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
     let snapshot = SnapshotContents::decode(&state.snapshot).ok().flatten();
     let snapshot = snapshot.iter().flat_map(|it| it.membership.nodes());
@@ -85,7 +86,7 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
             moves: Default::default(),
         });
         let count = topic.partitions.len().max(partition + 1);
-        // a partition that is unknown on this node has no replica
+        // Partitions that this node knows nothing about get an empty replica list.
         topic.partitions.resize(count, Vec::new());
         topic.replicas.resize(count, Vec::new());
         topic.partitions[partition] = vec![node];

@@ -38,7 +38,8 @@ pub enum ReplicationError {
         /// The latest known epoch.
         current: i16,
     },
-    /// The producer has no transaction in the partition, or has one and the batch does not belong to it.
+    /// Either the producer has no open transaction in this partition, or the batch is not part of the transaction that
+    /// is open.
     #[error("the batch does not belong to an open transaction of producer {producer} in this partition")]
     NotInTransaction { producer: i64 },
     /// A transaction coordinator with a newer epoch has ended the transaction.

@@ -8,11 +8,12 @@
 //!  at 10,000 mostly obsolete records: the whole image is appended again, and everything before it is deleted
 //! ```
 //!
-//! Replica IDs are never reused. A node deletes a replica only if a *complete* image (from `catch_up`) has allocated
-//! its ID but no longer assigns it. That proves that a record deleted the replica, even if the record has since been
-//! compacted away.
+//! Replica IDs are never reused. A node deletes a replica only on the evidence of a *complete* image (from `catch_up`).
+//! The image must show that the replica's ID was allocated and is no longer assigned to a partition. This proves that a
+//! metadata record deleted the replica, even if compaction has since removed that record.
 //!
-//! Images are persistent data structures, so adding a topic costs about the same with ten topics as with ten thousand.
+//! Successive images share their unchanged parts in memory (persistent data structures). So adding a topic costs about
+//! the same with ten topics as with ten thousand.
 //!
 //! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
 //! reaches it from any node. [`access`] has users, ACLs and quotas, and [`features`] the feature levels.
@@ -55,7 +56,8 @@ pub(crate) const METADATA_REPLICAS: Range<u64> = 1..FIRST_REPLICA;
 const FIRST_REPLICA: u64 = 1 << 20;
 /// The metadata log is compacted once it has at least this many records, most of them obsolete.
 pub(crate) const REWRITE_RECORDS: usize = 10_000;
-/// Records per batch when the metadata log is compacted by appending the whole image.
+/// The metadata log is compacted by appending the whole image again. Each batch of that image holds up to this many
+/// records.
 pub(crate) const REWRITE_BATCH: usize = 500;
 /// Number of bytes of the log to read at a time.
 const READ_CHUNK_BYTES: usize = 1 << 20;
@@ -110,26 +112,28 @@ pub struct TopicInfo {
 /// A topic's reassignment state and placement constraints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
-    /// Replicas that were added to an existing Raft group and must not initialize one.
+    /// Replicas that were added to an existing Raft group. They must not initialize a new group.
     pub(crate) added: BTreeSet<ReplicaId>,
     /// Added replicas that are still catching up and do not count toward a majority yet.
     pub(crate) joining: BTreeSet<ReplicaId>,
     /// Replicas to remove when the reassignment completes. They come last in their partition's replica list.
     pub(crate) leaving: BTreeSet<ReplicaId>,
-    /// Whether a low replication factor was chosen deliberately, with enough nodes available for more.
+    /// Whether a low replication factor was chosen deliberately, even though the cluster had enough nodes for a higher
+    /// one.
     pub(crate) fixed: bool,
     /// Partitions that a user has assigned explicitly. The balancer leaves them alone.
     pub(crate) pinned: BTreeSet<i32>,
     /// Replicas that were offline during an unclean election. They may have records that the partition lacks, so their files are kept.
     pub(crate) abandoned: BTreeSet<ReplicaId>,
-    /// The replication factor before `alluvium recover` dropped replicas, to be restored as nodes join.
+    /// The replication factor that the topic had before `alluvium recover` dropped replicas. This factor is restored as
+    /// nodes join.
     pub(crate) former_factor: Option<usize>,
 }
 
 /// The record of a decommissioned data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gone {
-    /// The node ID, which another directory may have reused since.
+    /// The node's ID. A node with another data directory may have taken over this ID in the meantime.
     pub(crate) node: i32,
     /// The node's metadata replica ID, which is never reused.
     pub(crate) replica: ReplicaId,
@@ -173,8 +177,8 @@ impl TopicInfo {
         !self.is_settled() && self.replicas_of(partition).iter().any(moves)
     }
 
-    /// Whether a partition's reassignment has already been cancelled. Replicas that were being added are then in both
-    /// `joining` and `leaving`; those that were being removed are in `joining` but not in `added`.
+    /// Whether a partition's reassignment has already been cancelled. After a cancellation, a replica that was being
+    /// added is in both `joining` and `leaving`. A replica that was being removed is in `joining` but not in `added`.
     pub(crate) fn is_reassignment_cancelled(&self, partition: i32) -> bool {
         let Moves { added, joining, leaving, .. } = &self.moves;
         let moving = self.replicas_of(partition).iter();
@@ -182,7 +186,7 @@ impl TopicInfo {
         moving.all(|it| joining.contains(it) && (leaving.contains(it) || !added.contains(it)))
     }
 
-    /// The nodes of a partition's replicas before any ongoing reassignment.
+    /// The nodes that host a partition's replicas, excluding those that an ongoing reassignment is adding.
     pub(crate) fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
         let placed = nodes.into_iter().flatten().copied().zip(self.replicas_of(partition));
@@ -218,7 +222,8 @@ impl TopicInfo {
         self.moves.joining.is_empty() && self.moves.leaving.is_empty()
     }
 
-    /// The node IDs of a partition's (adding, removing) replicas.
+    /// Returns two lists of node IDs for a partition: the replicas that a reassignment is adding, and those that it is
+    /// removing.
     pub fn moving(&self, partition: i32) -> (Vec<i32>, Vec<i32>) {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
         let placed = || nodes.into_iter().flatten().zip(self.replicas_of(partition));
@@ -278,7 +283,7 @@ pub enum MetadataError {
     /// More replicas than brokers.
     #[error("replication factor {factor} is larger than the number of brokers, {brokers}")]
     ReplicationFactor { factor: usize, brokers: usize },
-    /// The number of partitions to add does not give the total that was requested.
+    /// The current and the added partitions do not sum to the requested partition count.
     #[error("the topic has {current} partitions, and {wanted} were requested")]
     PartitionCount { current: usize, wanted: usize },
     /// The request exceeds a limit.
@@ -335,8 +340,8 @@ pub struct MetadataImage {
     pub(crate) static_settings: Arc<Configs>,
 }
 
-/// The name as it appears in metrics, with each `.` replaced by `_`. Returns `None` if it contains neither character
-/// and so cannot collide.
+/// The topic name as it appears in metrics, with each `.` replaced by `_`. Returns `None` if the name contains neither
+/// `.` nor `_`, because such a name cannot collide with another.
 fn plain_name(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }
@@ -383,13 +388,13 @@ impl MetadataImage {
         self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
     }
 
-    /// Whether a replica ID has been allocated. An allocated replica that is not assigned anywhere was deleted; an
-    /// unallocated one is newer than this image.
+    /// Whether a replica ID has been allocated. If the ID is allocated but not assigned to any node, the replica was
+    /// deleted. If the ID is not allocated, the replica is newer than this metadata image.
     pub(crate) fn is_replica_id_allocated(&self, replica: ReplicaId) -> bool {
         replica.0 < self.next_replica()
     }
 
-    /// Consecutive unallocated IDs for the replicas of new partitions.
+    /// Chooses replica IDs for new partitions. The IDs are consecutive and have not been allocated yet.
     pub(crate) fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
         let mut numbers = (self.next_replica()..).map(ReplicaId);
         partitions.iter().map(|nodes| numbers.by_ref().take(nodes.len()).collect()).collect()
@@ -403,7 +408,7 @@ impl MetadataImage {
                 let last = topic.replicas.iter().flatten().max();
                 self.count_replicas(last.map_or(0, |last| last.0 + 1));
                 if self.topics_by_id.get(&topic.id).is_some_and(|known| **known == topic) {
-                    // a duplicate, appended when the metadata log was compacted
+                    // The topic is unchanged. This record is a duplicate that compaction of the metadata log appended.
                     return;
                 }
                 self.remove_topic(topic.id);
@@ -419,7 +424,8 @@ impl MetadataImage {
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
                 let of = |broker: &BrokerInfo| broker.peer.as_ref().map(|peer| peer.directory);
-                // A node with another data directory may have reused the ID since; keep that node.
+                // A new node may have reused the node ID with a different data directory. So remove the broker only if
+                // its directory matches.
                 if self.brokers.get(&gone.node).and_then(of) == Some(directory) {
                     Arc::make_mut(&mut self.brokers).remove(&gone.node);
                     self.broker_configs.remove(&Some(gone.node));
@@ -464,8 +470,9 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Brings the image up to the replica's applied offset; on the leader it is then complete. If the log start has
-    /// moved past the image, deletions may have been missed, so the image is rebuilt from the log start.
+    /// Updates the image to the replica's applied offset. On the leader, the image is then complete. If the log start
+    /// offset has passed the image's next offset, the image may have missed deletions. In that case it is rebuilt from
+    /// the log start.
     ///
     /// # Errors
     /// The log cannot be read, or has records that this version does not know. The image cannot be used then.
@@ -486,7 +493,7 @@ impl MetadataImage {
     }
 
     fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
-        // Concatenate the slices, because a batch that is still in memory spans two of them.
+        // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
         let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(slices) {
             Ok([bytes]) => bytes,
@@ -503,7 +510,7 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// The number of records needed to rewrite the image.
+    /// The number of records needed to write the whole metadata image to the log again.
     fn live_records(&self) -> usize {
         4 + self.gone.len()
             + self.brokers.len()
@@ -566,7 +573,7 @@ impl MetadataImage {
     }
 }
 
-/// The bytes of a slice, read from the file where they are not in memory.
+/// Returns a slice's bytes. Reads them from the file if they are not in memory.
 fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
     match slice {
         LogSlice::Bytes(bytes) => Ok(bytes),
@@ -590,7 +597,7 @@ mod tests {
 
     use super::*;
 
-    /// Three partitions of two replicas each, numbered from `first` on.
+    /// Builds a topic with three partitions of two replicas each. The replica IDs start at `first`.
     fn topic(name: &str, id: u128, first: u64) -> TopicInfo {
         let numbers: Vec<_> = (first..first + 6).map(ReplicaId).collect();
         TopicInfo {

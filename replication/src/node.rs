@@ -99,8 +99,8 @@ impl Node {
         }
     }
 
-    /// Waits until a peer reports that this node lost acknowledged writes. The node must then stop, and restart if the
-    /// error is `ReplicationError::Suspect`.
+    /// Waits until a peer reports that this node lost acknowledged writes. The caller must then stop the node. If the
+    /// returned error is `ReplicationError::Suspect`, the caller must also restart the node.
     pub async fn disowned(&self) -> ReplicationError {
         let Some(peer_transport) = &self.context.peer_transport else { return std::future::pending().await };
         let reason = peer_transport.registry.disowned().await;

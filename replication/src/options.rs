@@ -62,7 +62,8 @@ pub struct ClusterOptions {
     /// The address advertised to other nodes, as `host:port`.
     pub(crate) address: String,
     pub(crate) seeds: Vec<String>,
-    /// Whether topics with fewer than three replicas get more when nodes join. Internal topics always do.
+    /// Whether a topic with fewer than three replicas gains replicas when nodes join. Internal topics gain replicas
+    /// regardless of this option.
     pub(crate) topics_grow: bool,
     /// Whether bootstrapping a cluster requires all seeds rather than a majority.
     pub(crate) requires_all_seeds: bool,
@@ -83,7 +84,8 @@ impl ClusterOptions {
         Self { net, address, seeds, topics_grow, requires_all_seeds: false }
     }
 
-    /// If set, a cluster is bootstrapped only when every seed is up and none belongs to a cluster.
+    /// If `requires_all_seeds` is true, a new cluster is bootstrapped only when every seed node is up and no seed
+    /// already belongs to a cluster.
     #[must_use]
     pub fn require_all_seeds(self, requires_all_seeds: bool) -> Self {
         Self { requires_all_seeds, ..self }
@@ -98,7 +100,8 @@ impl ClusterOptions {
         initial_voters
     }
 
-    /// This node's metadata replica ID as an initial voter.
+    /// The ID that this node's metadata replica gets if the node is an initial voter: its position among the initial
+    /// voters, starting at 1.
     pub(crate) fn replica(&self) -> ReplicaId {
         let place = self.initial_voters().iter().position(|initial_voter| *initial_voter == self.address);
         ReplicaId(place.unwrap_or(0) as u64 + 1)
@@ -114,7 +117,8 @@ pub struct Tuning {
     /// After this long without heavy load, the node counts as idle and shrinks the WAL. Shorter gaps in the load leave
     /// the WAL at full size.
     pub(crate) idle_after: Duration,
-    /// Producer state is saved again once the log has grown by both this many entries and `producer_snapshot_bytes`.
+    /// The producer state is saved again once the log has grown by at least this many entries and by at least
+    /// `producer_snapshot_bytes` bytes.
     pub(crate) producer_snapshot_entries: u64,
     pub(crate) producer_snapshot_bytes: u64,
 }

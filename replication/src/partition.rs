@@ -199,8 +199,8 @@ struct Marks {
     boundary: Option<(Boundary, Members)>,
     /// The index up to which `Partition::release` last asked openraft to purge.
     purge_target: u64,
-    /// The previously requested purge index, if a lagging follower still blocks that purge; otherwise 0. openraft does
-    /// not purge entries that it may need to send.
+    /// openraft does not purge entries that it may need to send, so a lagging follower can block a purge. This is the
+    /// index of the previously requested purge if that purge is still blocked, and 0 otherwise.
     blocked_purge_target: u64,
     snapshot: Option<SnapshotContents>,
     /// The index at which the producer state was last saved with a checkpoint.
@@ -253,13 +253,14 @@ pub struct Partition {
     space: Arc<Space>,
     now: Arc<dyn Fn() -> i64 + Send + Sync>,
     max_batch_bytes: usize,
-    /// Requests a restart of this replica after it was stopped, for example by a full disk.
+    /// The channel on which this replica asks to be restarted after it was stopped, for example by a full disk.
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
     restart: Restart,
     /// The Raft handle, set only while serving as leader. This mutex is held across validating and submitting an
     /// append, so that batches reach Raft in validation order.
     submit: Mutex<Option<RaftHandle>>,
-    /// The Raft handle in any role; `None` while no Raft task is running.
+    /// The Raft handle. Unlike `submit`, it is set whether or not this replica leads. It is `None` while no Raft task
+    /// is running.
     raft_handle: Mutex<Option<RaftHandle>>,
     rest: Hibernation,
     producers: Arc<Mutex<Producers>>,
@@ -270,12 +271,12 @@ pub struct Partition {
     unsent: Mutex<Unsent>,
     /// Cached aborted transactions of closed segments, for `read_committed` fetches.
     closed: ClosedSegments,
-    /// Start offsets of segments that have no applied batch yet. When their first batch is applied, the producer state is
-    /// written to a file.
+    /// Start offsets of the segments in which no batch has been applied yet. When the first batch of such a segment is
+    /// applied, the producer state is written to a file.
     segment_starts: Mutex<VecDeque<i64>>,
     files: Arc<Files>,
-    /// Whether the directory still belongs to this replica. This mutex is held while writing index files, because two
-    /// threads write them, and a later replica of the partition reuses the same paths.
+    /// Whether the directory still belongs to this replica. The mutex must be held while writing index files, for two
+    /// reasons. Two threads write these files, and a later replica of the same partition reuses their paths.
     owns_directory: Mutex<bool>,
     /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.
     covered: AtomicI64,
@@ -292,7 +293,8 @@ pub struct Partition {
     commits: AtomicU8,
     candidacy: crate::cluster::elections::Candidacy,
     takeover: crate::cluster::elections::Takeover,
-    /// Set if the log conflicts with the leader's, so it may hold acknowledged records that no other replica has.
+    /// Set if this replica's log conflicts with the leader's log. This replica may then hold acknowledged records that
+    /// no other replica has.
     has_diverged: AtomicBool,
 }
 
@@ -302,7 +304,8 @@ pub(crate) enum Commits {
     Timely,
     /// An entry has been uncommitted for at least half a second.
     Late,
-    /// An entry has waited for seconds although a majority is reachable. Other replicas may take over.
+    /// An entry has been uncommitted for seconds although a majority is reachable. Another replica may take over as
+    /// leader.
     Stuck,
 }
 
@@ -356,8 +359,9 @@ impl Partition {
         self.index
     }
 
-    /// Validates the producer's sequence and submits one batch, in call order. Never waits. `completion` gets the result
-    /// once `acks` is satisfied. The caller has validated `batch` with `log_store::batch`.
+    /// Checks the producer's sequence number and submits one batch to Raft, without waiting. Batches are submitted in
+    /// the order of the calls. `completion` gets the result once `acks` is satisfied. The caller must already have
+    /// validated `batch` with `log_store::batch`.
     ///
     /// Source: KIP-98 (sequences), KIP-185 (five batches in flight).
     pub fn append(self: &Arc<Self>, batch: RecordBatch, acks: Acks, completion: Completion) {
@@ -370,14 +374,16 @@ impl Partition {
         lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
     }
 
-    /// The verification to request from the transaction coordinator before appending a transactional batch; `None` if
-    /// the transaction is already open in this partition.
+    /// Call this before asking the transaction coordinator to verify a transactional batch, and pass the returned guard
+    /// to `Partition::append_in_transaction`. Returns `None` if the transaction is already open in this partition, so
+    /// that no verification is needed.
     pub fn start_verification(&self, producer_id: i64, producer_epoch: i16) -> Option<VerificationGuard> {
         lock(&self.producers).start_verification(producer_id, producer_epoch)
     }
 
-    /// `Partition::append` after the coordinator has verified that this partition is part of the producer's
-    /// transaction. `verification` comes from `Partition::start_verification`.
+    /// Like `Partition::append`, but for a transactional batch. Call this after the coordinator has verified that this
+    /// partition is part of the producer's transaction. Pass the result of `Partition::start_verification` as
+    /// `verification`.
     pub fn append_in_transaction(
         self: &Arc<Self>,
         batch: RecordBatch,
@@ -434,8 +440,8 @@ impl Partition {
     /// batches (KIP-890).
     ///
     /// # Errors
-    /// [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`], [`ReplicationError::NotLeader`]: nothing is appended,
-    /// and `completion` gets no result.
+    /// Fails with [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`] or
+    /// [`ReplicationError::NotLeader`]. In each case nothing is appended, and `completion` gets no result.
     ///
     /// Source: KIP-98, KIP-890, KIP-1228.
     pub fn end_transaction(
@@ -463,9 +469,10 @@ impl Partition {
             Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
             Acks::None | Acks::Leader => (Some(ticket), None),
         };
-        // The node's in-flight byte limit keeps the Raft queue far from full, so the first poll completes.
-        // (`unconstrained` disables tokio's cooperative budget, which could force a yield.) If the poll does not
-        // complete, or the Raft task has exited, dropping the ticket and responder fails the append.
+        // Poll the submission only once. The node's limit on in-flight bytes keeps the Raft queue far from full, so one
+        // poll is enough. `unconstrained` disables tokio's cooperative budget, which could force a yield. If the
+        // submission is still pending or the Raft task has exited, the ticket and responder are dropped, which fails
+        // the append.
         let submitted = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
         if !matches!(tokio::task::unconstrained(submitted).now_or_never(), Some(Ok(()))) {
             let raft_handle = raft_handle.clone();
@@ -474,8 +481,8 @@ impl Partition {
         }
     }
 
-    /// Rejects a batch with an error that is fatal to its producer. Confirms leadership first, because a deposed leader
-    /// does not know what the producer has written to its successor.
+    /// Rejects a batch with an error that is fatal to its producer. A deposed leader does not know what the producer
+    /// has written to the new leader, so this replica first confirms that it still leads.
     fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
         let (is_alone, led) = {
             let marks = lock(&self.marks);
@@ -502,8 +509,9 @@ impl Partition {
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
-    /// Reads whole batches from `offset`, at most `max_bytes`, and nothing that `isolation` hides. With `at_least_one`, the
-    /// first batch is returned even if it is larger. An offset at the end gives no slices.
+    /// Reads up to `max_bytes` of whole batches, starting at `offset`. Returns only batches that are visible at the
+    /// `isolation` level. With `at_least_one`, the first batch is returned even if it exceeds `max_bytes`. A read at
+    /// the end of the log returns no slices.
     ///
     /// # Errors
     /// [`ReplicationError::OffsetOutOfRange`], [`ReplicationError::NotLeader`], [`ReplicationError::Storage`].
@@ -563,8 +571,8 @@ impl Partition {
         }
         let read = match self.log().read(offset, max_bytes, at_least_one, end, waiting) {
             Ok(read) => read,
-            // If the replica has stopped or been deleted, report that instead of the read error: its files may be
-            // missing because the topic was deleted.
+            // The read may have failed only because the topic was deleted and its files are gone. So if the replica has
+            // stopped or been deleted, report that instead of the read error.
             Err(error) => {
                 let ended = self.applied_offsets().err();
                 return Err(ended.unwrap_or_else(|| self.read_failed(error)));
@@ -720,8 +728,8 @@ impl Partition {
         self.log.load_full()
     }
 
-    /// Whether the directory still belongs to this replica. Any code other than the flusher must hold this lock while
-    /// changing files in it.
+    /// Returns a mutex whose value says whether the partition directory still belongs to this replica. All code except
+    /// the flusher must hold the mutex while changing files in the directory.
     pub(crate) fn directory_owner(&self) -> &Mutex<bool> {
         &self.owns_directory
     }
@@ -736,7 +744,7 @@ impl Partition {
         self.covered.load(Ordering::Acquire)
     }
 
-    /// The state of all known idempotent producers, sorted by their ids.
+    /// The state of all known idempotent producers, sorted by producer ID.
     pub fn producers(&self) -> Vec<(i64, Producer)> {
         lock(&self.producers).committed()
     }
@@ -751,13 +759,14 @@ impl Partition {
         lock(&self.producers).marker_only_count()
     }
 
-    /// Expires the producers known only from a transaction marker. A fenced producer stays fenced, because its
-    /// coordinator verifies the first batch of each transaction.
+    /// Expires the producers that this replica knows only from a transaction marker. This does not let a fenced
+    /// producer write again, because the transaction coordinator verifies the first batch of each transaction.
     pub fn expire_marker_only_producers(&self) {
         lock(&self.producers).expire_marker_only();
     }
 
-    /// Whether this replica has state from batches of the producer. An entry that only a marker created does not count.
+    /// Whether this replica has producer state that comes from the producer's batches. A producer known only from a
+    /// transaction marker does not count.
     pub fn knows_producer(&self, producer: i64) -> bool {
         lock(&self.producers).knows(producer)
     }
@@ -776,8 +785,9 @@ impl Partition {
 
     /// Enforces time and size retention by advancing the log start offset. Returns what was removed.
     ///
-    /// The age of a segment is measured from the later of its largest record timestamp and its last append. By record
-    /// timestamps alone, a topic filled with last year's events would be empty at once.
+    /// A segment's age is measured from its largest record timestamp or from its last append, whichever is later. If
+    /// only record timestamps counted, retention would immediately empty a topic that was just filled with last year's
+    /// events.
     ///
     /// # Errors
     /// As [`Partition::trim`].
@@ -788,8 +798,8 @@ impl Partition {
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
             Err(ReplicationError::NotLeader) => {
-                // Only the leader applies retention. A follower just removes segments below the log start offset that
-                // were left over from before its restart.
+                // Only the leader applies retention. After a restart, a follower may still have segments below the log
+                // start offset. The follower removes only those segments.
                 self.close_below(self.log().log_start());
                 self.release().await;
                 return Ok(None);
@@ -843,8 +853,8 @@ impl Partition {
         }
     }
 
-    /// Removes the whole segments below the log start: takes a snapshot at their end, which makes openraft purge them, and
-    /// a worker then unlinks them.
+    /// Removes the segments that lie entirely below the log start offset. Takes a Raft snapshot at the end of those
+    /// segments, so that openraft purges their entries. A worker then unlinks the files.
     pub(crate) async fn release(self: &Arc<Self>) {
         if !self.is_online() {
             return;
@@ -852,7 +862,8 @@ impl Partition {
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
         let Some(raft_handle) = self.awake().await else { return };
         if let Err(error) = self.persist_producers(boundary, None).await {
-            // Continue anyway: freeing space matters more than keeping idle producers' state across a power failure.
+            // A power failure could now lose the state of idle producers. Freeing disk space matters more, so continue
+            // anyway.
             tracing::debug!(%error, partition = ?self, "failed to persist the producer state at the log start");
         }
         {
@@ -862,9 +873,9 @@ impl Partition {
             marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
             marks.purge_target = boundary.log_id.index;
         }
-        // Request the purge again: on losing leadership, openraft forgets a purge that was waiting for a follower. This
-        // retry takes effect once the idle Raft task has been stopped and restarted; otherwise the next purge frees the
-        // segments.
+        // When a replica loses leadership, openraft forgets a purge that was waiting for a follower. So request the
+        // purge again. The new request takes effect once the idle Raft task has been stopped and restarted. If the task
+        // is not restarted, the next purge frees the segments.
         if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
             let _ = raft_handle.trigger().purge_log(boundary.log_id.index).await;
         }
@@ -872,21 +883,22 @@ impl Partition {
         let _ = raft_handle.trigger().snapshot().await;
     }
 
-    /// Whether a follower whose log ends at `last` has blocked purging since the previous `Partition::release`. Such a
-    /// follower is sent a snapshot instead of the obsolete entries.
+    /// Whether a follower whose log ends at index `last` is blocking a log purge that has been pending since the
+    /// previous call to `Partition::release`. The leader sends such a follower a snapshot instead of the entries that
+    /// are due to be purged.
     pub(crate) fn is_purge_blocked_by(&self, last: u64) -> bool {
         let blocked_purge_target = lock(&self.marks).blocked_purge_target;
         last < blocked_purge_target
             && self.log().floor().is_none_or(|floor| floor.index < blocked_purge_target)
     }
 
-    /// The purge point, if purging would free a segment: the last entry before the first retained segment, and the Raft
-    /// membership at that entry.
+    /// Returns the entry up to which the log can be purged, and the Raft membership at that entry. This is the last
+    /// entry before the first segment that must be kept. Returns `None` if purging would not free a segment.
     fn releasable(&self, marks: &Marks) -> Option<(Boundary, Members)> {
-        // Read `applied` before the segments. In the other order, a batch could be appended and applied in between, into a
-        // segment that was still empty when it was looked at, and the boundary would wrongly be after that batch. In this
-        // order, the segments contain every batch up to `applied`: if the active one is empty, all these batches are in
-        // earlier segments.
+        // Read `applied` before listing the segments, so that the list covers every batch up to `applied`. If the
+        // active segment is listed as empty, all those batches are then in earlier segments. In the opposite order, a
+        // batch could be appended to the empty active segment and applied between the two reads. The purge point would
+        // then wrongly lie after that batch.
         let applied = marks.applied?;
         let segments = self.log().segments();
         let kept =
@@ -904,7 +916,8 @@ impl Partition {
         Some((Boundary { log_id: LogId { term, index }, next_offset }, members))
     }
 
-    /// The Raft membership as of an applied, unpurged entry.
+    /// The Raft membership that was in effect at log index `index`. The entry at `index` must be applied and not yet
+    /// purged.
     fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
         let is_old = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
         if is_old(&marks.membership) {
@@ -964,7 +977,8 @@ impl Marks {
 
     /// The last stable offset, which bounds `read_committed` fetches.
     fn last_stable(&self) -> i64 {
-        // the records at the beginning of an open transaction may have been deleted
+        // The first records of an open transaction may have been deleted, so never return less than the log start
+        // offset.
         self.unstable
             .map_or(self.high_watermark, |offset| offset.max(self.log_start).min(self.high_watermark))
     }
@@ -987,7 +1001,8 @@ impl Marks {
     }
 }
 
-/// Waits for a Raft task to exit. After a panic, the only sign is that its metrics channel closes.
+/// Waits for a Raft task to exit. A task that panics reports no error, so a closed metrics channel also counts as an
+/// exit.
 pub(crate) async fn ended(raft_handle: &RaftHandle) {
     let mut metrics = raft_handle.metrics();
     while metrics.borrow_watched().running_state.is_ok() {

@@ -129,7 +129,7 @@ pub(crate) enum NodeRequest {
     ReadIndex,
     /// Requests the log ends and voter sets of the given replicas.
     LogEnds,
-    /// From the controller: these replicas have won unclean elections.
+    /// The controller tells a node that the given replicas have won unclean elections.
     LeadAlone,
 }
 
@@ -197,7 +197,7 @@ impl Status {
 struct Links {
     priority: Link,
     bulk: Link,
-    /// The address of the node that relays both connections, unless they are direct.
+    /// The address of the node that relays both connections. `None` if the connections are direct.
     relay: watch::Sender<Option<Arc<str>>>,
 }
 
@@ -212,7 +212,7 @@ pub(crate) trait RequestHandler: Send + Sync {
 
     fn is_alive(&self, node: i32) -> bool;
 
-    /// Whether the partition can commit only if this follower uses its reserved disk space.
+    /// Whether this follower must use its reserved disk space, because the partition could not commit otherwise.
     fn needs_reserve(&self, partition: &Partition) -> bool;
 }
 
@@ -318,7 +318,7 @@ impl PeerTransport {
     }
 
     async fn accept(self: Arc<Self>) {
-        // Dropping the set with this task closes all connections.
+        // When this task is dropped, the `JoinSet` is dropped too, which closes all connections.
         let mut connections = JoinSet::new();
         // Connections with pending handshakes, oldest first.
         let mut handshake = std::collections::VecDeque::<(tokio::task::AbortHandle, Weak<()>)>::new();
@@ -458,13 +458,15 @@ impl PeerTransport {
             .send_request(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
             .await
             .ok()?;
-        // After an ordinary restart, the probe reaches the connecting process itself, which is no duplicate.
+        // If the peer has simply restarted, the heartbeat above reaches the same process that is now connecting. In
+        // that case no second process uses the node ID.
         let is_duplicate =
             other.run.is_some() && !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
         is_duplicate.then(|| id_in_use(other.node, &address))
     }
 
-    /// Handles a peer request. The futures of rare requests are boxed to keep each append's task small.
+    /// Handles a peer request. The futures for rare request types are boxed. Otherwise they would enlarge this
+    /// function's future, and with it the task for every append.
     async fn respond(&self, request: Request) -> Result<Chunks, Failure> {
         let Request { kind, replica, body, .. } = request;
         let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
@@ -512,8 +514,8 @@ impl PeerTransport {
             }
             VOTE | PRE_VOTE => {
                 let request = codec::get_vote_request(body).map_err(malformed)?;
-                // Skip the check for a pre-vote: it carries the last leader's ID rather than the sender's, and changes
-                // no state.
+                // Do not check the sender of a pre-vote. A pre-vote carries the last leader's ID rather than the
+                // sender's, and it changes no state.
                 if kind == VOTE {
                     check_sender(&request.vote)?;
                 }
@@ -667,8 +669,8 @@ impl Transport for PeerTransport {
         mut request: VoteRequest<TypeConfig>,
         before: bool,
     ) -> RpcFuture<'_, VoteResponse<TypeConfig>> {
-        // Bypass the leader lease for data partitions: their elections start only after node heartbeats have shown that
-        // there is no leader.
+        // A data partition starts an election only after node heartbeats have shown that it has no leader. Its vote
+        // requests therefore set `leadership_transfer`, which bypasses the leader lease.
         request.leadership_transfer |= peer.topic != METADATA_TOPIC_ID;
         let kind = if before { PRE_VOTE } else { VOTE };
         let body = codec::put_vote_request(&request);

@@ -33,16 +33,19 @@ use crate::{
 /// How many replica IDs and producer IDs to skip, because the lost nodes may have allocated some that the survivor does
 /// not know about.
 const SKIPPED_IDS: u32 = 1 << 24;
-/// How many metadata replica IDs to skip. Each joining node uses one.
+/// How many metadata replica IDs to skip. Each node that joined the cluster used one such ID, possibly without the
+/// survivor's knowledge.
 const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
-/// A placeholder directory ID for lost nodes that the survivor does not know about. The `Gone` record for this ID
-/// fences every unregistered data directory whose metadata replica ID is lower than the record's.
+/// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
+/// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
+/// metadata replica ID.
 pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
 pub struct Recovery {
-    /// The surviving nodes; the first one's metadata is kept. Empty means only this node.
+    /// The IDs of the surviving nodes. Recovery keeps the metadata of the first node in the list. An empty list means
+    /// that only this node survived.
     pub survivors: Vec<i32>,
     /// If set, the survivors form a new cluster with this ID.
     pub new_cluster: Option<String>,
@@ -56,13 +59,14 @@ pub fn new_cluster_id(entropy: impl Fn() -> u64) -> String {
 /// A partition's state after recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// This node serves the partition. Lost replicas may have had later records.
+    /// This node serves the partition. The latest records may be missing, if only the lost replicas had them.
     Served,
-    /// This node serves the partition and was part of every majority, so it has all committed records.
+    /// This node serves the partition. Every possible majority of the replicas included this node, so it has all
+    /// committed records.
     Complete,
     /// The surviving replicas still form a majority.
     KeepsMajority,
-    /// Other survivors have replicas, and an unclean election has to choose one.
+    /// Other surviving nodes have replicas of the partition. An unclean election has to choose the leader.
     NeedsElection,
     /// No survivor has a replica, so the partition starts empty.
     Empty,
@@ -90,7 +94,8 @@ pub struct Report {
     node: i32,
     /// The last entry in the local metadata log before the recovery.
     pub metadata_end: Option<LogId>,
-    /// A peer's report that this node lost acknowledged records or votes, unless it has rejoined since.
+    /// A peer's report that this node lost acknowledged records or votes. `None` if there is no such report, or if this
+    /// node has rejoined the cluster since.
     pub known_loss: Option<String>,
     /// The cluster ID after the recovery.
     pub cluster_id: String,
@@ -98,14 +103,16 @@ pub struct Report {
     pub is_new_cluster: bool,
     /// The nodes that were fenced and cannot rejoin.
     pub lost: Vec<i32>,
-    /// Filled only on the first surviving node to be recovered.
+    /// The result for each partition. Only the first surviving node to be recovered reports these results; on other
+    /// nodes the list is empty.
     pub partitions: Vec<PartitionReport>,
     /// `false` if there was nothing to do.
     pub has_changed: bool,
 }
 
 impl Report {
-    /// Checks that no other node of the old cluster runs. Returns a warning for each address where that is not certain.
+    /// Checks that no other node of the old cluster is running. Returns a warning for each address at which the check
+    /// is inconclusive.
     ///
     /// # Errors
     /// Another node of the cluster is running.
@@ -158,7 +165,7 @@ pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
 }
 
-/// Whether the node's replica of the metadata is to be replaced by another survivor's.
+/// Whether this node's metadata replica must be replaced with that of another surviving node.
 pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
 }
@@ -175,7 +182,8 @@ pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreEr
 /// Recovers a stopped node's data directory. With a `Disk` that does not persist writes, this is a dry run.
 ///
 /// # Errors
-/// The directory is in use or cannot be opened, or the request does not fit its cluster.
+/// Fails if the data directory is in use or cannot be opened. Also fails if the options in `recovery` do not match the
+/// cluster that the directory belongs to.
 pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report, ReplicationError> {
     let (own, was_interrupted) = (options.broker.id, is_interrupted(&options));
     let unopened = Unopened::offline(options.clone())?;
@@ -217,8 +225,8 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     } else if is_first && !image.brokers.contains_key(&own) {
         Some(format!("node {own} has no complete metadata: name another survivor first"))
     } else if !is_first && report.voters == [Some(own)] && !is_superseded(&options) {
-        // This node seems to have been the first survivor in an earlier recovery, so its partitions have terms high
-        // enough to override any other replica.
+        // An earlier `alluvium recover` seems to have named this node first among the survivors. The node's replicas
+        // therefore have terms high enough to override any other replica.
         Some(format!(
             "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
              and recover the others without it"
@@ -254,15 +262,16 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         unopened.close().await;
         marked?;
     }
-    // Reset lost-write detection: a survivor restored from backup may be older than its peers remember.
+    // A surviving node may have been restored from a backup, and so may lack writes that its peers saw it acknowledge.
+    // Reset the detection of lost writes to allow this.
     remove(&options, PEER_PROGRESS_FILE)?;
     remove(&options, REJOINING)?;
     remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })
 }
 
-/// Drops a topic's replicas on lost nodes. A partition that has none left gets a new one on `own`. Returns each
-/// partition's outcome.
+/// Drops the replicas that a topic had on lost nodes. If a partition has no replica left, it gets a new replica on node
+/// `own`. Returns each partition's outcome.
 fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &mut u64) -> Vec<Outcome> {
     let before = topic.clone();
     let factor = before.indexes().map(|index| before.wanted(index).count()).max();
@@ -271,7 +280,7 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
             let count = nodes.len();
             (*nodes, *replicas) =
                 nodes.iter().zip(&*replicas).filter(|(node, _)| survivors.contains(node)).unzip();
-            // an earlier recovery may have dropped voters already
+            // An earlier recovery may already have dropped voters, so count at least the former replication factor.
             let voters = before.counted_nodes(index).count().max(before.former_factor(index));
             let left = before.counted_nodes(index).filter(|node| survivors.contains(node)).count();
             if nodes.len() < count {
@@ -293,15 +302,16 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     );
     let outcomes = outcomes.collect();
     let kept: BTreeSet<ReplicaId> = topic.replicas.iter().flatten().copied().collect();
-    // No replica may initialize a Raft group: each group either exists or is started by an unclean election.
+    // List every replica in `added`, so that none of them initializes a Raft group. Each group either exists already or
+    // will be started by an unclean election.
     topic.moves.added = kept;
     topic.moves.joining.clear();
     topic.moves.leaving.clear();
     outcomes
 }
 
-/// Records in the recovery marker file which partitions start empty. Partitions that an earlier, interrupted recovery
-/// listed there also get `Outcome::Empty`.
+/// Writes the list of partitions that start empty to the recovery marker file. An earlier, interrupted recovery may
+/// have listed partitions there already. Those partitions also get `Outcome::Empty`.
 fn remember_empty(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -322,7 +332,8 @@ fn remember_empty(
     write_file_atomically(disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
-/// Performs the recovery steps for the first node in `survivors`, whose metadata the cluster keeps.
+/// Performs the recovery steps that run only on the first node in `survivors`. That node's metadata becomes the
+/// metadata of the recovered cluster.
 async fn take_over_cluster(
     context: &NodeContext,
     survivors: &[i32],
@@ -367,7 +378,8 @@ async fn take_over_cluster(
     join_all(recovered).await.into_iter().collect()
 }
 
-/// The records that remove the lost nodes, and give the other survivors new replicas of the metadata.
+/// Builds the metadata records that remove the lost nodes from the cluster. The records also assign a new metadata
+/// replica to each of the other surviving nodes.
 fn fence_others(
     context: &NodeContext,
     image: &MetadataImage,
@@ -378,8 +390,8 @@ fn fence_others(
     let gone = Gone { node: -1, replica: fence };
     let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
     let mut next = ReplicaId(fence.0 + 1);
-    // Clear this node's old address: this data directory may be a copy, with the original still running there. With
-    // several survivors, startup blocks all old addresses instead.
+    // This data directory may be a copy, and the original node may still be running at the old address. So clear this
+    // node's old address. If there are several survivors, startup blocks all old addresses instead.
     if let Some(own) =
         image.brokers.get(&context.node_id()).filter(|_| forgets_addresses && survivors.len() < 2)
     {

@@ -1,5 +1,5 @@
-//! Applies retention to all of a node's partitions concurrently, because advancing a log start offset (a trim) waits
-//! for a quorum, which one partition may lack for days.
+//! Applies retention to a node's partitions. Advancing a log start offset (a trim) needs a quorum, and a partition may
+//! lack a quorum for days. All partitions are therefore processed concurrently.
 
 use std::{
     collections::HashSet,
@@ -22,8 +22,8 @@ use crate::{
 const MAX_CLOCK_SKEW_MS: i64 = 3_600_000;
 /// Each retention pass logs at most this many partitions individually, and summarizes the rest in one line.
 const LOGGED_PARTITIONS: usize = 20;
-/// How long a retention pass in a cluster waits for its log start offset changes (trims) to commit. Unfinished ones
-/// continue in the background.
+/// In a cluster, a change of the log start offset (a trim) must be committed. A retention pass waits this long for its
+/// trims. Unfinished trims continue in the background.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The replicas that are still advancing their log start offset. Later retention passes skip them.

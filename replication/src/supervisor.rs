@@ -1,4 +1,5 @@
-//! Restarts a node's long-running tasks after a panic. Tokio would drop the task, and nothing else would notice.
+//! Restarts a node's long-running tasks after a panic. Without this, Tokio would drop the panicked task and nothing
+//! would notice.
 
 use std::{panic::AssertUnwindSafe, time::Duration};
 
@@ -7,7 +8,8 @@ use futures_util::FutureExt;
 /// Keeps a panic loop from flooding the log.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Runs the future that `start` returns until it completes. After a panic it runs a new one.
+/// Calls `start` and runs the returned future to completion. If the future panics, calls `start` again and runs the new
+/// future.
 pub async fn supervise<F: Future<Output = ()>>(name: &'static str, mut start: impl FnMut() -> F) {
     while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
         tracing::error!(task = name, "a background task panicked and is restarted");

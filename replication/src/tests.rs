@@ -663,8 +663,9 @@ async fn retention_by_size_deletes_segments_and_survives_kills() {
     }
 }
 
-/// Concurrent requests to delete segments must purge no more than they asked for. openraft takes one snapshot per
-/// request and purges the log up to it, so each snapshot must end exactly at the requested entry.
+/// Concurrent requests to delete segments must not purge more than they asked for. For each request, openraft takes a
+/// snapshot and purges every entry that the snapshot covers. Each snapshot must therefore end exactly at the requested
+/// entry.
 #[tokio::test]
 async fn only_what_is_released_is_purged() {
     let dir = tempfile::tempdir().unwrap();

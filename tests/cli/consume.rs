@@ -28,7 +28,8 @@ fn consume_fails_if_the_broker_stays_down() {
     assert_eq!(run_with(&broker.bootstrap, "topic create gone --partitions 1", "").code, 0);
     assert_eq!(run_with(&broker.bootstrap, "produce gone first second", "").code, 0);
     let mut running = Running::start(&broker.bootstrap, "consume gone -O json");
-    // Read the document header and one record. A record's line is terminated only when the next record is printed.
+    // Read the JSON document's opening line and the first record. The second record cannot be read yet, because a
+    // record's line ends only when the next record is printed.
     let printed = format!("{}\n{}\n", running.line(), running.line());
     broker.kill();
     let mut ran = running.end();
@@ -227,7 +228,7 @@ fn committed_offsets_override_the_offset_option() {
     assert_eq!(run_ok("consume won -g winners -e -f %v\\n").stderr, "", "no warning without -o");
 }
 
-/// A member whose join is blocked by a stalled member reports that it is waiting for the group.
+/// A stalled member blocks another member's join. The joining member reports that it is waiting for the group.
 #[test]
 fn a_member_reports_a_blocked_join() {
     topic("stuck", 2);

@@ -54,7 +54,7 @@ fn read_banner(demo: &mut Running, first: &str) -> String {
     banner
 }
 
-/// The commands in the banner that run `program`, including continuation lines.
+/// Extracts from the banner every command that runs `program`. A command may continue over several lines.
 pub(crate) fn commands(banner: &str, program: &str) -> Vec<String> {
     let (mut commands, mut command) = (Vec::new(), String::new());
     for line in banner.lines() {
@@ -154,8 +154,8 @@ fn demo_runs_and_cleans_up() {
     assert_eq!(read.stdout.lines().count(), 20, "{read:?}");
     assert_eq!(query_rows(&bootstrap, "topic describe orders").len(), 6, "six partitions");
 
-    // The rate is 200 events/s. The demo catches up after a delay, so a busy machine only skews the start and end of
-    // the measurement.
+    // The demo produces 200 events/s, and catches up whenever it falls behind. A busy machine can therefore distort the
+    // count only at the start and end of the measurement.
     let (before, began) = (events(&bootstrap), Instant::now());
     eventually("five seconds of events", || events(&bootstrap) >= before + 1000);
     let took = began.elapsed();

@@ -55,7 +55,7 @@ TOTAL                   6    4
     assert_eq!(run("group lag --max 2", "").code, 0);
 }
 
-/// `group seek --to-file` accepts the output of `group export`, which copies offsets between groups.
+/// `group seek --to-file` accepts the output of `group export`. Together, the two commands copy offsets between groups.
 #[test]
 fn group_seek_reads_an_export() {
     topic("exported", 10);

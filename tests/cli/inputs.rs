@@ -21,7 +21,7 @@ fn pairs(topic: &str) -> Vec<(Value, Value)> {
     records(topic).into_iter().map(|record| (record["key"].clone(), record["value"].clone())).collect()
 }
 
-/// Produces a file of `inputs/` to a new topic with one partition, which is named like the file.
+/// Produces the contents of a file in `inputs/` to a new single-partition topic. The topic is named after the file.
 fn produce(name: &str, options: &str) -> (String, CliOutput) {
     let topic = name.replace('.', "-");
     run_ok(&format!("topic create {topic} --partitions 1 -c retention.ms=-1"));
@@ -109,8 +109,8 @@ fn non_utf8_lines_cause_one_warning() {
     assert_eq!(pairs(&topic), [(Value::Null, "on time".into()), latin("WvxyaWNo"), latin("Q29t6Q==")]);
 }
 
-/// An empty key is read as null, so that such records are spread over partitions. With `--null`, null and empty stay
-/// distinct in both input and output.
+/// By default, `produce` reads an empty key as null, so that records without a key are spread over the partitions. With
+/// `--null`, null and empty stay distinct in both input and output.
 #[test]
 fn text_makes_the_round_trip() {
     let (topic, ran) = produce("keyed-some-without-key.tsv", r"-f %k\t%v\n");

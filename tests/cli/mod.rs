@@ -226,8 +226,8 @@ const PRINT_ROWS: [(&str, &str); 36] = [
     ("bench produce --duration 1s --rate 200", "P99-MS"),
 ];
 
-/// Commands that are tested separately from `PRINT_ROWS`, because they print free text or a stream, or need files,
-/// dead-lettered records or a broker with ACLs.
+/// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
+/// files, dead-lettered records or a broker with ACLs.
 const PRINT_OTHERWISE: [&str; 34] = [
     "queue redrive",
     "transaction list",

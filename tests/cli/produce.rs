@@ -129,7 +129,7 @@ fn produce_fails_if_the_broker_stays_down() {
         document(&ran)["data"][0]["log_end"] == 1
     });
     broker.kill();
-    // Queue dozens of batches. If they timed out one after another, the test would time out.
+    // Queue dozens of batches. Their delivery timeouts must run concurrently; otherwise the test itself would time out.
     if let Err(error) = input.write_all("0123456789\n".repeat(200_000).as_bytes()) {
         // On a busy machine, `produce` may hit its first delivery timeout and exit before it has read all the input.
         assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);

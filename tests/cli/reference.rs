@@ -1,4 +1,5 @@
-//! Checks that the command and metrics references list exactly the names that the binary has.
+//! Checks that `broker/CLI.md` and `deploy/MONITORING.md` list exactly the commands, flags and metrics that the binary
+//! has.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

@@ -143,12 +143,13 @@ impl Topic {
 /// Runs a client's transactional producers (`write`) and its consumer (`read`), and verifies the results. `write` takes
 /// the bootstrap address. `read` takes the address, a topic and the value to stop at, and returns the client's output.
 fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str) -> String) {
-    // Disable the initial rebalance delay, because KafkaJS can consume only as a member of a consumer group.
+    // KafkaJS can consume only as a member of a consumer group, so it would have to wait for the initial rebalance
+    // delay. Disable that delay.
     let cluster =
         Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
     cluster.set_for_all("log.cleaner.backoff.ms", "100");
-    // Disable the balancer: it would move leaders according to traffic, but `Topic` stays connected to the initial
-    // leaders.
+    // The `Topic` test helper stays connected to the initial leaders. The balancer would move leaders according to
+    // traffic, so disable the balancer.
     cluster.set_for_all("replica.moves.enable", "false");
     let bootstrap = &cluster.bootstrap[0];
     let compacted =
@@ -193,8 +194,8 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     }
     assert_eq!(values(&mut all, "end of all"), committed);
 
-    // `batches` waits until all transaction markers are written. This is needed because kcat stops reading at the last
-    // stable offset.
+    // kcat stops reading at the last stable offset, so all transaction markers must be written first. The `batches`
+    // call waits for the markers.
     last.batches();
     let left = values(&mut last, "end during compaction");
     assert!(
@@ -202,9 +203,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         "{left:?}"
     );
 
-    // Make sure that every client has to consume empty batches. Compaction keeps a producer's last batch as an empty
-    // batch, but not if a transaction marker has since bumped the producer epoch, as it always does for franz-go and
-    // the Java client. So add batches from non-transactional producers.
+    // Every client should have to consume empty batches. Compaction keeps a producer's last batch as an empty batch,
+    // unless a later transaction marker has bumped the producer epoch. With franz-go and the Java client, every marker
+    // bumps the epoch. So add batches from non-transactional producers.
     let compressing = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     for compression in compressing {
         last.append_idempotently("end of a producer", compression);

@@ -25,9 +25,9 @@ impl Target {
 }
 
 impl Target {
-    /// Chooses the text to expect where a tool prints a partition's leader and replicas. Returns the full text
-    /// (`alone`) if the test started its own single broker, or only a prefix (`beginning`) for an external cluster,
-    /// whose assignment is unknown.
+    /// Chooses the expected output of a tool that prints a partition's leader and replicas. If the test started its own
+    /// single broker, returns the full text, `alone`. An external cluster's replica assignment is unknown, so in that
+    /// case returns only the prefix `beginning`.
     pub(crate) fn placed<'a>(&self, alone: &'a str, beginning: &'a str) -> &'a str {
         if self.ours { alone } else { beginning }
     }

@@ -69,8 +69,8 @@ fn create_topics_validates_its_input() {
     assert!(ours.error_message.is_some_and(|message| message.contains("retention.ms")), "did you mean");
 }
 
-/// In CreateTopics, a partition count or replication factor of -1 selects the broker default. The response includes
-/// both values and the configs from v5, and the topic ID from v7.
+/// In CreateTopics, a partition count or replication factor of -1 selects the broker default. Since v5, the response
+/// includes the partition count, the replication factor and the configs. Since v7, it also includes the topic ID.
 ///
 /// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -135,8 +135,8 @@ fn validate_only_changes_nothing() {
     assert_eq!(describe(&mut wire, &name).error_code, 3);
 }
 
-/// In CreateTopics, explicit replica assignments cannot be combined with a partition count or replication factor, must
-/// number partitions consecutively, and must use existing brokers.
+/// CreateTopics validates explicit replica assignments. They must number the partitions consecutively and use existing
+/// brokers. They cannot be combined with a partition count or a replication factor.
 ///
 /// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -200,8 +200,8 @@ fn topics_in_a_request_fail_independently() {
     assert_eq!(describe(&mut wire, &one).error_code, 3);
 }
 
-/// Topics are deleted by name or by ID (the zero UUID means unset). Giving both, neither or a duplicate is rejected.
-/// Fetches fail immediately after deletion, including pending ones.
+/// Topics are deleted by name or by ID (the zero UUID means unset). The broker rejects an entry that has both a name
+/// and an ID, has neither, or is a duplicate. Once a topic is deleted, both new and pending fetches fail immediately.
 ///
 /// Proves: A5, D22, W18. `tests/CODES.md` defines these requirement IDs.
 #[test]

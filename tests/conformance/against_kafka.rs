@@ -113,8 +113,8 @@ impl Prober {
         (result.error_code, result.topic_id)
     }
 
-    /// Waits until every partition leader serves the topic, then returns its ID. Kafka lists a new topic and its
-    /// leaders in Metadata shortly before Produce stops failing with NOT_LEADER_OR_FOLLOWER.
+    /// Waits until every partition leader serves the topic, then returns the topic ID. After Kafka lists a new topic
+    /// and its leaders in Metadata, Produce can still briefly fail with NOT_LEADER_OR_FOLLOWER.
     fn settled(&mut self, name: &str) -> Uuid {
         loop {
             let topic = self.wire.call(&named(&[name]), 12).topics.remove(0);

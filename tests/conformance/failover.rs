@@ -65,8 +65,9 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
     created.topic_id
 }
 
-/// The leader is paused and a new one is elected, whose end offset is always past all acknowledged records. When the
-/// old leader resumes, it fails its pending fetch and rejects the produce request queued in its socket.
+/// The leader's process is paused, and a new leader is elected. The end offset that the new leader reports is always
+/// past all acknowledged records. When the old leader resumes, it fails its pending fetch and rejects the produce
+/// request queued in its socket.
 ///
 /// Proves: R3, L3. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -194,8 +195,8 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let mut named = [-1; 3];
     eventually("all brokers report one coordinator", || {
         named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
-        // Wait until the internal topic's preferred replica is the coordinator, because any other leader would hand
-        // over to it within seconds.
+        // Leadership of the internal topic's partition returns to the preferred replica within seconds, which moves the
+        // coordinator. Wait until the preferred replica is the coordinator.
         let topic = describe(
             &mut Wire::open(&cluster.bootstrap[0]),
             ["__consumer_offsets", "__transaction_state"][key_type as usize],
@@ -318,8 +319,8 @@ fn isolated_coordinators_return_coordinator_errors() {
     assert!(codes.iter().all(|code| [14, 15, 16].contains(code)), "{codes:?}");
 }
 
-/// A group's `__consumer_offsets` partition moves to another node and back, with no request to the original node in
-/// between. The original node must then act as coordinator again.
+/// A group's `__consumer_offsets` partition moves to another node and back. The original node receives no request while
+/// the partition is away. Afterwards, the original node must act as coordinator again.
 ///
 /// Proves: fault R06. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -370,7 +371,8 @@ fn leaders_are_elected_and_brokers_unregistered() {
     let elect =
         |wire: &mut Wire| wire.call(&elect, 2).replica_election_results[0].partition_result[0].error_code;
     assert_eq!(elect(&mut wire), 84, "the preferred replica is already the leader");
-    // Retry, because automatic preferred leader election may happen before the request.
+    // The automatic preferred leader election may move the leader before the ElectLeaders request arrives. If so, swap
+    // the preferred replica and try again.
     let mut preferred = [3, 1];
     eventually("a request elects the preferred replica", || {
         preferred.reverse();
@@ -404,7 +406,7 @@ fn changes_wait_for_the_next_controller() {
         let (other, stopped) = (cluster.bootstrap[staying[0]].clone(), AtomicBool::new(false));
         let change = || {
             let mut wire = Wire::open(&other);
-            // The bounded range stops this thread even if the test fails before setting `stopped`.
+            // The range is finite, so that this thread ends even if the test fails before it sets `stopped`.
             for rate in (1_000_000..1_020_000).take_while(|_| !stopped.load(Ordering::Relaxed)) {
                 let configs = vec![AlterableConfig {
                     name: "leader.replication.throttled.rate".into(),
@@ -429,8 +431,9 @@ fn changes_wait_for_the_next_controller() {
     }
 }
 
-/// A new producer's first batch is rejected while a replica is down, and its second arrives after the replica returns.
-/// The second must not be accepted first, or retries of the first would always fail with OUT_OF_ORDER_SEQUENCE_NUMBER.
+/// A new producer's first batch is rejected while a replica is down. Its second batch arrives after the replica
+/// returns, and must be rejected too. Otherwise every retry of the first batch would fail with
+/// OUT_OF_ORDER_SEQUENCE_NUMBER.
 ///
 /// Proves: M17. `tests/CODES.md` defines this requirement ID.
 #[test]

@@ -140,9 +140,8 @@ fn an_error_ends_a_long_poll() {
     assert!(gone.contains(&code(&ended)), "{ended:?}");
 }
 
-/// Records that are appended but uncommitted because of a slow fsync are invisible to Fetch (at or beyond their offset)
-/// and to ListOffsets. The produce request times out on schedule, and a pending fetch completes once the records are
-/// committed.
+/// A slow fsync leaves appended records uncommitted. Neither ListOffsets nor a Fetch at or beyond their offset reveals
+/// these records. The produce request times out on schedule. A pending fetch completes once the records are committed.
 ///
 /// Proves: F2, F3, F7, F22, L1, P13. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -484,8 +483,8 @@ fn batches_are_sent_as_stored_at_every_version() {
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["a", "b"]);
 }
 
-/// `min_bytes` is compared with all readable bytes, not only the whole batches that fit, and is capped at the maximum
-/// response size.
+/// All readable bytes count toward a fetch's `min_bytes`, including batches that do not fit in the response. Also,
+/// `min_bytes` is capped at the maximum response size.
 ///
 /// Proves: F2. `tests/CODES.md` defines this requirement ID.
 #[test]

@@ -53,7 +53,7 @@ fn impossible_lengths_close_the_connection() {
         wire.raw(&length.to_be_bytes());
         wire.assert_closed();
     }
-    // For a valid frame length whose body never arrives, the broker reserves buffer space but its resident memory does
+    // Send valid frame lengths, but never the bodies. The broker reserves buffer space, but its resident memory does
     // not grow.
     let mut waiting: Vec<Wire> = (0..10).map(|_| Wire::open(&broker.bootstrap)).collect();
     for wire in &mut waiting {
@@ -95,8 +95,8 @@ fn array_lengths_are_validated() {
     assert!(grown < 4 << 20, "{grown} bytes for forged counts");
 }
 
-/// For every API version, sends requests with a forged array length, equal to the body size, at various byte offsets
-/// near the start of the body. The broker's memory use must stay bounded, whatever it responds.
+/// Sends requests with forged array lengths for every API version. The forged length is placed at various byte offsets
+/// near the start of the request body. Any response is acceptable, but the broker's memory use must stay bounded.
 ///
 /// Proves: W2, W12, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -363,8 +363,8 @@ fn other_protocols_are_named_in_the_log() {
     };
     let began = Instant::now();
     (0..200).for_each(|_| stranger());
-    // The rate limit allows five log lines per wall-clock second. Add two seconds for the partial ones at the start and
-    // the end.
+    // The rate limit allows five log lines per wall-clock second. Add two seconds, because the test starts and ends
+    // partway through a second.
     let max = 5 * (began.elapsed().as_secs() as usize + 2);
     let counted = || broker.log().lines().filter(|line| line.contains("looks like SSH")).count();
     assert!(counted() <= max, "{} lines in {:?}", counted(), began.elapsed());

@@ -169,7 +169,8 @@ fn three_members_agree() {
     let joins = b.send(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
     heartbeat_until(&mut a, group, &id_a, 1, 27);
     let pending_join = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
-    // Wait until members `b` and `c` have both joined, because the rejoin of member `a` below completes the join phase.
+    // When member `a` rejoins below, the join phase completes. So first wait until members `b` and `c` have both
+    // joined.
     let deadline = Instant::now() + Duration::from_secs(30);
     let describe = DescribeGroupsRequest { groups: vec![group.as_str().into()], ..Default::default() };
     while a.call(&describe, 5).groups[0].members.len() < 3 {
@@ -720,7 +721,8 @@ fn checked_before_commit() -> bool {
 
     let [produces, commits, reads, assigns, replaces] = &mut requesters;
     begin_slow_sync(&mut wire, "slow", id);
-    // This batch is written before the group requests below, so none of them can be durable while it is unacknowledged.
+    // This batch is written before the records of the group requests below. So until the batch is acknowledged, none of
+    // those records can be durable.
     let produced = produces.send(&produce_to("slow", id, 0, batch(&["x"])), 9);
     assert_eq!(committed_offset(&mut wire, idle, "slow"), 3);
     let committed = commits.send(&committing_offset(committing, "slow", 4), 8);
@@ -732,8 +734,8 @@ fn checked_before_commit() -> bool {
     let read = reads.send(&fetching_offset(committing, "slow"), 7);
     let assigned = assigns.send(&sync(assigning, &unassigned, &[(&member, b"plan")]), 5);
     let joined = replaces.send(&instance(&Str::default()), 9);
-    // Use a produce request that times out after 200 ms as a delay. Any response sent without waiting for the fsync has
-    // arrived by then.
+    // Wait 200 ms by sending a produce request with that timeout. If the broker answered any request above without
+    // waiting for the fsync, that response has arrived by then.
     produce_with_short_timeout(&mut wire, "slow", id);
     let reported = [&*commits, reads, assigns, replaces].map(|wire| wire.is_readable());
     let in_between = !produces.is_readable();
@@ -787,8 +789,8 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     for round in 1..=rounds {
         assert!(committed(wire.call(&commit(round), 8)), "round {round}");
     }
-    // Only 0.8 MB of the 64 MB of commits is still current. The log start offset advances each time the coordinator
-    // rewrites that part at the end of the log.
+    // The test has written 64 MB of offset commits, of which only the last 0.8 MB is still current. From time to time,
+    // the coordinator rewrites the current offsets at the end of the log and advances the log start offset.
     let offsets = ListOffsetsRequest {
         topics: vec![ListOffsetsTopic {
             name: "__consumer_offsets".into(),

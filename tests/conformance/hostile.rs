@@ -113,8 +113,8 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
     assert_still_serving(&broker);
 }
 
-/// Memory use stays low when an OffsetCommit has a long group ID and lists one partition many times. Writing one record
-/// per entry would copy the ID each time.
+/// An OffsetCommit has a long group ID and lists one partition many times. Writing a record for each occurrence would
+/// copy the group ID each time. The broker's memory use must stay low.
 ///
 /// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -159,8 +159,9 @@ fn a_string_of_a_megabyte_is_malformed() {
     assert_still_serving(&broker);
 }
 
-/// A length prefix reserves request memory before the body arrives, but cannot exhaust the budget: other clients' small
-/// requests still succeed. A client that never sends the body is disconnected.
+/// The broker reserves request memory when a frame's length prefix arrives, before the body. Such reservations cannot
+/// exhaust the memory budget, so other clients' small requests still succeed. A client that never sends the body is
+/// disconnected.
 ///
 /// Proves: fault I01. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -246,8 +247,8 @@ fn await_open_connections(broker: &Broker, expected: u64) {
     panic!("connections stay open");
 }
 
-/// If the client closes its side right after sending a fetch, the broker closes the connection without waiting for
-/// `max_wait_ms`.
+/// A client sends a fetch and immediately closes its side of the connection. The broker then closes the connection
+/// without waiting for `max_wait_ms`.
 ///
 /// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -379,8 +380,8 @@ fn beside_idle_and_slow_connections() -> Duration {
         slow.iter_mut().for_each(|wire| wire.raw(&frame[..=at]));
         (0..50).for_each(|_| drop(Wire::open(&broker.bootstrap)));
         longest = longest.max(longest_produce(&broker));
-        // Complete the frame in each iteration. The broker closes a connection whose frame trickles in for 10 s, and
-        // the whole loop may take longer.
+        // The broker closes a connection if one frame takes 10 s to arrive. The whole loop may take longer than that,
+        // so complete the frame in each iteration.
         slow.iter_mut().for_each(|wire| wire.raw(&frame[at + 1..]));
     }
     await_open_connections(&broker, (idle.len() + slow.len()) as u64);

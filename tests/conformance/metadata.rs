@@ -285,7 +285,7 @@ fn clients_get_their_listeners_address() {
     drop(broker);
 }
 
-/// A broker with the listeners PLAINTEXT and OUTSIDE, and their ports.
+/// Starts a broker with the listeners PLAINTEXT and OUTSIDE. Returns the broker and the ports of the two listeners.
 fn two_listeners(arguments: &[&str]) -> (Broker, [String; 2]) {
     let listeners = [
         "--listen",

@@ -102,8 +102,8 @@ fn a_time_finds_the_first_record_at_or_after_it() {
     let topic = fresh("times");
     let id = create(&mut wire, &topic, 1, &[]);
     let first = now() - 10_000;
-    // Timestamps are out of order across batches. The result is the first record at or after the target time, not the
-    // closest one.
+    // Timestamps are out of order across batches. The result is the lowest offset whose timestamp is at or after the
+    // target time, even if another record's timestamp is closer.
     for (count, at) in [(3, 0), (2, 5_000), (2, 1_000), (1, 9_000)] {
         produce(&mut wire, 9, &topic, id, 0, batch_at(&vec!["x"; count], first + at));
     }
@@ -251,8 +251,8 @@ fn unknown_partitions_have_their_code() {
     assert_eq!(epoch_end(&mut wire, 4, "no-such-topic", 0, -1).error_code, unknown);
 }
 
-/// Size-based retention advances the log start offset, which never decreases and appears in every response, including
-/// Produce. Earlier records cannot be fetched and do not count as lag.
+/// Size-based retention advances the log start offset. That offset never decreases, and appears in every response,
+/// including Produce. Records below it cannot be fetched and do not count as lag.
 ///
 /// Proves: L11, P15, D15. `tests/CODES.md` defines these requirement IDs.
 #[test]

@@ -93,8 +93,9 @@ fn metrics_match_the_log() {
     assert_eq!(disk_bytes, !log_store::sys::IS_PORTABLE);
 }
 
-/// Each request is counted once per phase under its API, and time is attributed to the right phase: a long poll waits
-/// in its handler, while the next request on the connection waits in the queue.
+/// The metrics count each request once in each phase, labeled with the request's API. Time must go to the right phase.
+/// A long poll spends its time in the handler, while the next request on the same connection spends that time in the
+/// queue.
 #[test]
 fn requests_are_timed_by_api_and_phase() {
     const WAIT: Duration = Duration::from_millis(300);
@@ -129,8 +130,9 @@ fn requests_are_timed_by_api_and_phase() {
     }
 }
 
-/// The metric series per partition and per (group, partition), which kafka_exporter dashboards use, are exported unless
-/// disabled. Above `metrics.partition.series.max`, whole topics are omitted, and a metric counts the omitted series.
+/// kafka_exporter dashboards use metric series per partition and per (group, partition). The broker exports these
+/// series unless they are disabled. If their number would exceed `metrics.partition.series.max`, the broker omits whole
+/// topics. Another metric counts the omitted series.
 #[test]
 fn metrics_of_partitions_have_a_bound() {
     const OFFSETS_TOPIC: usize = 10 * 8;
@@ -297,8 +299,8 @@ struct Starting {
 
 impl Starting {
     fn on(data: &Path) -> Self {
-        // The server prints its addresses only after startup, so use a fixed port on a loopback address derived from
-        // this process's PID.
+        // The test needs the admin address during startup, but the server prints its addresses only afterwards. So use
+        // a fixed port, on a loopback address derived from this process's PID.
         let [.., a, b, c] = std::process::id().to_be_bytes();
         let admin = format!("127.{}.{b}.{}:9644", a | 0x80, c.clamp(1, 254));
         let child = Command::new(env!("CARGO_BIN_EXE_alluvium"))
@@ -355,7 +357,8 @@ fn shutdown_completes_pending_fetches() {
 /// as live, stopping and not ready.
 #[test]
 fn shutdown_completes_pending_writes() {
-    // An attempt is valid only if the fsync was still running. Retry if the machine was too slow.
+    // The test must observe the shutdown while the slow fsync is still running. A slow machine may miss that window, so
+    // retry.
     assert!(
         (0..10).any(|_| stopped_in_a_slow_sync()),
         "this machine is too slow to observe the intermediate state"
@@ -389,7 +392,8 @@ fn stopped_in_a_slow_sync() -> bool {
     let id = create(&mut wire, "slow", 1, &[]);
     begin_slow_sync(&mut other, "slow", id);
     let correlation = wire.send(&produce_to("slow", id, 0, batch(&["last"])), 9);
-    // Once a later request on another connection completes, the broker has read the produce request.
+    // Complete a round trip on another connection, so that the broker has read the produce request before it is
+    // terminated.
     other.call(&fetch_from(id, 0, 0, 0), 13);
     broker.terminate();
     broker.wait_for_log("stopping: finishing requests");

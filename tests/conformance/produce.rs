@@ -55,8 +55,8 @@ fn acks_0_gets_no_response_and_a_failure_disconnects() {
     for value in ["a", "b", "c"] {
         wire.send(&ProduceRequest { acks: 0, ..produce_to(&topic, id, 0, batch(&[value])) }, 9);
     }
-    // The acks=0 produce requests get no response, so poll ListOffsets until the records are committed. This would also
-    // fail if the broker had sent a Produce response on the connection.
+    // Produce requests with acks=0 get no response, so poll ListOffsets until the records are committed. The polling
+    // uses the same connection, so it would fail if the broker had wrongly sent a Produce response.
     while end_of(&mut wire, &topic, 0) < 3 {}
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["a", "b", "c"]);
     let mut failing = Wire::open(shared());
@@ -628,8 +628,8 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
     }
 }
 
-/// The broker never decompresses recursively. A decompression bomb inside a record value is stored as opaque data. A
-/// batch that decompresses to another bomb instead of records is rejected, whether or not that bomb is wrapped in a
+/// The broker decompresses only one layer. A decompression bomb inside a record value is stored as opaque data. A batch
+/// is rejected if decompressing it yields a bomb instead of records. It is also rejected if that bomb is wrapped in a
 /// legacy message set.
 ///
 /// Proves: fault I03. `tests/CODES.md` defines this requirement ID.

@@ -119,7 +119,8 @@ pub(crate) fn produce_to(topic: &str, topic_id: Uuid, partition: i32, records: B
     }
 }
 
-/// Produces until a request times out on a slow fsync, caused by the simulated disk (`slow-sync`) or by a busy machine.
+/// Produces until a slow fsync makes a request time out. The fsync may be slow because of the simulated disk
+/// (`slow-sync`) or a busy machine.
 pub(crate) fn begin_slow_sync(wire: &mut Wire, topic: &str, topic_id: Uuid) {
     assert!((0..1_000).any(|_| produce_with_short_timeout(wire, topic, topic_id) == 7), "no sync was slow");
 }

@@ -37,8 +37,8 @@ fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, 
     result.configs.into_iter().map(entry).collect()
 }
 
-/// DescribeConfigs must succeed for any group or client metrics subscription name, because the `kafka-configs` tool
-/// requests the configs of all of them.
+/// The `kafka-configs` tool requests the configs of every group and every client metrics subscription. DescribeConfigs
+/// must therefore succeed for both resource types, whatever the name.
 ///
 /// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]

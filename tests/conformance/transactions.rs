@@ -170,8 +170,8 @@ impl Transactional {
         retry_coordinator_errors(describe).1
     }
 
-    /// Polls DescribeTransactions until the state is neither PrepareCommit nor PrepareAbort, which means that the
-    /// markers are written. Returns the last result.
+    /// Waits until the transaction markers are written, by polling DescribeTransactions until the state is neither
+    /// PrepareCommit nor PrepareAbort. Returns the last result.
     pub(crate) fn ended(&self, wire: &mut Wire) -> TransactionDescription {
         let mut described = TransactionDescription::default();
         eventually("the markers are written", || {
@@ -207,7 +207,8 @@ fn committed(wire: &mut Wire, id: Uuid) -> (Vec<String>, i64, i64) {
     let aborted = response.aborted_transactions.clone().expect("a list");
     // Drop transaction markers, recognizable by their binary values.
     let all: Vec<String> = values(&response).into_iter().filter(|value| !value.contains('\0')).collect();
-    // Tests prefix aborted values with "aborted", so filter by prefix instead of by producer ID as a real client would.
+    // A real client finds aborted records by producer ID. In these tests every aborted value starts with "aborted", so
+    // filter by that prefix instead.
     let is_aborted = |value: &String| value.starts_with("aborted");
     assert_eq!(aborted.is_empty(), !all.iter().any(is_aborted), "{aborted:?} {all:?}");
     let kept = all.into_iter().filter(|value| !is_aborted(value)).collect();
@@ -478,8 +479,8 @@ pub(crate) fn commit_offset(
     retry_coordinator_errors(|| (wire.call(&request, version).topics[0].partitions[0].error_code, ())).0
 }
 
-/// Sends OffsetFetch for `group` and partition 0 of the topic with the same name. Returns the error code and committed
-/// offset.
+/// Sends OffsetFetch for `group`, requesting partition 0 of the topic that is named after the group. Returns the error
+/// code and committed offset.
 pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) -> (i16, i64) {
     let topic = OffsetFetchRequestTopic { name: group.into(), partition_indexes: vec![0] };
     let request = OffsetFetchRequest {

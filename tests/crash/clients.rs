@@ -209,8 +209,8 @@ fn produce_on_connection(
 
 fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), random: &mut Random) -> Batch {
     let count = 1 + random.below(8);
-    // Occasionally write enough that the broker fsyncs the segments directly instead of also copying the data to the
-    // WAL.
+    // Occasionally write a large batch. For large writes, the broker fsyncs the segments directly and does not copy the
+    // data to the WAL.
     let max = if random.below(if minutes() > 0 { 100 } else { 6 }) == 0 { 100_000 } else { 300 };
     let sequence = queue.next as i32;
     let partition = queue.partition;
@@ -325,8 +325,8 @@ fn fetch(
     Ok((values.collect(), fetched.high_watermark))
 }
 
-/// Tails `partitions`, which must share a leader, across restarts until `stop`. Records that were read once must never
-/// disappear.
+/// Keeps reading new records from `partitions` until `stop` is set, and reconnects after broker restarts. All of the
+/// partitions must have the same leader. A record that has been read must never disappear later.
 pub(crate) fn follow(
     bootstrap: &str,
     reader: u32,

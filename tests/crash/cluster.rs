@@ -60,7 +60,7 @@ fn crash(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
     if round % 6 == 5 {
         (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     } else {
-        // Randomize the downtime, so that the other nodes only sometimes detect the failure before the restart.
+        // Randomize the downtime. The other nodes then detect the failure before some restarts, but not before others.
         thread::sleep(Duration::from_millis(random.below(3000)));
     }
     cluster.start_all(&mut || disk.arguments(random));
@@ -279,8 +279,8 @@ fn nodes_of_two_versions_work_together() {
     cluster_run(Disk::Real, Scenario::Upgrades);
 }
 
-/// A feature level can be raised once all nodes support it. An older node can rejoin before that, but is rejected
-/// afterwards.
+/// A feature level can be raised once all nodes support it. A node that runs an older release can rejoin until the
+/// level is raised. After that, such a node is rejected.
 ///
 /// Proves: A18, V12. `tests/CODES.md` defines these requirement IDs.
 #[test]

@@ -1,4 +1,5 @@
-//! Faults that affect one broker process until they are healed, and admin operations that run meanwhile.
+//! Faults to inject into one broker process, and admin operations to run during a fault. Each fault lasts until the
+//! test heals it.
 
 use std::{
     fs,

@@ -95,8 +95,8 @@ fn a_cluster_grows_and_shrinks() {
     let mut cluster = Cluster::alone(&mut more);
     let later = free_addresses(4);
     let brokers = [&cluster.bootstrap[..], &later].concat().join(",");
-    // Throttle the producers, because each replica move copies the whole log. Otherwise they write gigabytes, which a
-    // busy machine cannot copy before the test times out.
+    // Each replica move copies the whole log. At full speed the producers would write gigabytes, which a busy machine
+    // cannot copy before the test times out, so throttle them.
     let pause = Duration::from_millis(50);
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
     let mut fault_times = Vec::new();

@@ -138,7 +138,8 @@ fn inject_faults(
             next = chosen_faults();
         }
         let fault = next.swap_remove(random.below(next.len() as u64) as usize);
-        // Target a current leader, because a node may lead nothing for a while after a fault.
+        // After a fault, a node may lead no partitions for a while. So choose a node that is currently a leader as the
+        // target.
         let topic =
             [LEDGER, RECENT, "jobs", "__transaction_state", "__consumer_offsets"][random.below(5) as usize];
         let (brokers, partition) = (nodes.cluster.brokers(), random.below(3) as i32);

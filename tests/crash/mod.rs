@@ -53,7 +53,7 @@ impl Disk {
     fn arguments(self, random: &mut Random) -> Vec<String> {
         match self {
             Self::Real => Vec::new(),
-            // Avoid seed 0, with which the simulated disk discards all unsynced data instead of a random subset.
+            // Avoid seed 0. It makes the simulated disk discard all unsynced data instead of a random subset.
             Self::PowerCuts => {
                 vec!["--simulate-power-cuts".to_owned(), format!("seed={}", random.next().max(1))]
             }
@@ -61,7 +61,8 @@ impl Disk {
     }
 }
 
-/// Returns the longest gap between acknowledgements around a kill, and the broker's downtime from kill to ready.
+/// Returns two measures of an outage. The first is the longest gap between acknowledgements that overlaps the broker's
+/// downtime. The second is the downtime itself, from `killed` to `ready`.
 fn outage(acks: &[Instant], killed: Instant, ready: Instant) -> (Duration, Duration) {
     let pairs = acks.iter().zip(acks.iter().skip(1));
     let around = pairs.filter(|(before, after)| **before < ready && **after > killed);

@@ -23,7 +23,7 @@ impl Progress {
         Self { name: name.into(), begun: Mutex::default(), acknowledged, is_stopped: false.into() }
     }
 
-    /// Repeats an operation, which returns whether it succeeded, until [`Progress::stop`].
+    /// Calls `operation` repeatedly until [`Progress::stop`] is called. `operation` returns whether it succeeded.
     pub(super) fn repeat(&self, mut operation: impl FnMut() -> bool) {
         while !self.is_stopped.load(Ordering::Relaxed) {
             let begun = Instant::now();
@@ -46,7 +46,7 @@ impl Progress {
         (*last, *longest) = (Instant::now(), last.elapsed().max(*longest));
     }
 
-    /// The longest time without an acknowledged write since the last call.
+    /// The longest gap between acknowledged writes, measured since the last call to this method.
     pub(super) fn take_longest_pause(&self) -> Duration {
         self.acknowledged();
         std::mem::take(&mut self.acknowledged.lock().expect("the progress").1)

@@ -36,8 +36,8 @@ const LOCK: Duration = Duration::from_millis(1000);
 const TIMEOUT: Duration = Duration::from_secs(3);
 const DELAY: Duration = Duration::from_millis(2500);
 
-/// Whether the record with this value is a poison record, on which the test's consumers simulate a crash. Only the CLI
-/// consumer processes it normally.
+/// Whether the record with this value is a poison record. The test's consumers simulate a crash when they receive one,
+/// except for the CLI consumer, which processes it normally.
 fn is_poison(value: u64) -> bool {
     value % 100 == 7
 }
@@ -217,8 +217,9 @@ impl Queue {
                 });
             }
             let result = faults();
-            // The CLI consumer accepts poison records instead of crashing on them. Now that it has exited, produce
-            // enough records to include another poison record (1 in 100).
+            // The CLI consumer accepts poison records instead of crashing on them, so the test needs another poison
+            // record now that this consumer has exited. One record in 100 is a poison record, so wait until more than
+            // 100 have been produced.
             let sent = || self.history.lock().expect("the history").sent.len();
             let enough = sent() + 110;
             eventually("more records are produced", || sent() >= enough);

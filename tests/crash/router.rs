@@ -76,7 +76,8 @@ impl Router {
             }
         };
         let response = connection.call(request, version).inspect_err(|_| {
-            // Drop all connections, because others to the same broker would each time out in turn.
+            // Other cached connections may lead to the same broker, and each would time out in turn. Drop all
+            // connections to avoid that.
             self.connections.clear();
             self.forget(to);
         })?;

@@ -1,8 +1,8 @@
 //! Transactional producers and a checker for their results.
 //!
-//! A producer's Nth transaction writes the number N to each partition of the topic `LEDGER` and to one key of the
-//! compacted topic `BALANCES`, and commits N as a consumer group offset. On every replica, either all or none of these
-//! writes must be visible, matching the outcome that the producer saw.
+//! A producer's Nth transaction writes the number N to each partition of the topic `LEDGER`, and to one key of the
+//! compacted topic `BALANCES`. It also commits N as a consumer group offset. Every replica must show either all of
+//! these writes or none of them. The result must match the outcome that the producer saw.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -103,8 +103,8 @@ impl<'a> Producer<'a> {
         };
         let ended = poll(|| match call(&mut self.router) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => None,
-            // Without per-transaction epochs, a delayed request could apply to the next transaction, so reinitialize
-            // instead of retrying.
+            // The failed request may still arrive later. Unless each transaction has its own epoch, the request could
+            // then affect the next transaction. In that case, reinitialize the producer instead of retrying.
             Err(_) => (!self.bumps_epoch).then_some(Err(Fenced)),
             Ok(response) => match code(&response) {
                 0 => {
@@ -313,8 +313,9 @@ fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<S
     }
 }
 
-/// What `read_committed` consumers see of one producer's transactions: the transaction numbers on each replica of the
-/// two topics, and the group offset that the producer committed.
+/// What `read_committed` consumers see of one producer's transactions. `ledgers` and `balances` list the transaction
+/// numbers that are visible on each replica of those two topics. `offset` is the group offset that the producer
+/// committed.
 #[derive(Clone, Default)]
 struct Seen {
     ledgers: Vec<(String, Vec<usize>)>,

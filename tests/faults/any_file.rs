@@ -82,8 +82,8 @@ impl Image {
         let mut entries = BTreeMap::new();
         let mut folders = vec![folder.to_owned()];
         while let Some(inside) = folders.pop() {
-            // Files of deleted topics and temporary files may vanish during the scan. The snapshot still lists them, so
-            // a caller that is waiting for their removal takes another snapshot.
+            // Temporary files and the files of deleted topics may vanish during the scan. Such a file is still listed
+            // in this snapshot. A caller that is waiting for its removal will see it gone in the next snapshot.
             let may_vanish = |path: &Path| {
                 let path = path.to_string_lossy();
                 path.contains("-delete") || path.ends_with(".tmp")
@@ -243,7 +243,7 @@ impl fmt::Display for Case<'_> {
     }
 }
 
-/// All combinations of path and damage that actually change the snapshot.
+/// Returns a test case for each path in `image` and each kind of damage. Skips damage that would change nothing.
 fn cases<'a>(how: &'static str, image: &'a Image, older: &Image, other: &Image) -> Vec<Case<'a>> {
     let mut cases = Vec::new();
     for (path, content) in &image.0 {
@@ -305,8 +305,8 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
     }
 }
 
-/// Checks that every online partition has its values from `acknowledged`, then appends a new value to the partition and
-/// adds it to `acknowledged`. Returns the offline partitions.
+/// Checks that every online partition contains the values that `acknowledged` lists for it. Then appends a new value to
+/// the partition, and adds that value to `acknowledged`. Returns the offline partitions.
 async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec<String>, String> {
     let mut rejected = Vec::new();
     for ((topic, index), values) in acknowledged {
@@ -345,8 +345,8 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     let (outcome, reasons) = match start(&data).await {
         Err(error) => {
             let after = Image::read(&data);
-            // Even a failed start may change these files, because recovery can write after the last group commit in the
-            // WAL. A later check, after the damaged file is restored, proves that no data was lost.
+            // Recovery can append to the WAL beyond its last group commit, so even a failed start may change these
+            // files. The test later restores the damaged file and checks that no data was lost.
             let may_change = |path: &Path| {
                 ["wal", "checkpoint", "checkpoint.copy", "last-round"]
                     .iter()

@@ -40,8 +40,9 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
     [cluster.arguments(at), vec!["--data-dir".to_owned(), directory]].concat()
 }
 
-/// A node is rejected if it starts with another node's directory, another cluster's directory, or an empty one and a
-/// running node's ID. The other nodes are unaffected, and the correct directory still works.
+/// A starting node is rejected in three cases: it has another node's data directory, it has another cluster's
+/// directory, or it has an empty directory and uses the ID of a running node. The other nodes are unaffected, and the
+/// node can still start with the correct directory.
 ///
 /// Proves: fault D17, fault D18. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -250,7 +251,7 @@ fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
     logs.swap_remove(1)
 }
 
-/// Corrupts a closed segment on a follower (which no client reads) and on the leader, and removes a segment on the
+/// Corrupts a closed segment on the leader, and one on a follower that no client reads from. Removes a segment on the
 /// third node. Each replica is rebuilt from its peers, and consumers get every record.
 ///
 /// Proves: fault D09, fault D10, fault D16, fault D28. `tests/CODES.md` defines these requirement IDs.
@@ -386,9 +387,9 @@ fn assert_rejoined(cluster: &mut Cluster) {
     assert_eq!(peer::read_all(&mut connection, "orders", 0), values("orders", 0..200));
 }
 
-/// A node is restored from a stale backup. Its peers know that it had acknowledged writes that the backup lacks, so its
-/// replicas must not vote or acknowledge writes until they are rebuilt. Restoring the same backup again is detected
-/// too.
+/// A node is restored from a stale backup, and so loses writes that it had acknowledged. Its peers detect the loss. The
+/// node's replicas must then not vote or acknowledge writes until they are rebuilt. A second restore of the same backup
+/// is detected too.
 ///
 /// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -405,8 +406,8 @@ fn a_node_restored_from_a_stale_backup_rejoins() {
     }
 }
 
-/// A node restored from a stale backup starts before its peers, so its replicas are already open when the peers tell it
-/// that it has lost acknowledged writes. The node then restarts in-process on the same peer port.
+/// A node is restored from a stale backup and starts before its peers. It has therefore already opened its replicas
+/// when the peers report that it has lost acknowledged writes. The node then restarts in-process on the same peer port.
 ///
 /// Proves: fault D19. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -414,7 +415,7 @@ fn a_node_restored_from_a_stale_backup_rejoins() {
 fn a_node_that_learns_late_of_lost_writes_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = make_stale_backup(&mut cluster);
-    // Wait until the nodes persist what their peers acknowledged, which they do once a second.
+    // Once a second, each node saves a record of the writes that its peers have acknowledged. Wait for that to happen.
     thread::sleep(Duration::from_secs(2));
     (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     copy(&kept, &cluster.folder.path().join("3"));
@@ -432,10 +433,10 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
     assert_rejoined(&mut cluster);
 }
 
-/// Restores the third node from the stale backup `kept`, and starts it with a peer that does not know it lost
-/// acknowledged writes. Once both are ready, starts the remaining node, which does know and reports the loss.
+/// Restores node 3 from the stale backup `kept`, so that node 3 loses acknowledged writes. Starts node 3 together with
+/// node 2, which is unaware of the loss. Once both are ready, starts node 1, which detects the loss and reports it.
 fn notify_ready_node_of_lost_writes(cluster: &mut Cluster, kept: &Path) {
-    // Wait until the nodes persist what their peers acknowledged, which they do once a second.
+    // Once a second, each node saves to disk what its peers have acknowledged. Wait until that has happened.
     thread::sleep(Duration::from_secs(2));
     (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     copy(kept, &cluster.folder.path().join("3"));
@@ -449,8 +450,8 @@ fn remove_promises_file(cluster: &Cluster, node: usize) {
     _ = fs::remove_file(cluster.folder.path().join(format!("{node}/promises")));
 }
 
-/// A node that is already serving when it learns that it lost acknowledged writes restarts in-process, and reports not
-/// ready until it has rejoined.
+/// A node is already serving when it learns that it lost acknowledged writes. The node must restart within the same
+/// process, and must report that it is not ready until it has rejoined.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_ready_node_that_learns_of_lost_writes_rejoins() {

@@ -33,8 +33,9 @@ fn pause_all_but(cluster: &Cluster, node: i32) {
     }
 }
 
-/// Before Kafka 4, a producer uses one epoch for all transactions. To a stale coordinator, the commit of a newer
-/// transaction therefore looks like a retry. Reporting success would lose that transaction.
+/// Before Kafka 4, a producer uses one epoch for all its transactions. A stale coordinator could therefore mistake the
+/// commit of a newer transaction for a retry of an earlier commit. If the coordinator reported success, the newer
+/// transaction would be lost.
 ///
 /// Proves: fault T04. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -74,8 +75,8 @@ fn a_coordinator_without_a_majority_acknowledges_no_commit() {
     assert_eq!(coordinator.call(&commit, 3).expect("a response").error_code, 16);
 }
 
-/// A group coordinator that has lost its quorum must fail requests without waiting for the 5 s commit timeout, because
-/// clients could already use a new coordinator.
+/// When a group coordinator loses its quorum, a new coordinator may already be available to clients. The old
+/// coordinator must therefore fail requests without waiting for the 5 s commit timeout.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_coordinator_without_a_majority_fails_requests_soon() {

@@ -163,7 +163,7 @@ fn an_unreadable_partition_is_offline_alone() {
     assert_eq!(placement(&broker, "barred", 12), serving);
 }
 
-/// The Metadata of single-replica partition 0, as (error code, leader, ISR, offline replicas).
+/// What Metadata reports for partition 0, which has a single replica: (error code, leader, ISR, offline replicas).
 fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>, Vec<i32>) {
     let name = TopicName(StrBytes::from_string(topic.to_owned()));
     let wanted = MetadataRequestTopic::default().with_name(Some(name));
@@ -241,8 +241,8 @@ fn unhealthy(broker: &Broker) -> String {
     health
 }
 
-/// The last segment is truncated, as by an interrupted copy. Startup takes that partition offline, and the health check
-/// and the log name the file. Another partition in the same fetch is still served.
+/// The last segment is truncated, as by an interrupted copy. Startup takes that partition offline. The file's name
+/// appears in the health check and in the broker's log output. Another partition in the same fetch is still served.
 ///
 /// Proves: fault D14 (of a stopped node). `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -451,8 +451,8 @@ fn foreign_directories_are_not_modified() {
     assert_unchanged(folder.path(), &before);
 }
 
-/// The broker exits with an error and status 1, changing nothing, if the directory is in use, belongs to another node
-/// or cluster, or has a newer or unreadable format.
+/// The broker refuses a data directory that is in use, belongs to another node or cluster, or has a newer or unreadable
+/// format. It changes nothing, prints an error and exits with status 1.
 #[test]
 fn a_data_directory_is_guarded() {
     let data = tempfile::tempdir().expect("a data directory");

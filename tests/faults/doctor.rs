@@ -242,9 +242,9 @@ fn a_topic_survives_corrupt_metadata() {
     assert_eq!(read(&broker, "rotten"), values("rotten", 0..100), "also after a restart");
 }
 
-/// `doctor --repair` restores records from the WAL that were acknowledged after the last checkpoint, even if the
-/// segment data before them is truncated. This holds whether or not the broker was started on the damaged directory
-/// first.
+/// A segment file is cut short, but the records acknowledged after the last checkpoint are still in the WAL.
+/// `doctor --repair` restores those records, although data before them is missing. The repair works whether or not the
+/// broker was first started on the damaged directory.
 #[test]
 fn repair_restores_wal_records_of_a_truncated_partition() {
     for starts in [0, 1] {

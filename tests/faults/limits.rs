@@ -105,7 +105,8 @@ fn the_file_size_limit_does_not_kill_the_broker() {
     assert_eq!(read(&broker, "small"), values("small", 0..110));
 }
 
-/// SIGHUP shuts the broker down gracefully, unless it was started with the signal ignored, as by nohup.
+/// SIGHUP shuts the broker down gracefully. If the broker was started with SIGHUP ignored, for example by `nohup`, it
+/// keeps running.
 #[test]
 fn sighup_stops_the_broker_unless_ignored() {
     // Reset SIGHUP to its default action, because the tests may themselves run under nohup.

@@ -77,7 +77,8 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
     while timeouts.is_empty() || sent < 1000 {
         assert!(sent < 10_000, "no sync was slow");
         let batch = peer::batch(&values("slow", sent..sent + 10));
-        // Use a long timeout after the first one expires, because later batches wait for the same fsync.
+        // Once a request has timed out, later batches wait for the same slow fsync. Give them a long timeout, so that
+        // only one request times out.
         let timeout_ms = if timeouts.is_empty() { 200 } else { 30_000 };
         match peer::produce_within(&mut connection, "slow", 0, batch, timeout_ms).expect("a response") {
             (0, base) => assert_eq!(base, sent as i64),
@@ -98,7 +99,7 @@ fn a_second_sigterm_exits_immediately() {
     let mut broker = Broker::on(data.path(), &[]);
     peer::create_topic(&mut connect(&broker), "loaded", 1).expect("a response");
     peer::create_topic(&mut connect(&broker), "quiet", 1).expect("a response");
-    // Leave a fetch pending, which the graceful shutdown after the first signal waits for.
+    // Leave a fetch pending. The first signal starts a graceful shutdown, which then has to wait for this fetch.
     let mut held = connect(&broker);
     held.send(&peer::fetch_request("quiet", 0, 0, 20_000), 11).expect("sending");
     let acknowledged = std::thread::scope(|scope| {

@@ -13,8 +13,8 @@ fn bytes_below(folder: &Path) -> u64 {
     entries.filter_map(|entry| entry.metadata().ok()).map(|file| file.len()).sum()
 }
 
-/// The WAL uses one 64 MiB file under light load, only as many as it fills under heavy load, two once idle again, and
-/// one after shutdown.
+/// Under light load, the WAL has one 64 MiB file. Under heavy load, it has only as many files as it fills. It shrinks
+/// to two files once the node is idle again, and to one after shutdown.
 #[test]
 fn the_write_ahead_log_stays_in_proportion_to_what_is_stored() {
     let data = tempfile::tempdir().expect("a data directory");

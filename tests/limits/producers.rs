@@ -37,7 +37,8 @@ fn produce(
     (last.error_code, last.base_offset)
 }
 
-/// The memory budget in `SMALL_BUDGET` holds state for 262,144 producers. Beyond that, only new producers are rejected.
+/// `SMALL_BUDGET` allows enough memory for the state of 262,144 producers. At that limit, new producers are rejected,
+/// but known producers can still write.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn memory_limit_rejects_only_new_producers() {

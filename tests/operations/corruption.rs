@@ -1,5 +1,5 @@
-//! Flips a bit in a running node's active segment. The periodic checksum scan skips that segment, so every code path
-//! that reads it must trigger detection of the corruption.
+//! These tests flip a bit in a running node's active segment. The periodic checksum scan skips the active segment, so
+//! every code path that reads the segment must itself cause the corruption to be detected.
 
 use std::{fs, os::unix::fs::FileExt};
 
@@ -7,7 +7,7 @@ use super::Site;
 use crate::support::wait::{eventually, wait_for};
 
 impl Site {
-    /// Waits until `text` is in the node's replica of `topic`, then flips one of its bits.
+    /// Waits until the node's replica of `topic` contains `text`, then flips one bit of that text in the segment file.
     fn corrupt(&self, node: usize, topic: &str, text: &str) {
         let find = |partition| {
             let path = self.data(node).join(format!("{topic}-{partition}/00000000000000000000.log"));

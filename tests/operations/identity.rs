@@ -46,7 +46,8 @@ fn a_member_that_responds_keeps_its_id() {
 fn nodes_change_their_addresses() {
     let mut site = Site::of(3);
     site.fill();
-    // Change the address of one node (keeping its old seeds), then of a majority, then of all nodes (with new seeds).
+    // Change node addresses in three rounds. First one node moves and keeps its old seed list. Then a majority of the
+    // nodes move. Finally all nodes move and get a new seed list.
     for (round, ids) in [&[3][..], &[2, 3], &[1, 2, 3]].into_iter().enumerate() {
         site.end(ids, StopMode::Stopped);
         ids.iter().for_each(|id| _ = site.hosts.insert(*id, Host::new()));

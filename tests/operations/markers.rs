@@ -12,9 +12,9 @@ use crate::{
     },
 };
 
-/// An abort marker is held up on the link from the coordinator to the partition leader, and its retry is relayed by the
-/// third node. The original marker arrives during the producer's next transaction, which has the same epoch, and must
-/// not abort it.
+/// An abort marker is delayed on the link from the coordinator to the partition leader. The coordinator retries, and
+/// the third node relays the retry. The producer then starts its next transaction with the same epoch. When the
+/// original marker finally arrives, it must not abort that transaction.
 ///
 /// Proves: fault T03. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -47,9 +47,9 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
 }
 
-/// The transaction coordinator is isolated before the topic is created, so its metadata lacks the topic. The test adds
-/// the partition with AddPartitionsToTxn v4, as a partition leader would, because that version is not checked against
-/// the metadata.
+/// The transaction coordinator is isolated before the topic is created, so its metadata lacks the topic. Partition
+/// leaders send AddPartitionsToTxn v4, and the coordinator does not check such requests against its metadata. The test
+/// therefore uses v4 to add the partition.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {

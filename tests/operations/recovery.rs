@@ -218,8 +218,8 @@ fn two_survivors_of_five_keep_what_either_has() {
     site.run_documented(recover, 2).succeeds();
     assert!(site.run_documented(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
     assert!(site.run_documented(recover, 2).succeeds().stderr.contains("nothing to do"));
-    // The `--survivors` order can no longer change: recovery has raised the Raft terms of node 1's replicas, so they
-    // would win elections against replicas with longer logs.
+    // The `--survivors` order can no longer change. Recovery has already raised the Raft terms of node 1's replicas.
+    // With another order, those replicas would still win elections, even against replicas with longer logs.
     site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display()))
         .fails(1, "cannot be undone");
     site.start(&[1, 2]);
@@ -232,8 +232,8 @@ fn two_survivors_of_five_keep_what_either_has() {
     assert_eq!(site.committed("elsewhere"), ["again"]);
 }
 
-/// `alluvium recover` is run on each surviving node with that node first in `--survivors`, so the recoveries conflict.
-/// The node that starts first keeps running, and the others are rejected.
+/// Runs `alluvium recover` on each surviving node. Each node lists itself first in `--survivors`, so the recoveries
+/// conflict. The first node to start must keep running, and the others must be rejected.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn separately_recovered_survivors_do_not_stop_each_other() {
@@ -517,8 +517,8 @@ fn a_cloned_node_becomes_a_separate_cluster() {
     production.wait_until_healthy();
 }
 
-/// Node 3 is recovered as a new cluster at its old address, which nodes 1 and 2 keep connecting to. They must keep
-/// running although the new cluster's metadata fences them.
+/// Node 3 is recovered as a new cluster at its old address. Nodes 1 and 2 keep connecting to that address. The new
+/// cluster's metadata fences both nodes, but they must keep running.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_new_cluster_at_a_members_address_stops_no_other_member() {
@@ -544,8 +544,8 @@ fn a_new_cluster_at_a_members_address_stops_no_other_member() {
     assert_eq!(site.committed("orders"), ["before"]);
 }
 
-/// Node 4 joins while node 1 is down, and the cluster is then recovered from node 1 alone. Node 4 must be rejected when
-/// it returns, because node 1 never saw the ID of its metadata replica and would reuse that ID.
+/// Node 4 joins while node 1 is down. The cluster is then recovered from node 1 alone. Node 1 never saw the ID of node
+/// 4's metadata replica, and would reuse that ID. Node 4 must therefore be rejected when it returns.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_lost_node_that_the_survivor_never_knew_is_rejected() {

@@ -40,10 +40,11 @@ struct Signals {
     healthy: [bool; 4],
     /// Whether `/readyz` and `/livez` succeed.
     serves: [bool; 2],
-    /// Whether Metadata and the console show offline partitions.
+    /// Whether there are offline partitions according to each of: the Metadata response and the web console.
     has_offline: [bool; 2],
     has_controller: bool,
-    /// The nodes shown as down by `cluster info`, fenced in DescribeCluster, and down in the console.
+    /// The nodes that are down, according to each of three sources: `cluster info`, DescribeCluster (as fenced
+    /// brokers), and the console.
     down: [Vec<i64>; 3],
 }
 
@@ -167,8 +168,8 @@ impl Site {
             let agreed = poll(|| (signals(node) == expected).then_some(()));
             assert!(agreed.is_some(), "{name}: {:#?}\nshould be {expected:?}", signals(node));
         }
-        // Check the cluster-wide sums that alerts use. Skip this unless all nodes are queried, because the controller
-        // might be left out.
+        // Check the cluster-wide metric sums that alerts use. The sums must include the controller, so check them only
+        // when all nodes are queried.
         if self.nodes.len() == witnesses.len() {
             let sum = |name: &str| {
                 let name = format!("kafka_controller_kafkacontroller_{name}");

@@ -37,8 +37,8 @@ fn send(broker: &Broker, records: Value) {
     ok(&broker.http, "POST /v1/topics/jobs/records", json!({"records": records}));
 }
 
-/// Dead-letter records carry their origin and failure reason. A redrive (sending them back to the source topic)
-/// delivers them once, and only to the group that dead-lettered them.
+/// Dead-letter records carry their origin and failure reason. A redrive sends them back to the source topic. Each
+/// record is then delivered once, and only to the group that dead-lettered it.
 #[test]
 fn dead_letters_are_stored_and_redriven() {
     let broker = start(&[]);

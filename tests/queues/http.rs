@@ -78,8 +78,8 @@ fn records_round_trip_in_every_format() {
     assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
 }
 
-/// The first server-sent event carries the stream's position as data, not only as its ID. Firefox ignores the ID of an
-/// event without data, and would miss records after reconnecting.
+/// Firefox ignores the ID of a server-sent event that has no data, and would then miss records after reconnecting. So
+/// the first event carries the stream's position both as its ID and as its data.
 #[test]
 fn a_stream_begins_with_its_position_as_data() {
     let broker = start(&[]);

@@ -117,8 +117,8 @@ fn records_are_counted_by_state_everywhere() {
     assert!(!http_get(&broker.admin, "/metrics").contains("alluvium_queue_records"));
 }
 
-/// Delayed records and transaction markers are not counted as ready, even if they follow a backlog so large that the
-/// share group's read-ahead has not reached them.
+/// Delayed records and transaction markers are not counted as ready. This holds even when they are behind a large
+/// backlog, beyond the share group's read-ahead.
 #[test]
 fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     let broker = with_jobs(vec![json!({"value": "x".repeat(200)}); 5000].into());
@@ -132,8 +132,8 @@ fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     eventually("the count is updated", || counts(base) == json!([0, 1, 5030, 0]));
 }
 
-/// The first leader loads all records in one log read and persists which ones are delayed. The next leader must count
-/// those from the persisted share group state, although they lie beyond the range that it reads ahead.
+/// The first leader loads all records in one log read, and persists which records are delayed. The delayed records lie
+/// beyond the next leader's read-ahead range. That leader must still count them, using the persisted share group state.
 #[test]
 fn delayed_records_are_counted_after_a_leader_change() {
     let (data, http) =

@@ -49,7 +49,7 @@ fn run_ok(at: &str, line: &str, input: &str) -> String {
     ran.stdout
 }
 
-/// Creates a topic, and waits for it and for the coordinator of the group of the same name.
+/// Creates a topic called `name`. Waits for the topic, and for the coordinator of the group that is also called `name`.
 fn topic(at: &str, name: &str, partitions: i32) -> Uuid {
     run_ok(at, &format!("topic create {name} --partitions {partitions}"), "");
     wait_for(|| (run(at, &format!("group describe {name}"), "").code == Some(3)).then_some(()));

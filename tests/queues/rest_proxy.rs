@@ -69,8 +69,8 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!(each(&get(&b, "/records"), "offset"), json!([0, 1]));
 }
 
-/// The first client crashes after fetching records. When its server-side consumer instance loses a partition to the
-/// second client, that instance must not commit the offsets of the fetched records.
+/// The first client fetches records and then crashes. Its consumer instance remains on the server, and loses a
+/// partition to the second client. The instance must not commit the offsets of the fetched records at that point.
 #[test]
 fn records_of_a_crashed_client_are_redelivered() {
     let broker = start(&["num.partitions=2"]);

@@ -119,8 +119,8 @@ fn security_is_enabled_by_rolling_restarts() {
     assert_eq!(run_ok(&guarded, &format!("cluster info -O jsonl {admin}")).lines().count(), 3);
 }
 
-/// The controller authorizes forwarded changes again, so a more permissive node, such as one with stale ACLs, cannot
-/// bypass it.
+/// The controller authorizes forwarded changes again. A client therefore cannot bypass the controller's ACLs by going
+/// through a more permissive node, such as one with stale ACLs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn the_controller_reauthorizes_forwarded_requests() {

@@ -1,9 +1,9 @@
 //! Calls every API version as every kind of principal, and compares the results with a model of the required
 //! permissions.
 //!
-//! The principals are a super user, a user without ACLs, and two users per operation and resource type: one with only
-//! that permission and one with all others. Most requests have no effect even when authorized, because they only
-//! validate or use a nonexistent partition.
+//! The principals include a super user and a user without ACLs. Each permission (an operation on a resource type) adds
+//! two more users: one has only that permission, and the other has every permission except that one. Most requests are
+//! validate-only or name a nonexistent partition, so they have no effect even when authorized.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -20,8 +20,8 @@ fn bytes_are_limited() {
     let write = produce(id, 0, BatchBuilder::default(), 11_000);
     let begun = Instant::now();
     let response = limited.call(&write, 13);
-    // At 1,000 bytes/s, the 10 s burst allowance covers 10,000 of the 11,000 bytes. The rest is throttled for 1 s, plus
-    // 1 ms per byte of headers.
+    // At 1,000 bytes/s, the 10 s burst allowance covers 10,000 of the 11,000 bytes. The remaining 1,000 bytes cause a
+    // throttle time of 1 s. Each byte of headers adds 1 ms.
     assert!((1_000..1_200).contains(&response.throttle_time_ms), "{response:?}");
     assert_eq!(
         (response.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),

@@ -118,8 +118,9 @@ fn clients_authenticate_with_certificates() {
     }
 }
 
-/// Tests two setups that Java accepts: a PEM file with the CA certificate first, as converted from a Java keystore, and
-/// leaf certificates with the CA flag set, as made by `openssl req -x509`.
+/// Tests two certificate setups that Java accepts. The first is a PEM file that starts with the CA certificate, which
+/// results from converting a Java keystore. The second is a leaf certificate with the CA flag set, which
+/// `openssl req -x509` creates.
 #[test]
 fn certificates_that_java_accepts_work() {
     let (_folder, certs) = certificates();

@@ -28,7 +28,8 @@ pub(crate) fn program() -> PathBuf {
     std::env::var_os("ALLUVIUM_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
-/// Removes `ALLUVIUM_*` test variables from a server's environment, because it would warn about unknown settings.
+/// Removes the tests' `ALLUVIUM_*` variables from a server's environment. The server would otherwise warn that they are
+/// unknown settings.
 pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
     let ours = std::env::vars_os()
         .map(|(name, _)| name)
@@ -68,8 +69,8 @@ impl Broker {
         Self::ready(Self::try_start(&[&["--ephemeral"], arguments].concat()))
     }
 
-    /// Like `Broker::ephemeral_with`, but for statics, which are never dropped: the broker stops when the test process
-    /// exits for any reason. `pid` returns the PID of a wrapper shell.
+    /// Like `Broker::ephemeral_with`, but for a broker stored in a `static`. A static is never dropped, so a wrapper
+    /// shell stops the broker when the test process exits for any reason. `pid` returns the PID of that shell.
     pub(crate) fn ephemeral_until_exit(arguments: &[&str]) -> Self {
         // The shell blocks reading a pipe from this process, and kills the broker when the pipe closes.
         let script =
@@ -114,8 +115,8 @@ impl Broker {
             .tempdir()
             .expect("a directory");
         let copy = folder.path().join("alluvium");
-        // Copy with `cp`. If this process opened the copy for writing, a child forked by another test could inherit the
-        // descriptor, and executing the copy would fail with ETXTBSY.
+        // Executing a file fails with ETXTBSY while any process has it open for writing. If this process wrote the
+        // copy, a child forked by another test could inherit the open descriptor. Let `cp` write the copy instead.
         assert!(Command::new("cp").arg(program()).arg(&copy).status().expect("cp").success());
         let mut command = Command::new(copy);
         // Override HOME, because the user `nobody` cannot read the current user's configuration.
@@ -209,7 +210,8 @@ impl Broker {
         thread::spawn(move || {
             let mut line = String::new();
             let read = stdout.read_line(&mut line);
-            // The receiver was dropped if the broker took too long; the test has failed by then.
+            // The send fails if the broker took so long that the receiver was dropped. The test has already failed in
+            // that case.
             drop(sender.send(read.map(|_| line)));
         });
         let line = receiver.recv_timeout(DEADLINE).ok().and_then(Result::ok);

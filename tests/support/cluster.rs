@@ -21,8 +21,7 @@ pub(crate) struct Cluster {
     data: PathBuf,
     /// Each node's advertised peer address.
     pub(crate) seeds: Vec<String>,
-    /// The number of initial voters. That many addresses from the start of `seeds` are passed to every node as
-    /// `--seeds`.
+    /// The number of initial voters. Every node gets `seeds[..initial_voters]` as its `--seeds` argument.
     initial_voters: usize,
     pub(crate) nodes: Vec<Option<Broker>>,
     /// Each node's client address.

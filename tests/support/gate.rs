@@ -96,7 +96,8 @@ impl Gate {
         self.state.blocked.lock().expect("the blocked processes").clear();
     }
 
-    /// For the duration `time`, sends new connections to the node behind the proxy `other`, as a stale DNS entry would.
+    /// Simulates a stale DNS entry. Until `time` has passed, this proxy sends new connections to the node that is
+    /// behind the `other` proxy.
     pub(crate) fn misdirect(&self, other: &Self, time: Duration) {
         *self.state.redirect.lock().expect("the redirect") = Some((other.node, Instant::now() + time));
     }

@@ -1,7 +1,7 @@
 //! Ports that stay reserved for one test, also while its broker is down.
 //!
-//! The ports are below the kernel's ephemeral range. Concurrent test processes claim them in blocks, by binding a UDP
-//! socket to the block's first port.
+//! The ports are below the kernel's ephemeral range. Test processes run concurrently, so each claims its own blocks of
+//! ports. A process claims a block by binding a UDP socket to the block's first port.
 
 use std::{
     net::{Ipv4Addr, TcpStream, UdpSocket},
@@ -31,8 +31,8 @@ pub(crate) fn reserve(count: u16) -> Range<u16> {
         }
         let ports = blocks.left.start..blocks.left.start + count;
         blocks.left.start = ports.end;
-        // Check that no other program listens on these ports. Connect instead of binding, because a child forked by
-        // another thread could inherit the listener and hold the port until `exec`.
+        // Check that no other program listens on these ports, by trying to connect. Binding would be unreliable: if
+        // another thread forked meanwhile, the child could inherit the listener and hold the port until `exec`.
         if ports.clone().all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err()) {
             return ports;
         }

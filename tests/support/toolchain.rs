@@ -166,7 +166,7 @@ impl Drop for Kafka {
     }
 }
 
-/// Starts a single-node Kafka, unless `ALLUVIUM_PEER` gives a running one.
+/// Starts a single-node Kafka. If `ALLUVIUM_PEER` is set, uses the running Kafka at that address instead.
 pub(crate) fn kafka() -> Kafka {
     if let Ok(bootstrap) = std::env::var("ALLUVIUM_PEER") {
         return Kafka { bootstrap, data: None };

@@ -78,8 +78,8 @@ fn digests(
             if let (true, Ok(marker)) = (header.is_control(), Marker::read(&batch)) {
                 ended.extend((!marker.commits).then_some((header.producer_id, header.base_offset)));
             }
-            // The batch is aborted if its producer has an aborted transaction that starts at or before it and whose
-            // marker has not been read yet.
+            // The batch is aborted if it lies within an aborted transaction of its producer. That is, the transaction
+            // starts at or before the batch, and the abort marker has not been read yet.
             let is_aborted = |(producer, first): &(i64, i64)| {
                 let ends = ended.iter().any(|(of, at)| of == producer && at >= first);
                 *producer == header.producer_id && *first <= header.base_offset && !ends
@@ -182,7 +182,8 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
         for topic in &response.topics {
             for partition in &topic.partitions {
                 let key = format!("{}-{}", topic.name.as_str(), partition.partition_index);
-                // confluent-kafka commits the metadata with its trailing NUL, but hides it when reading.
+                // confluent-kafka includes a trailing NUL when it commits offset metadata, and strips the NUL when it
+                // reads the metadata back.
                 let metadata = partition.metadata.as_deref().unwrap_or_default().trim_end_matches('\0');
                 found.insert(key, serde_json::json!([partition.committed_offset, metadata]));
             }
@@ -230,7 +231,7 @@ fn assert_opens_intact(format: &str, name: &str) {
     }
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let data = temporary.path().join("data");
-    // Start twice, to also open the files that the current version wrote.
+    // Start the broker twice. The second start opens the files that the current version wrote during the first run.
     for _ in 0..2 {
         let mut broker = Broker::on(&data, &arguments);
         compare(&broker.bootstrap, &expected);
@@ -367,8 +368,8 @@ fn format_1_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-1", "killed");
 }
 
-/// The fixture has added partitions, dynamic topic and broker configs, deleted records, and a group whose offsets for
-/// one topic were deleted.
+/// The fixture was created by a broker on which partitions were added, dynamic topic and broker configs were set, and
+/// records were deleted. One group's offsets for one topic were also deleted.
 #[test]
 fn format_2_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-2", "stopped");

@@ -194,8 +194,8 @@ impl<R: Request> Pending<R> {
     }
 }
 
-/// Sleeps for a response's throttle time. The broker does not read the connection while throttling, so a request sent
-/// sooner could time out on the client and still count against the quota later.
+/// Sleeps for a response's throttle time. The broker does not read from a throttled connection. A request sent sooner
+/// could therefore time out on the client, and still count against the quota once the broker reads it.
 pub async fn wait_for_throttle(throttle_time_ms: i32) {
     if throttle_time_ms > 0 {
         tokio::time::sleep(Duration::from_millis(throttle_time_ms.unsigned_abs().into())).await;
@@ -271,8 +271,8 @@ impl Connection {
         })
     }
 
-    /// Wraps the connection in a task that, once `due` has passed, re-authenticates before forwarding the next request
-    /// (KIP-368).
+    /// Wraps the connection in a task that forwards requests. Once `due` has passed, the task re-authenticates before
+    /// it forwards the next request (KIP-368).
     fn with_reauthentication(mut self, credentials: Credentials, due: Instant) -> Self {
         let (outgoing, mut queue) = mpsc::unbounded_channel();
         let mut outer = Self {
@@ -287,8 +287,8 @@ impl Connection {
             closed: Arc::clone(&self.closed),
             tasks: Vec::new(),
         };
-        // Use a long timeout, because re-authentication queues behind requests that the broker may delay. Callers have
-        // their own timeouts.
+        // A re-authentication request waits behind earlier requests, and the broker may delay those. So use a long
+        // timeout here. Callers have their own timeouts.
         self.timeout = Duration::from_secs(600);
         outer.tasks.push(tokio::spawn(async move {
             let mut due = Some(due);

@@ -196,8 +196,9 @@ impl Fetcher {
     }
 }
 
-/// Checks in fresh metadata that all topics being fetched exist. A fetch error alone is not proof of deletion: a broker
-/// also returns UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has not learned of yet.
+/// Fetches fresh metadata and checks that all consumed topics still exist. A broker also returns
+/// UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has not learned of yet, so a fetch error alone does not prove
+/// that a topic was deleted.
 async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, i64>>) -> bool {
     let mut names: Vec<Arc<str>> =
         lock(positions).keys().map(|partition| Arc::clone(&partition.topic)).collect();
@@ -218,13 +219,13 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-/// Whether this error can take one partition offline while others stay readable.
+/// Whether this error may mean that just one partition is offline, while the others are still readable.
 fn is_offline(failure: &Failure) -> bool {
     failure.code.is_some_and(|code| code != ErrorCode::UnknownTopicOrPartition.number() && is_retriable(code))
 }
 
-/// Suspends fetching a partition until its next retry. Returns `Some(failure)` at most once per outage, when the caller
-/// should stop waiting for the partition.
+/// Suspends fetching a partition until its next retry. Returns `Some(failure)` when the caller should stop waiting for
+/// the partition. That happens at most once per outage.
 fn mark_offline(
     client: &Client,
     offline: &mut BTreeMap<TopicPartition, Offline>,
@@ -252,7 +253,8 @@ fn mark_offline(
     gives_up.then_some(failure)
 }
 
-/// Handles OFFSET_OUT_OF_RANGE caused by retention by resetting to the log start offset. Returns any other error.
+/// If retention caused an OFFSET_OUT_OF_RANGE error and `options.skip_unavailable` is set, resets the position to the
+/// log start offset. Returns any error that it does not handle.
 async fn reset_if_out_of_range(
     client: &Client,
     shared: &Shared,

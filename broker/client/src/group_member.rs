@@ -1,4 +1,5 @@
-//! A member of a consumer group (the classic protocol): join, sync, heartbeats, commits, leave; range assignment.
+//! A consumer group member that uses the classic protocol and the range assignor. It joins and syncs the group, sends
+//! heartbeats, commits offsets, and leaves.
 //!
 //! The consumer protocol's payloads, which are opaque to the group protocol:
 //!

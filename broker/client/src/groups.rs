@@ -65,7 +65,8 @@ impl Client {
                     Err(failure) => failures.push(failure),
                 }
             }
-            // Retry: a broker that just died soon drops out of the metadata, and its coordinators fail over.
+            // If a broker has just died, the metadata will soon stop listing it and its coordinators will fail over.
+            // Such failures are therefore retried.
             let is_transient = failures.iter().any(|failure| self.may_fail_over(failure));
             if !is_transient || Instant::now() >= deadline {
                 return Ok((responses, failures));

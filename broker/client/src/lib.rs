@@ -203,14 +203,14 @@ impl Client {
         self.options.brokers.iter().chain(brokers.values()).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether `failure` means that a broker is unreachable, and another broker is known that could take over as leader
-    /// or coordinator.
+    /// Whether a failover could resolve `failure`. The failure must be an unreachable broker, and the client must know
+    /// another broker that could take over as leader or coordinator.
     fn may_fail_over(&self, failure: &Failure) -> bool {
         failure.exit() == Exit::Unreachable && self.known_brokers() > 1
     }
 
-    /// Sends an admin request to any broker and waits up to `ADMIN_TIMEOUT`. Fails after `--timeout` if the cluster has
-    /// no controller.
+    /// Sends an admin request to any broker and waits up to `ADMIN_TIMEOUT` for the response. If the cluster has no
+    /// controller, the request fails as soon as `--timeout` has passed.
     pub async fn request_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         let connection = self.any_broker().await?;
         tokio::select! {

@@ -246,7 +246,7 @@ struct Batch {
     records: Vec<Queued>,
     deadline: Instant,
     response: Option<Pending<ProduceRequest>>,
-    /// Whether an earlier attempt may have written the batch without acknowledging it.
+    /// Whether the broker may have written the batch in an earlier attempt for which no acknowledgement arrived.
     in_doubt: bool,
 }
 
@@ -256,7 +256,8 @@ enum Attempt {
     Written(i64),
     /// Rejected with a non-retriable error.
     Rejected(Failure),
-    /// Rejected because of these records, keyed by index in the batch.
+    /// The batch was rejected because some of its records are invalid. Maps each such record's index in the batch to
+    /// its error.
     Invalid(BTreeMap<usize, Failure>),
     /// Rejected with MESSAGE_TOO_LARGE.
     TooLarge(Failure),
@@ -526,8 +527,8 @@ impl PartitionSender {
         };
         match ErrorCode::from_number(reply.error_code) {
             Some(ErrorCode::None) => Attempt::Written(reply.base_offset),
-            // The batch was already written, but too long ago for Apache Kafka to remember its offset. Alluvium returns
-            // OUT_OF_ORDER_SEQUENCE_NUMBER (45) in this case.
+            // Apache Kafka returns this code if the batch was already written, but so long ago that its offset is
+            // forgotten. An Alluvium broker returns OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
             Some(ErrorCode::DuplicateSequenceNumber) => Attempt::Written(-1),
             Some(ErrorCode::MessageTooLarge) => Attempt::TooLarge(failure()),
             // The batch may still have been appended.
@@ -567,8 +568,8 @@ impl PartitionSender {
             self.written(first.records, offset);
             self.is_known = true;
             self.last_timeout = None;
-            // Send any batches that are still unsent, either because a batch was split or because they had to wait
-            // until the broker accepted the first batch with this producer ID.
+            // Send any batches that are still unsent. Such batches either come from a split, or were held back until
+            // the broker accepted the first batch with this producer ID.
             let waits = in_flight.iter().take(self.in_flight_limit()).any(|batch| batch.response.is_none());
             if waits {
                 self.submit(in_flight).await;
@@ -679,8 +680,9 @@ impl PartitionSender {
         })
     }
 
-    /// Moves the pending batches to a new producer ID, because a failed batch left a gap in the sequence. This is safe
-    /// only for batches known to be unwritten; those that may have been written are failed.
+    /// Moves the pending batches to a new producer ID, because a failed batch left a gap in the sequence numbers.
+    /// Moving a batch is safe only if it is known to be unwritten. A batch that may have been written is reported as
+    /// failed instead.
     async fn renew_producer_id(&mut self, in_flight: &mut VecDeque<Batch>) {
         if self.options.acks != -1 {
             return;

@@ -64,7 +64,8 @@ impl Credentials {
                 .filter(|_| !half.is_zero()));
         }
         if *mechanism == Mechanism::OauthBearer {
-            // OAUTHBEARER requires the client to acknowledge an error challenge before the broker fails the exchange.
+            // In OAUTHBEARER, the broker reports an error as a challenge. It fails the exchange only after the client
+            // has acknowledged that challenge.
             send_auth_bytes(connection, Bytes::from_static(b"\x01")).await?;
         }
         Err(failed("the broker cannot prove that it knows the password"))

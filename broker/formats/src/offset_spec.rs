@@ -64,7 +64,8 @@ impl OffsetSpec {
         };
         let (from, to) = match bounds() {
             Ok(bounds) => bounds,
-            // Try it as a time without `@`. This is unambiguous, since the text is not a valid offset.
+            // The text is not a valid offset, so it can be parsed as a time without ambiguity, even though it lacks the
+            // `@` prefix.
             Err(reason) => return parse_times(text, now_ms).unwrap_or(Err(reason)),
         };
         if let (Bound::Offset(from), Some(Bound::Offset(to))) = (from, to)

@@ -5,8 +5,8 @@ use regex::{Regex, RegexBuilder};
 /// Size limits for a pattern's source and its compiled form.
 const PATTERN_BYTES: usize = 256 << 10;
 const COMPILED_BYTES: usize = 1 << 20;
-/// Maximum number of character classes that may span much of Unicode. The `regex` crate expands and case-folds them
-/// before it applies its size limit.
+/// Maximum number of wide character classes in a pattern. A wide class is one that may span much of Unicode. The
+/// `regex` crate expands and case-folds such classes before it applies its own size limit.
 const WIDE_CLASSES: usize = 64;
 
 /// Compiles a pattern, anchored at both ends.
@@ -35,7 +35,7 @@ pub fn whole(pattern: &str) -> Result<Regex, String> {
 /// Translates the syntax that the `regex` crate does not support or interprets differently.
 fn translate(pattern: &str) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), pattern);
-    // `Some` inside a character class; true if a `-` at this position would form a range.
+    // `None` outside a character class. Inside a class, holds whether a `-` at this position would form a range.
     let mut class: Option<bool> = None;
     let mut wide_classes = 0;
     let literal = |character: char| format!(r"\x{{{:x}}}", u32::from(character));

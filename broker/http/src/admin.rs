@@ -81,14 +81,15 @@ impl Admin {
         }
     }
 
-    /// Whether the runtime that runs `Admin::tick` has ticked recently. True before the first tick.
+    /// Whether `Admin::tick` has made progress recently, which shows that its runtime is responsive. Also true before
+    /// the first tick.
     fn is_responsive(&self) -> bool {
         let ticked = *self.ticked.lock().unwrap_or_else(PoisonError::into_inner);
         ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 
-    /// Returns a callback that records recovery progress. The callback captures only the progress field: it is owned by
-    /// the broker's node, so capturing the broker would create a reference cycle.
+    /// Returns a callback that records recovery progress. The broker's node owns the callback, so capturing the broker
+    /// would create a reference cycle. The callback therefore captures only the `recovery` field.
     pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let recovery = Arc::clone(&self.recovery);
         move |progress| *recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
@@ -160,8 +161,8 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
         |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.broker.get() {
         Some(broker) if has_param("strict=1") => status::out_of_sync_partitions(broker),
-        // Once the caught-up check has passed, it always passes. Otherwise one broker's failure could fail this probe
-        // on all other brokers and take them out of service.
+        // After the caught-up check has passed once, it is not evaluated again. If it were, one broker's failure could
+        // make this probe fail on all other brokers and take them out of service.
         Some(broker) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
             let behind = status::lagging_replicas(broker);
             admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);

@@ -49,8 +49,9 @@ impl UnreadBody {
         Self { pieces, length, is_sending: !headers.contains_key(header::EXPECT), buffered }
     }
 
-    /// Reads the body, reserving memory as the bytes arrive and then more for processing them. The caller must hold the
-    /// returned memory reservations (`Share`) until the request has been handled.
+    /// Reads the request body. Reserves memory for the bytes as they arrive, and afterwards reserves more memory for
+    /// processing the body. The caller must hold the returned reservations (`Share`) until the request has been
+    /// handled.
     pub(super) async fn read(
         mut self,
         headers: &HeaderMap,

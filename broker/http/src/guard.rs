@@ -51,7 +51,8 @@ pub(super) struct User {
 /// limits until the last reference to this struct is dropped.
 pub(super) struct Connection {
     _slot: ConnectionSlot,
-    /// The slot in the per-user connection limit, held for the user of the most recent request.
+    /// This connection's slot in the per-user connection limit. The connection counts against the user who sent its
+    /// most recent request.
     pub(super) of_user: Mutex<Option<UserConnectionSlot>>,
     pub(super) buffered: Arc<Buffered>,
 }
@@ -127,8 +128,8 @@ pub(super) async fn admit(
     if status == StatusCode::TOO_MANY_REQUESTS
         || is_unauthenticated && status != StatusCode::SWITCHING_PROTOCOLS
     {
-        // Close the connection in two cases: after a 429, because the user may have too many connections, and if the
-        // client is unauthenticated, because no per-user connection limit then applies.
+        // A 429 response may mean that the user has too many connections. An unauthenticated client is not subject to
+        // any per-user connection limit. Close the connection in both cases.
         headers.push((header::CONNECTION, "close"));
     }
     if let Some(origin) = origin {
@@ -174,8 +175,8 @@ impl Guard {
         }
         self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await?;
         let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
-        // Wait out any quota throttling before the body is read and again after its memory is released, so that a
-        // throttled client holds no memory.
+        // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
+        // body is read, and after the body's memory is released.
         let payer = (content == Content::Records).then(|| user.caller.clone());
         let wait_for_quota = async || {
             if let Some(payer) = &payer {
@@ -187,7 +188,8 @@ impl Guard {
         let max_bytes = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
         let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
         if body.is_empty() && !budget.has_capacity() {
-            // Wait for free memory even without a request body, so that this user's unread responses cannot pile up.
+            // A request without a body must wait for free memory too. Otherwise the responses that this user has not
+            // read could pile up.
             memory.push(budget.reserve(1).await?);
         }
         let response =

@@ -71,8 +71,9 @@ pub struct Port {
 }
 
 impl Port {
-    /// Binds `http.listen`. If that setting is left at its default, binds an ephemeral port when the default port is
-    /// busy, and returns `None` (no HTTP) when the broker has security enabled.
+    /// Binds the address in `http.listen`. Two special rules apply if that setting is left at its default. If the
+    /// broker has security enabled, HTTP is disabled and the result is `None`. Otherwise, if the default port is busy,
+    /// an ephemeral port is bound instead.
     pub fn bind(
         config: &Config,
         given: Option<&std::net::TcpListener>,

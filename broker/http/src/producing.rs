@@ -145,8 +145,9 @@ async fn produce(
             if other == "text/plain" && from_json(&body).is_ok_and(|listed| !listed.is_empty()) {
                 warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
             }
-            // With an idempotency key, the producer ID is a hash of the request. Include a format label in that hash,
-            // because the same body sent as JSON would yield different records and must not count as a retry.
+            // With an idempotency key, the producer ID is a hash of the request. The same body would yield different
+            // records if sent as JSON, so that request must not count as a retry of this one. A format label in the
+            // hash keeps the two apart.
             format =
                 body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");
             vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }]

@@ -144,8 +144,8 @@ async fn read(user: User, Path(topic): Path<String>, Query(query): Query<ReadPar
     Ok(Json(Records { records, next: format_cursor(&cursor.positions) }))
 }
 
-/// A stream event: a record, and in `next` the offsets from which to resume after it. The first event of a stream has
-/// no record.
+/// A stream event. It holds a record, and `next` holds the offsets from which to resume the stream after that record.
+/// The first event of a stream has no record.
 #[derive(Serialize)]
 struct Streamed {
     #[serde(skip_serializing_if = "Option::is_none")]

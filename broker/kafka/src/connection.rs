@@ -80,14 +80,15 @@ const LARGE_FRAME_RATE: u64 = 64 << 10;
 const LARGE_FRAME: usize = 1 << 20;
 /// Backpressure threshold: reads from clients pause while more than this many bytes are waiting to be flushed.
 const MAX_NOT_DURABLE: u64 = 64 << 20;
-/// How often a connection paused by backpressure checks again, if it has no pending produce request to wake it.
+/// How often a connection that is paused by backpressure checks whether it may resume. Polling is needed only if the
+/// connection has no pending produce request to wake it.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for shutting down a TLS connection cleanly.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long in-flight requests get to finish after the shutdown signal.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// How long a broker that is cut off from its cluster keeps answering Metadata and FindCoordinator requests on a
-/// connection before closing the connection.
+/// A broker that is cut off from its cluster keeps answering a connection's Metadata and FindCoordinator requests for
+/// this long. Then it closes the connection.
 const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
 /// Serves a client until it disconnects, an error closes the connection, or the server shuts down.
@@ -347,7 +348,8 @@ impl Connection {
         self.frame = None;
         self.waiting_for_budget = None;
         self.incoming = BytesMut::new();
-        // `respond_to_produces` stops at a failed `acks=0` request, but later produce requests still need their responses.
+        // `respond_to_produces` stops at a failed `acks=0` request. Later produce requests still need their responses,
+        // so call it until it succeeds.
         while self.respond_to_produces().is_err() {}
     }
 
@@ -361,9 +363,9 @@ impl Connection {
             && !self.has_backpressure()
     }
 
-    /// Whether socket reads are paused because the flush queue is full. A node that has given up all its partition
-    /// leaderships (`has_withdrawn`) keeps reading, so that it can reject produce requests and thereby redirect clients
-    /// to the new leaders.
+    /// Whether socket reads are paused because the flush queue is full. Reads are not paused if the node has given up
+    /// all its partition leaderships (`has_withdrawn`). Such a node must read produce requests in order to reject them,
+    /// which sends clients to the new leaders.
     fn has_backpressure(&self) -> bool {
         status::flusher_stats(&self.broker).queued_bytes > MAX_NOT_DURABLE
             && !status::has_withdrawn(&self.broker)
@@ -444,8 +446,9 @@ impl Connection {
                 self.incoming.advance(4);
                 let body = self.incoming.split_to(frame.length).freeze();
                 if frame.length > *READ_BYTES.end() {
-                    // Copy the remaining bytes to a new buffer. The old buffer shares this large frame's allocation, so
-                    // reusing it would keep the allocation alive after the frame's memory reservation is released.
+                    // The old buffer shares its allocation with this large frame. Reusing the buffer would keep that
+                    // allocation alive after the frame's memory reservation is released. So copy the remaining bytes to
+                    // a new buffer.
                     self.incoming = BytesMut::from(&self.incoming[..]);
                 }
                 Ok(Some(Frame { body, share: frame.share, arrived: self.last_active }))
@@ -563,9 +566,9 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if the client keeps sending Metadata or FindCoordinator requests while this broker's
-    /// metadata may be stale, because librdkafka tries no other broker while it is connected. The first such requests
-    /// are still served, since this may be the only broker left.
+    /// librdkafka tries no other broker while it is connected to this one. So if this broker's metadata may be stale
+    /// and the client keeps sending Metadata or FindCoordinator requests, this closes the connection. The first such
+    /// requests are still served, because this may be the only broker left.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
         self.stale_lookups_since = status::has_stale_view(&self.broker)
             .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
@@ -685,7 +688,8 @@ impl Connection {
 
     /// Whether nothing is left to do on this connection.
     fn is_finished(&self) -> bool {
-        // An `acks=0` client may disconnect while its last batches are throttled. They must still be processed.
+        // An `acks=0` client may disconnect while its last batches are throttled. The broker must still process those
+        // batches.
         let has_left =
             self.ended && (self.delayed.is_none() || (self.incoming.is_empty() && self.held.is_none()));
         (has_left || self.closing.is_some() || self.stop_deadline.is_some())
@@ -727,7 +731,8 @@ impl Connection {
             if now >= idle_at {
                 return Err(Close::Idle);
             }
-            // A finished produce request is only waiting for earlier responses, so its deadline no longer applies.
+            // Ignore the deadlines of finished produce requests. Those requests are only waiting for earlier responses
+            // to be sent.
             let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
             let produce_at = waiting.map(|produce| produce.deadline).min();
             let slow_at = (self.frame.is_some() || !self.output.is_empty()).then(|| now + PROGRESS_INTERVAL);

@@ -34,8 +34,8 @@ use tokio::{
     time::Instant,
 };
 
-/// How many in-memory bytes a connection writes before yielding to other connections, since the copy into the kernel
-/// runs on the request thread.
+/// A connection yields to other connections after writing this many bytes from memory. The limit is needed because
+/// copying the bytes into the kernel occupies the request thread.
 const TURN_BYTES: usize = 512 << 10;
 /// Maximum number of slices per vectored write (Linux allows 1,024).
 const SLICES: usize = 128;
@@ -74,8 +74,8 @@ impl From<Vec<Piece>> for EncodedResponse {
 /// recorded.
 #[derive(Debug)]
 struct Receipt {
-    /// The response is fully written once the number of pieces removed from the queue (`Output::removed`) reaches this
-    /// value.
+    /// The value that `Output::removed` reaches when this response is fully written. `Output::removed` counts the
+    /// pieces removed from the queue.
     until: u64,
     ready: Instant,
     send: Histogram,
@@ -85,8 +85,8 @@ struct Receipt {
 /// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// `rounds` is the number of WAL group commits that the node had made when this connection last sent file data.
-    /// `committed` is the time at which that number was last seen to increase.
+    /// `rounds` is the node's count of WAL group commits, as of the last time this connection sent file data.
+    /// `committed` is when this connection last saw the count increase.
     rounds: Option<u64>,
     committed: Option<Instant>,
     /// Files for which kernel readahead is enabled.
@@ -133,9 +133,9 @@ impl Output {
         self.receipts.push_back(Receipt { until: self.added, ready, send: send.clone(), share });
     }
 
-    /// Writes until the queue is empty (`Ready`), the socket is full, or `TURN_BYTES` were written from memory and it
-    /// is time to yield. Always adds the bytes written to `written`. `rounds` is the node's WAL group commit count:
-    /// while it is increasing, file reads are limited so that commits get the disk first.
+    /// Writes until the queue is empty (`Ready`) or the socket is full. Also yields after writing `TURN_BYTES` from
+    /// memory. Always adds the number of bytes written to `written`. `rounds` is the node's count of WAL group commits.
+    /// While that count is increasing, file reads are limited, so that commits get the disk first.
     pub fn poll_write(
         &mut self,
         socket: &mut Socket,
@@ -287,8 +287,9 @@ impl Output {
     }
 }
 
-/// Clears Tokio's cached write readiness after another thread found the socket full. Does nothing if the socket is
-/// writable again, because that readiness event may already have fired and would not repeat.
+/// Clears Tokio's cached write readiness after another thread found the socket full. If the socket has since become
+/// writable, Tokio may already have received that event and would not get another. In that case the readiness is left
+/// set.
 fn clear_write_readiness(stream: &TcpStream) {
     let probe = || {
         let mut socket = [PollFd::new(stream, PollFlags::OUT)];
@@ -302,10 +303,10 @@ fn clear_write_readiness(stream: &TcpStream) {
     drop(probed);
 }
 
-/// The size of each disk read while the WAL is being written. Kernel readahead would queue megabytes of reads ahead of
-/// the WAL's next `fdatasync`: one consumer reading that way raised p99 produce latency 60-fold, and even two
-/// outstanding reads of this size caused spikes. When the WAL is idle, kernel readahead is used, because it is faster
-/// and needs less CPU.
+/// The size of each disk read while the WAL is being written. Kernel readahead is off during that time, because it
+/// would queue megabytes of reads in front of the WAL's next `fdatasync`. With readahead, a single consumer raised p99
+/// produce latency 60-fold. Even two concurrent reads of this size caused latency spikes. When the WAL is idle,
+/// readahead is on, because it is faster and needs less CPU.
 const PIECE_BYTES: u64 = 128 << 10;
 
 /// Readahead stays disabled for this long after the last observed WAL commit.
@@ -324,8 +325,8 @@ const READ_AHEAD_BYTES: u64 = 16 << 20;
 enum ReadAhead {
     /// Normal kernel readahead.
     System,
-    /// Readahead is being turned off. Data that was already read ahead is first evicted from the page cache, because
-    /// the kernel flags those pages to trigger more readahead when they are accessed.
+    /// Readahead is being turned off. The kernel flags pages that it has read ahead, and accessing a flagged page
+    /// triggers more readahead. Those pages are therefore evicted from the page cache first.
     Stopped,
     /// No readahead.
     Nothing,
@@ -349,7 +350,7 @@ fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
     }
 }
 
-/// Sends a file range until it is done or the socket is full. If readahead is off, reads `PIECE_BYTES` at a time.
+/// Sends a range of a file, stopping early if the socket is full. If readahead is off, reads `PIECE_BYTES` at a time.
 fn send_file(
     socket: &OwnedFd,
     file: &dyn DiskFile,
@@ -399,8 +400,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a client socket, the broker's end of the connection, and a duplicate of that end like the one the
-    /// sending thread uses.
+    /// Returns three sockets: the client's end of a connection, the broker's end, and a duplicate of the broker's end.
+    /// The sending thread uses such a duplicate.
     async fn connected() -> (TcpStream, TcpStream, OwnedFd) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -434,8 +435,8 @@ mod tests {
         assert_eq!(output.ahead(&other, 10), ReadAhead::Stopped);
     }
 
-    /// The `sendfile` thread finds the socket full, but the socket becomes writable again before the connection task
-    /// learns of that. The task must still see the socket as writable.
+    /// Tests a race. The `sendfile` thread finds the socket full. Before the connection task receives that result, the
+    /// socket becomes writable again. The task must still see the socket as writable.
     #[tokio::test]
     async fn write_readiness_is_not_lost_in_a_race() {
         let (mut client, stream, socket) = connected().await;
@@ -460,7 +461,8 @@ mod tests {
         let (mut client, stream, socket) = connected().await;
         let mut buffer = vec![0; 1 << 20];
         stream.writable().await.expect("the socket is open");
-        // The client's side may accept more bytes a moment later, so fill the socket several times.
+        // A full socket may have room again a moment later, as the client's end accepts more bytes. So fill the socket
+        // several times.
         for _ in 0..5 {
             while rustix::io::write(&socket, &buffer).is_ok() {}
             sleep(Duration::from_millis(10)).await;

@@ -214,7 +214,8 @@ impl Reader {
                 let bytes = self.take(length)?;
                 match String::from_utf8_lossy(&bytes) {
                     Cow::Borrowed(_) => Ok(Some(Str(bytes))),
-                    // Bytes that are not UTF-8 are replaced, as in Java: a client id in another encoding must not close the connection.
+                    // Replace invalid UTF-8 bytes, as Java does. A client ID in another encoding must not cause the
+                    // broker to close the connection.
                     Cow::Owned(replaced) => {
                         self.spend(replaced.capacity())?;
                         Ok(Some(Str::from(replaced)))

@@ -4,8 +4,8 @@
 //! A client's principal comes from its TLS certificate, or from a SASL password or token. Users and ACLs are part of
 //! the cluster metadata, and each request is checked against the latest local metadata image.
 //!
-//! Requests that change metadata are authorized twice: by the broker that receives them, whose copy of the ACLs may be
-//! stale, and by the controller. Requests that brokers send on their own behalf are trusted.
+//! Requests that change metadata are authorized twice. The receiving broker checks them first, but its copy of the ACLs
+//! may be stale, so the controller checks them again. Requests that brokers send on their own behalf are trusted.
 
 pub mod authorizer;
 pub mod log_limit;

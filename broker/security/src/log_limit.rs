@@ -44,7 +44,8 @@ impl LineLimit {
         Self { max, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
     }
 
-    /// If a line may be logged now, returns how many were suppressed since the last one.
+    /// Returns `None` if the log line must be suppressed. Otherwise returns the number of lines suppressed since the
+    /// last one that was logged.
     pub fn allow(&self, now_ms: i64) -> Option<u64> {
         let second = now_ms / 1_000;
         if self.second.swap(second, Ordering::Relaxed) != second {

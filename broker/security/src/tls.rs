@@ -77,8 +77,8 @@ pub struct Tls {
 #[derive(Debug)]
 struct Loaded {
     server: Arc<ServerConfig>,
-    /// The client configuration for connecting to a peer with the same settings. Set only if client certificates are
-    /// required.
+    /// The TLS client configuration for connections to peers that use the same TLS settings as this node. Set only if
+    /// client certificates are required.
     caller: Option<Arc<ClientConfig>>,
 }
 

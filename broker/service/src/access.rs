@@ -89,8 +89,8 @@ impl<'a> AccessCheck<'a> {
         self.audit_and_enforce(operation, resource, self.decide(operation, resource))
     }
 
-    /// Authorizes and audits `operation` on `resource`. Also succeeds if the client may perform the operation
-    /// `on_cluster` on the cluster resource.
+    /// Requires one of two permissions: `operation` on `resource`, or the operation given in `on_cluster` on the
+    /// cluster resource. Passes the decision to the audit log.
     pub(crate) fn require_or_cluster(
         &self,
         operation: Operation,

@@ -34,8 +34,8 @@ pub struct Broker {
     pub(crate) producer_memory: StateMemory,
     /// Connections of each authenticated user.
     pub(crate) user_connections: crate::access::connections::ByUser,
-    /// Serializes topic creation. This mutex is held from the check against OS resource limits until the new topics
-    /// exist, so that concurrent creations cannot together exceed the limits.
+    /// Allows only one topic creation at a time. The mutex is locked before the check against OS resource limits, and
+    /// held until the new topics exist. Otherwise concurrent creations could together exceed the limits.
     pub(crate) creations: tokio::sync::Mutex<()>,
     /// Operating system resource limits.
     pub limits: Limits,
@@ -91,8 +91,9 @@ impl Broker {
         }
     }
 
-    /// The host and port that `broker` advertises for a listener. `listener` indexes this broker's listeners, and is
-    /// matched by name on other brokers. Returns `None` if `broker` has no listener with that name.
+    /// The host and port that `broker` advertises for a listener. `listener` is an index into the local broker's
+    /// listeners. On another broker, the listener with the same name is used. Returns `None` if `broker` has no
+    /// listener with that name.
     pub(crate) fn reached(&self, broker: &BrokerInfo, listener: usize) -> Option<(Str, i32)> {
         let own = &self.endpoints[listener];
         if broker.id == self.config.node_id {

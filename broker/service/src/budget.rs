@@ -11,8 +11,9 @@
 //! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
 //! requests. For anonymous clients, each IP address counts as a user.
 //!
-//! The budget excludes the socket read that delivers a frame's length prefix, and records sent straight from the page
-//! cache. A JoinGroup or SyncGroup request releases its memory before it waits for other members.
+//! Two things are not charged to the budget: the socket read that delivers a frame's length prefix, and any records
+//! that are sent straight from the page cache. A JoinGroup or SyncGroup request releases its memory before it waits for
+//! other members.
 
 use std::{
     collections::HashMap,
@@ -40,7 +41,7 @@ const MEMORY_WAIT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct Budget {
     shared: Arc<Shared>,
-    /// Bytes held by the user that this handle is scoped to, if any.
+    /// If this handle is scoped to a user, the number of bytes that the user has reserved.
     user: Option<Arc<AtomicUsize>>,
 }
 
@@ -59,7 +60,7 @@ struct Shared {
 pub struct Share {
     budget: Budget,
     bytes: usize,
-    /// How many of the bytes count toward the limit on large frames.
+    /// The part of `bytes` that also counts toward the memory limit for large request frames.
     large: usize,
 }
 
@@ -87,8 +88,8 @@ impl Budget {
         Self { shared: Arc::clone(&self.shared), user: Some(held) }
     }
 
-    /// Bytes still available under both the global limit and the per-user limit. The parameters `all` and `user` give
-    /// those limits in eighths of the total budget.
+    /// Returns how many more bytes can be reserved without exceeding either of two limits. `all` is the limit for all
+    /// users together, and `user` is the limit for this user. Both are given in eighths of the total budget.
     fn left(&self, all: usize, user: usize) -> usize {
         let eighth = self.shared.total / 8;
         let held = self.user.as_ref().map(|held| held.load(Ordering::SeqCst)).filter(|held| *held > 0);
@@ -96,8 +97,8 @@ impl Budget {
         (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
     }
 
-    /// Bytes available for large request bodies and responses. A user that holds less than 1/16 of the budget may grow
-    /// to that much even when other users hold a lot.
+    /// Bytes available for large request bodies and responses. A user may hold up to 1/16 of the budget even when other
+    /// users already hold a lot.
     fn left_for_large(&self) -> usize {
         let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
         self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
@@ -147,8 +148,8 @@ impl Budget {
         share
     }
 
-    /// The byte limit for the records in a response. A limit of 1 allows a single record or batch; 0 means the response
-    /// must be empty.
+    /// How many bytes of records a response may currently hold. A result of 1 still allows one whole record or batch. A
+    /// result of 0 means that the response must be empty.
     pub fn for_records(&self) -> usize {
         self.left_for_large().max(self.left(7, 6).min(1))
     }

@@ -1,4 +1,5 @@
-//! Routes an operation to the leader or coordinator that must run it, with the identity of its caller.
+//! Routes an operation to the leader or coordinator that must run it. The operation runs there with the caller's
+//! identity.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -93,7 +94,8 @@ pub(crate) async fn on_handler_runtime(
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
-/// The client on whose behalf an operation runs, on this node or on the leader or coordinator that it is routed to.
+/// The client on whose behalf an operation runs. The operation may run on this node, or be routed to a leader or
+/// coordinator on another node.
 #[derive(Clone)]
 pub struct Caller {
     pub broker: Arc<Broker>,

@@ -64,10 +64,11 @@ impl Trusted {
     }
 }
 
-/// Retention ignores a forward jump of the system clock of at least this size until the jump has persisted for
-/// `TRUST_DELAY`.
+/// A forward jump of the system clock counts as large from this size up. Retention ignores a large jump until it has
+/// persisted for `TRUST_DELAY`.
 const LARGE_STEP_MS: i64 = 3_600_000;
-/// How long a large forward jump must persist before retention trusts it.
+/// After a large forward jump of the system clock, retention uses the new time only once the jump has persisted for
+/// this long.
 const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// How often to call [`Clock::correct`].
@@ -97,16 +98,16 @@ impl Clock {
         self.now_and_correction_ms().0
     }
 
-    /// Returns `now_ms` and the total correction included in it, that is, how far wall time has drifted from monotonic
-    /// time since startup.
+    /// Returns `now_ms` and the total correction that it includes. The correction is how far wall time has drifted from
+    /// monotonic time since startup.
     pub fn now_and_correction_ms(&self) -> (i64, i64) {
         let elapsed = i64::try_from(self.shared.start.elapsed().as_millis()).unwrap_or(i64::MAX);
         let correction = self.shared.correction_ms.load(Ordering::Relaxed);
         (self.shared.start_ms + elapsed + correction, correction)
     }
 
-    /// How far `now_ms` is ahead of the time used for retention, which ignores recent large forward jumps of the system
-    /// clock.
+    /// Retention uses a time that ignores recent large forward jumps of the system clock. Returns how far `now_ms` is
+    /// ahead of that time.
     pub fn untrusted_skew_ms(&self) -> i64 {
         let trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         (self.now_ms() - trusted.now_ms(Instant::now())).max(0)
@@ -124,7 +125,8 @@ impl Clock {
 
     pub fn correct_to(&self, system_ms: i64) {
         let behind = system_ms - self.now_ms();
-        // Step back at most 1 ms per call. Calls are further apart than that, so wall time keeps increasing.
+        // Move the clock back by at most 1 ms per call. Calls are more than 1 ms apart, so this clock's time still
+        // increases.
         let step = behind.max(-1);
         self.shared.correction_ms.fetch_add(step, Ordering::Relaxed);
         let mut trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
@@ -140,8 +142,8 @@ fn system_ms() -> i64 {
 /// A fresh random number.
 pub fn entropy() -> u64 {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    // Each half of a UUID has a few fixed bits. The rotation keeps them from overlapping, so every bit of the result is
-    // random.
+    // Each half of a UUID has a few fixed bits. After the rotation, every fixed bit is XORed with a random bit from the
+    // other half, so all bits of the result are random.
     high ^ low.rotate_left(29)
 }
 
@@ -154,7 +156,7 @@ mod tests {
         let clock = Clock::starting_at(1_000_000);
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(clock.now_ms(), 1_005_000);
-        // The system clock is set back an hour: wall time slows by 1 ms per second.
+        // Set the system clock back by an hour. `Clock` does not jump back, but runs slower by 1 ms per second.
         let mut last = clock.now_ms();
         for _ in 0..10 {
             tokio::time::advance(CORRECTION_INTERVAL).await;
@@ -179,8 +181,8 @@ mod tests {
         tokio::time::advance(CORRECTION_INTERVAL).await;
         assert_eq!(system(&clock, HOUR / 2), 0, "a small step");
         assert_eq!(system(&clock, 100 * HOUR), 100 * HOUR - HOUR / 2);
-        // The system clock is set back to the right time. Retention uses that time immediately, although `now_ms`,
-        // which never decreases, is still ahead.
+        // The system clock is set back to the right time, and retention uses that time immediately. `now_ms` never
+        // decreases, so it is still ahead.
         tokio::time::advance(Duration::from_secs(3600)).await;
         let doubt = system(&clock, 3 * HOUR / 2);
         assert_eq!(clock.now_ms() - doubt, 3 * HOUR / 2);

@@ -15,9 +15,10 @@
 //! The state is valid for one leader epoch. When leadership moves, this coordinator stops and the new leader starts its
 //! own.
 //!
-//! The log is bounded by *rewrites* instead of compaction. When it exceeds `rewrite_above`, a snapshot of the live
-//! state is appended as ordinary records. Once all of them are committed, everything before them is trimmed. Failover
-//! time therefore depends on the size of the state, not on the age of the cluster.
+//! The log's size is limited by *rewrites* instead of compaction. When the log grows beyond `rewrite_above`, the
+//! coordinator appends a snapshot of its live state as ordinary records. Once the whole snapshot is committed, the
+//! records before the snapshot are trimmed. Failover time therefore depends on the size of the state, not on the age of
+//! the cluster.
 //!
 //! Invariants: records are appended in operation order (under the same lock); no response exposes uncommitted state;
 //! only one task at a time loads a partition.
@@ -92,7 +93,7 @@ pub(crate) trait StateMachine: Send + 'static {
     /// The record cannot be decoded. The state is left unchanged.
     fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), String>;
 
-    /// Applies one record of a producer's transaction, which may be aborted.
+    /// Replays one record that belongs to a producer's transaction. The transaction may later turn out to be aborted.
     ///
     /// # Errors
     /// As [`StateMachine::replay`].
@@ -242,8 +243,8 @@ impl<M: StateMachine> Coordinators<M> {
 
     fn host(&self, broker: &Broker, topic: Uuid, index: i32, partition: Arc<Partition>) -> Arc<Host<M>> {
         let mut hosts = lock(&self.hosts);
-        // A partition that was reassigned away and back has a new replica. The old replica's coordinator can no longer
-        // serve requests.
+        // If the partition was reassigned away from this node and then back, the node has a new replica. The old
+        // replica's coordinator can no longer serve requests, so remove that coordinator.
         if let Entry::Occupied(old) = hosts.entry((topic, index))
             && !Arc::ptr_eq(&old.get().partition, &partition)
         {
@@ -294,8 +295,8 @@ pub(crate) struct Host<M: StateMachine> {
     clock: Clock,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
     state: Mutex<State<M>>,
-    /// The token that will identify the next append. Tokens are never reused, because an append may complete after the
-    /// coordinator has discarded its in-memory state and reloaded.
+    /// The token that will identify the next append. An old append may complete after the coordinator has discarded its
+    /// in-memory state and reloaded. Tokens are never reused, so that such an append is not mistaken for a new one.
     next_append: AtomicU64,
     completions: Arc<CompletionQueue>,
     /// Wakes the serving task when the state was discarded or the next deadline may have changed.
@@ -329,8 +330,8 @@ impl<M: StateMachine> State<M> {
     }
 }
 
-/// The state machine's deadlines are shifted once wall clock corrections add up to this many milliseconds. Smaller
-/// corrections are too small to affect a session timeout.
+/// Once corrections to the wall clock add up to this many milliseconds, the state machine's deadlines are shifted to
+/// match. Anything less is too small to affect a session timeout.
 const CLOCK_STEP_MS: i64 = 100;
 
 /// A loaded state machine.
@@ -358,13 +359,14 @@ struct Append<R> {
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// A state snapshot that has been appended to the log, while the records before it are not trimmed yet.
+/// A log rewrite in progress. A snapshot of the state has been appended, but the records before the snapshot have not
+/// been trimmed yet.
 struct Rewrite {
-    /// The tokens that identify the first and last of the appends that make up the snapshot.
+    /// A snapshot is written as a series of appends. These are the tokens of the first and the last append.
     tokens: (u64, u64),
-    /// The snapshot's first offset, known once its first append is committed.
+    /// The offset at which the snapshot starts. `None` until the snapshot's first append is committed.
     offset: Option<i64>,
-    /// The part of `log_bytes` that precedes the snapshot.
+    /// The size in bytes of the log before the snapshot. These bytes are included in `Active::log_bytes`.
     superseded_bytes: u64,
 }
 
@@ -445,8 +447,8 @@ impl<M: StateMachine> Active<M> {
             return;
         }
         let records = self.machine.snapshot_records();
-        // Postpone the snapshot if it contains transactional offset commits while appends are still in flight: the
-        // partition may not know yet that the transaction of those commits is open.
+        // While appends are in flight, the partition may not know yet that a transaction is open. A snapshot that
+        // contains transactional offset commits is therefore postponed until no append is in flight.
         if records.is_empty()
             || !self.appends.is_empty() && records.iter().any(|record| record.transaction.is_some())
         {
@@ -460,7 +462,8 @@ impl<M: StateMachine> Active<M> {
         }
     }
 
-    /// Records that an append committed. If it was the last of a state snapshot, returns the offset to trim the log to.
+    /// Called when an append has committed. A state snapshot may span several appends. If this append was a snapshot's
+    /// last, returns the offset to trim the log to.
     fn completes_rewrite(&mut self, token: u64, base_offset: i64) -> Option<i64> {
         let rewrite = self.rewrite.as_mut()?;
         if token == rewrite.tokens.0 {
@@ -476,8 +479,9 @@ fn rewrite_above(live_bytes: usize) -> u64 {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Waits for the partition to load, until `timeout` has passed since loading began. Small partitions load in
-    /// milliseconds, so a short wait avoids returning COORDINATOR_LOAD_IN_PROGRESS, which some tools do not retry.
+    /// Waits for the partition to load. `timeout` counts from when loading began, not from this call. Some tools do not
+    /// retry after COORDINATOR_LOAD_IN_PROGRESS. Small partitions load in milliseconds, so a short wait avoids that
+    /// error.
     pub(crate) async fn wait_until_loaded(&self, timeout: Duration) {
         loop {
             let loaded = self.loaded.notified();
@@ -500,8 +504,8 @@ impl<M: StateMachine> Host<M> {
         self.submit_in_transaction(request, None)
     }
 
-    /// Submits a request that writes transactional records to the state machine. The caller must get `verification`
-    /// from `Host::start_verification` before it asks the transaction coordinator to verify the transaction.
+    /// Like `Host::submit`, for a request that writes transactional records. The caller must first get `verification`
+    /// from `Host::start_verification`, and only then ask the transaction coordinator to verify the transaction.
     ///
     /// # Errors
     /// As [`Host::submit`].
@@ -513,12 +517,14 @@ impl<M: StateMachine> Host<M> {
         self.submit_inner(request, verification).map(|(receiver, _)| receiver)
     }
 
-    /// Like `Host::submit`, but guarantees that the response does not come from a deposed coordinator. Committing records
-    /// proves leadership. If the request appends none, leadership is confirmed with the other replicas, unless
-    /// `is_retriable` is true for the response.
+    /// Like `Host::submit`, but guarantees that the response does not come from a deposed coordinator. If the request
+    /// appends records, committing them proves that this node is still the leader. Otherwise this node confirms its
+    /// leadership with the other replicas. That confirmation is skipped if `is_retriable` returns true for the
+    /// response.
     ///
     /// # Errors
-    /// As [`Host::submit`]; [`Rejection::Remote`] if another coordinator may have taken over.
+    /// Returns the same errors as [`Host::submit`]. Also returns [`Rejection::Remote`] if another coordinator may have
+    /// taken over.
     pub(crate) async fn submit_linearizable(
         &self,
         request: M::Request,
@@ -561,7 +567,8 @@ impl<M: StateMachine> Host<M> {
     /// produced, and all earlier records, are committed.
     ///
     /// # Errors
-    /// As [`Host::submit`]; [`Rejection::Remote`] if the records may be lost.
+    /// The same errors as [`Host::submit`]. Also [`Rejection::Remote`] if the records may have been lost before being
+    /// committed.
     pub(crate) async fn execute<T>(
         &self,
         act: impl FnOnce(&mut M, i64, &mut Outcome<M::Response>) -> T,
@@ -611,7 +618,8 @@ impl<M: StateMachine> Host<M> {
     /// fails if the marker may have been lost.
     ///
     /// # Errors
-    /// [`ReplicationError::NotLeader`] while the state is not loaded; as [`Partition::end_transaction`].
+    /// [`ReplicationError::NotLeader`] if the coordinator state is not loaded, or any error from
+    /// [`Partition::end_transaction`].
     pub(crate) fn end_transaction(
         &self,
         producer: (i64, i16),
@@ -689,7 +697,8 @@ impl<M: StateMachine> Host<M> {
         self.changed.notify_one();
     }
 
-    /// Loads the partition, then serves it until an append fails; repeats this until the topic is deleted.
+    /// Loads the coordinator's state from the partition and serves requests. Reloads the state whenever an append
+    /// fails. This continues until the topic is deleted.
     async fn run(self: Arc<Self>) {
         loop {
             let (host, started) = (Arc::clone(&self), Instant::now());
@@ -741,8 +750,9 @@ impl<M: StateMachine> Host<M> {
         before
     }
 
-    /// Starts serving a loaded state machine. Locks `self.state` before calling `StateMachine::loaded`, which reads the
-    /// topic metadata. Otherwise a topic change reported through `Host::change` just after that read could be missed.
+    /// Starts serving a loaded state machine. `StateMachine::loaded` reads the topic metadata, and `Host::change` may
+    /// report a topic change just after that read. To avoid missing such a change, this function locks `self.state`
+    /// first.
     fn begin(&self, machine: M, epoch: i32, log_bytes: u64) {
         let mut state = self.state();
         let mut active = Active::new(machine, epoch, log_bytes, &self.clock);
@@ -821,7 +831,8 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Sends responses as appends commit and runs the state machine's timers, until the state is discarded.
+    /// Runs until the state is discarded. Sends responses when their appends are committed, and runs the state
+    /// machine's timers.
     async fn serve(self: &Arc<Self>) {
         let mut finished: Vec<(u64, AppendResult)> = Vec::new();
         loop {
@@ -885,7 +896,8 @@ impl<M: StateMachine> Host<M> {
         *state = State::loading();
     }
 
-    /// Trims the log up to a fully committed state snapshot. This is safe even in a later leader epoch.
+    /// Trims the records that precede the state snapshot at `offset`. The snapshot is fully committed, so trimming is
+    /// safe even if the leader epoch has changed since.
     async fn trim(self: Arc<Self>, offset: i64) {
         tokio::time::sleep(TRIM_DELAY).await;
         let trimmed = self.partition.trim(offset).await;
@@ -1001,8 +1013,8 @@ mod tests {
         assert!(made.iter().all(|batch| batch.header().is_transactional() == (batch.producer_id() >= 0)));
     }
 
-    /// If the log were trimmed before the snapshot's last batch committed, losing that batch would lose part of the
-    /// state.
+    /// A snapshot of the coordinator's state can span several batches. The log must not be trimmed until the last batch
+    /// has committed. Otherwise, losing that batch would lose part of the state.
     #[test]
     fn a_log_is_trimmed_only_after_the_whole_rewrite() {
         let mut active = Active::new(Alarm(0), 0, 0, &Clock::starting_at(0));

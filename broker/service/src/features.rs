@@ -46,9 +46,9 @@ async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Resul
     ServiceError::check(response.error_code, response.error_message.as_deref())
 }
 
-/// Converts the error of a feature update that a broker requested. Clients get INVALID_UPDATE_VERSION for every
-/// rejected update, as in Kafka, but a broker needs to know when to retry, so it gets BROKER_NOT_AVAILABLE if a node
-/// has not confirmed its support yet.
+/// Converts the error of a feature update that a broker requested. A broker needs to know when to retry, so it gets
+/// BROKER_NOT_AVAILABLE if some node has not yet confirmed support for the feature. Clients instead get
+/// INVALID_UPDATE_VERSION for every rejected update, as in Kafka.
 pub(crate) fn error_for_broker(error: MetadataError) -> ServiceError {
     match error {
         MetadataError::FeatureUnconfirmed(reason) => ServiceError::new(ErrorCode::BrokerNotAvailable, reason),

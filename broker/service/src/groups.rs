@@ -38,8 +38,8 @@ use crate::{
     transactions::markers::End,
 };
 
-/// How long requests wait for a coordinator to load, measured from the start of loading, before they fail with
-/// COORDINATOR_LOAD_IN_PROGRESS. Shorter than any client's request timeout.
+/// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
+/// COORDINATOR_LOAD_IN_PROGRESS. This time is shorter than any client's request timeout.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum overhead of a single-record batch, beyond the record's key and value.
 const RECORD_OVERHEAD: usize = 80;
@@ -54,7 +54,7 @@ pub(crate) struct Groups {
     /// Whether the failure to create the offsets topic has already been logged.
     creation_failed: AtomicBool,
     coordinators: Coordinators<PartitionGroups>,
-    /// A history of partition end offsets, used to estimate consumer lag in time.
+    /// A history of partition end offsets, used to estimate consumer lag as a duration.
     pub ends: EndOffsetHistory,
 }
 
@@ -99,7 +99,8 @@ impl Groups {
         let host = self.coordinators.of(broker, group_id)?;
         host.wait_until_loaded(self.load_timeout).await;
         if matches!(request, Request::OffsetFetch(_)) {
-            // Confirm leadership first: a stale offset would make the consumer read records twice.
+            // Confirm leadership first. A deposed coordinator could return a stale offset, which would make the
+            // consumer read records twice.
             host.confirm().await?;
         }
         let response = host.submit(request)?;
@@ -121,7 +122,8 @@ impl Groups {
         self.submit(broker, group_id, request).await
     }
 
-    /// Checks the coordinator memory limit before a client sets a share group's start offsets in this many partitions.
+    /// Checks that the coordinator's memory limit leaves room for the share group start offsets that a client is about
+    /// to set. `partitions` is the number of partitions affected.
     pub(crate) fn admit_queue(
         &self,
         broker: &Broker,
@@ -153,8 +155,9 @@ impl Groups {
         host.execute(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
     }
 
-    /// Commits offsets as part of a producer's transaction. If needed, `join` is called with the `__consumer_offsets`
-    /// partition index to have the transaction coordinator verify or add that partition.
+    /// Commits offsets as part of a producer's transaction. The group's `__consumer_offsets` partition must be in that
+    /// transaction. `join` takes the partition's index, and asks the transaction coordinator to verify or add the
+    /// partition. `join` is called only if needed.
     ///
     /// # Errors
     /// This node does not coordinate the group or is still loading it, or `join` fails.
@@ -211,8 +214,8 @@ impl Groups {
         ended.map_err(|error| error.code())?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }
 
-    /// Submits a request to every coordinator on this node. Unreadable partitions are skipped; those still loading
-    /// yield an error.
+    /// Submits a request to every group coordinator on this node. A coordinator whose partition is unreadable is
+    /// skipped. A coordinator that is still loading yields an error.
     pub(crate) async fn submit_to_all(
         &self,
         broker: &Broker,
@@ -246,7 +249,8 @@ impl Groups {
         }
     }
 
-    /// Begins to load every partition of the offsets topic, so that the first request of a group need not wait for it.
+    /// Starts loading every partition of the offsets topic, so that a group's first request does not have to wait for
+    /// its partition to load.
     pub(crate) fn load(&self, broker: &Broker) {
         self.creation_failed.store(false, Ordering::Relaxed);
         drop(self.coordinators.all(broker));
@@ -316,8 +320,8 @@ impl Groups {
 /// How often to check for leadership changes and deleted topics.
 const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts coordinators for the partitions that this broker becomes leader of, and removes the offsets of topics deleted
-/// through other brokers.
+/// Starts a coordinator when this broker becomes leader of the coordinator's partition. Also removes a topic's
+/// committed offsets when the topic is deleted through another broker.
 pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
     let mut seen = (0, Arc::<MetadataImage>::default());
     while let Some(broker) = broker.upgrade() {
@@ -340,8 +344,8 @@ pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
     }
 }
 
-/// Removes the offsets of topics that were unknown when a coordinator loaded, once the controller confirms that they
-/// were deleted.
+/// Removes the committed offsets of deleted topics. A coordinator may load offsets for topics that are missing from the
+/// local metadata. Those offsets are removed only after the controller confirms that the topics were deleted.
 pub(crate) async fn forget_deleted_topics(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -408,8 +412,9 @@ struct PartitionGroups {
 }
 
 impl PartitionGroups {
-    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster, a topic missing from
-    /// the local metadata may simply be new, so it is left for `forget_deleted_topics` to verify.
+    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster, a topic that is
+    /// missing from the local metadata may be new rather than deleted. Its offsets are therefore kept until
+    /// `forget_deleted_topics` has verified the deletion.
     fn forget_deleted(&mut self) -> Outcome<Response> {
         let Some(node) = self.node.upgrade() else { return Outcome::default() };
         if let Some(image) = node.complete_metadata() {
@@ -421,9 +426,9 @@ impl PartitionGroups {
         Outcome::default()
     }
 
-    /// The largest record (key plus value) for which a single-record batch fits the offsets topic's
-    /// `max.message.bytes`. Computed on each call, because the topic setting and its broker default can change at any
-    /// time.
+    /// The maximum size of a record (key plus value), such that a batch with only that record fits the offsets topic's
+    /// `max.message.bytes`. The topic setting and its broker default can change at any time, so the size is computed on
+    /// each call.
     fn max_record_bytes(&self) -> usize {
         let image = self.node.upgrade().map(|node| node.metadata()).unwrap_or_default();
         let defaults = image.log_defaults(self.node_id, &self.log_defaults);
@@ -476,8 +481,8 @@ impl StateMachine for PartitionGroups {
 
     fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
         if self.commits_deleted_topic(&request) {
-            // COORDINATOR_LOAD_IN_PROGRESS makes the client retry the commit, and the retry then reports the topic as
-            // unknown.
+            // The offset commit names a deleted topic. Respond with COORDINATOR_LOAD_IN_PROGRESS so that the client
+            // retries. The retry then fails with an unknown-topic error.
             let rejection = Response::OffsetCommit(Err(GroupError::Loading));
             return Outcome { replies: vec![(token, rejection)], ..Outcome::default() };
         }

@@ -37,9 +37,9 @@ type Samples = Vec<(i64, i64)>;
 /// Maximum number of samples kept per partition.
 const MAX_SAMPLES: usize = 64;
 
-/// Adds an end offset sample. Above `MAX_SAMPLES`, drops the sample whose removal leaves the smallest time gap relative
-/// to its age. Older samples thus become sparser, and the error in a record's estimated age is proportional to that
-/// age.
+/// Adds an end offset sample, and drops one if there are more than `MAX_SAMPLES`. Dropping a sample leaves a time gap
+/// between its neighbours. The sample with the smallest ratio of gap to age is dropped. Older samples thus become
+/// sparser, and the error in a record's estimated age is proportional to that age.
 fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
     if samples.last().is_none_or(|last| last.1 != end) {
         samples.push((now_ms, end));
@@ -55,8 +55,8 @@ fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
     }
 }
 
-/// The time of the first sample whose end offset is past `offset`, that is, when the record at `offset` was first known
-/// to exist.
+/// Returns the time at which the record at `offset` was first known to exist. This is the time of the first sample
+/// whose end offset is past `offset`.
 fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
     let behind = samples.partition_point(|(_, end)| *end <= offset);
     samples.get(behind).map(|(time, _)| *time)
@@ -66,7 +66,8 @@ fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
 /// are copied.
 pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let mut lags = broker.groups.commits(broker);
-    // Read the end offsets after the committed offsets, so that they are at least as recent.
+    // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
+    // committed offset.
     let ends =
         ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
     let now_ms = broker.clock.now_ms();
@@ -84,8 +85,9 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
         let committed = lag.committed.max(offsets.start);
         lag.lag = (offsets.end - committed).max(0);
         if lag.lag > 0 {
-            // The oldest unconsumed record is at least as old as the last append to its segment. For the active segment
-            // that says little, so also use the time at which a sampled end offset first passed the record.
+            // Estimate when the oldest unconsumed record was appended. It was no later than the last append to its
+            // segment, but that bound is loose for the active segment. So also use the time of the first sample whose
+            // end offset was past the record.
             let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
             let since = since(samples, committed).unwrap_or(now_ms).min(appended_ms);
             lag.behind_ms = (now_ms - since).max(0);
@@ -95,8 +97,8 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     lags
 }
 
-/// A partition's `log_start..high_watermark` range, and the local replica if it still has the records from `log_start`
-/// on.
+/// A partition's `log_start..high_watermark` range and its local replica. The replica is included only if it still has
+/// the records from `log_start` on.
 type End = (Range<i64>, Option<Arc<Partition>>);
 
 /// Fetches the partitions' offset ranges from their leaders. If a leader does not respond, falls back to the local

@@ -1,5 +1,6 @@
-//! Operating system resource limits. At startup they are raised as far as possible and divided into budgets, so that
-//! topic creation fails with a clear message instead of the broker hitting a limit later.
+//! Operating system resource limits. At startup the broker raises the limits as far as possible and divides them into
+//! budgets. Creating a topic that exceeds a budget then fails with a clear message, before the broker can hit an
+//! operating system limit.
 
 use std::path::Path;
 
@@ -52,8 +53,8 @@ impl Limits {
         (self.descriptors / 4).clamp(*RESERVED_DESCRIPTORS.start(), *RESERVED_DESCRIPTORS.end())
     }
 
-    /// How much partition capacity to reserve for the offsets topic, which has `partitions` partitions and is created
-    /// on first use. Returns 0 if that topic could never fit.
+    /// The offsets topic is created on first use, so room for its `partitions` partitions is reserved within the
+    /// partition limit. Returns the number to reserve, or 0 if that topic could never fit.
     pub fn reserved_for_offsets(&self, partitions: u64) -> u64 {
         if partitions <= self.partitions() { partitions } else { 0 }
     }
@@ -90,8 +91,8 @@ impl Limits {
     }
 }
 
-/// The memory budget for clients: `queued.max.request.bytes`. Unless set explicitly, it is capped at a quarter of the
-/// process's memory limit.
+/// The memory budget for clients (`queued.max.request.bytes`). The default value is capped at a quarter of the
+/// process's memory limit. An explicit value is not capped.
 pub fn memory_budget(config: &Config) -> usize {
     match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
         Some(quarter) => quarter.max(MIN_BUDGET).min(config.queued_max_bytes),

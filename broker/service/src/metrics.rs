@@ -31,8 +31,8 @@ use crate::{
 /// How long requests spend in each phase.
 #[derive(Clone, Debug)]
 pub struct Phases {
-    /// Time from receiving the request's last byte until its handler starts, spent waiting for earlier requests on the
-    /// connection.
+    /// Time spent waiting for earlier requests on the same connection. Measured from the arrival of the request's last
+    /// byte until its handler starts.
     pub queue: Histogram,
     /// Time in the handler, including waits for the high watermark.
     pub local: Histogram,
@@ -101,8 +101,8 @@ pub fn fsync_seconds() -> prometheus::Result<Histogram> {
 }
 
 impl Metrics {
-    /// Registers all metrics. `apis` lists the API names used as labels; `Metrics::phases` takes an index into that
-    /// list. The `fsync_seconds` argument must come from the function of the same name.
+    /// Registers all metrics. `apis` lists the API names used as labels, and `Metrics::phases` takes an index into that
+    /// list. The `fsync_seconds` histogram must have been created by `fsync_seconds()`.
     ///
     /// # Errors
     /// Only if two metrics have the same name, which is a bug.
@@ -328,8 +328,8 @@ pub async fn render(broker: &Arc<Broker>) -> String {
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
     let mut budget = SeriesBudget::new(&broker.config);
-    // Add group metrics first, so that they get priority under the limit on per-partition series: consumer lag matters
-    // most to operators.
+    // The number of per-partition series is limited, and consumer lag matters most to operators. So add the group
+    // metrics first, before other metrics can use up the limit.
     groups(broker, &lags, &mut families, &mut budget);
     queues::add(broker, &mut families).await;
     topics(broker, &mut families, &mut budget);

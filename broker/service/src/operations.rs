@@ -1,13 +1,13 @@
 //! The broker operations that the protocol front ends, such as the Kafka and HTTP handlers, call.
 //!
-//! Each operation takes the caller's identity, and authorizes and charges quotas itself. Its arguments and results are
-//! independent of any wire format. There are two forms:
+//! Each operation takes the caller's identity, and does its own authorization and quota accounting. Arguments and
+//! results are independent of any wire format. Operations come in two forms:
 //!
-//! - One that takes a `Broker` and a `Context` runs on the handler runtime of this node. It fails with
-//!   NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR if another node is responsible, because Kafka clients do their own
-//!   routing. Metadata changes are forwarded to the controller.
-//! - One that takes a `Caller` can be called on any thread. It routes to the leader or coordinator, where the first
-//!   form runs, and retries during a failover.
+//! - The first form takes a `Broker` and a `Context`, and runs on this node's handler runtime. Kafka clients do their
+//!   own routing, so this form fails with NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR if another node is responsible.
+//!   Metadata changes are forwarded to the controller.
+//! - The second form takes a `Caller`, and can be called on any thread. It finds the leader or coordinator and runs the
+//!   first form there. It retries during a failover.
 //!
 //! Between nodes, operations travel as Kafka requests. The `remote` modules convert them.
 

@@ -130,7 +130,8 @@ impl Partitions {
         self.current().by_id.get(&id).cloned()
     }
 
-    /// Looks up a topic whose name passes `authorize`. A denial does not reveal whether a name exists.
+    /// Looks up a topic and checks its name with `authorize`. A lookup by name is authorized first, so a denial does
+    /// not reveal whether the topic exists.
     pub(crate) fn authorized_topic(
         &self,
         key: &TopicKey,

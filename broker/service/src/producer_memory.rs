@@ -2,16 +2,16 @@
 //! partition.
 //!
 //! Only a partition's leader can reject a new producer, but the followers must store the producer's entry too. Each
-//! node therefore splits its memory limit into quotas by preferred leader: a third for the partitions whose preferred
-//! leader is this node, and an equal share of the rest for those of each other node. Failovers do not change these
-//! quotas.
+//! node therefore groups its partitions by preferred leader, and gives each group a quota of its memory limit. The
+//! group whose preferred leader is this node gets one third. The rest is split equally among the other nodes' groups.
+//! Failovers do not change these quotas.
 //!
 //! Under memory pressure, idle producers expire early, starting with the partitions that have the most producers. If
 //! that is not enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
 //!
-//! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition.
-//! Such marker-only entries are removed, whatever their age, once they exceed a quarter of an entry limit (see `Pool`)
-//! and all entries together exceed half of it.
+//! A transaction marker cannot be rejected. It creates a producer entry even if the producer wrote nothing to the
+//! partition. Such marker-only entries are removed, regardless of age, when two conditions hold: they use more than a
+//! quarter of a `Pool`'s entry limit, and all entries together use more than half of that limit.
 
 use std::{
     cmp::Reverse,
@@ -25,10 +25,11 @@ use replication::Partition;
 
 use crate::broker::{Broker, Context};
 
-/// Estimated memory per producer entry, including hash table overhead at half load and its copy in a snapshot.
+/// Estimated memory per producer entry. It includes the overhead of a half-full hash table, and the copy of the entry
+/// in a snapshot.
 const ENTRY_BYTES: usize = 512;
-/// Idle time thresholds for early expiry, tried in order until enough memory is freed. The last is twice the longest
-/// default client delivery timeout.
+/// How long a producer must be idle to be expired early, in minutes. The thresholds are tried in order until enough
+/// memory is freed. The last threshold is twice the longest delivery timeout that clients use by default.
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -59,15 +60,16 @@ impl Pool {
     }
 }
 
-/// A node's limit on producer entries across all partitions that have the same preferred leader. `is_own` is true if
-/// that preferred leader is the node itself.
+/// Returns how many producer entries a node may hold for one set of partitions. A set consists of all partitions with
+/// the same preferred leader. `is_own` is true if that preferred leader is the node itself.
 fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
     let own = limit / nodes.clamp(1, 3);
     if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
 }
 
-/// Groups the local replicas into pools that each share a producer entry limit: one pool for each `quota` that this
-/// node enforces as a leader, plus one of all local replicas.
+/// Groups the local replicas into pools. The replicas in a pool share one limit on producer state entries. One pool
+/// contains all local replicas. There is also a pool for each limit that this node enforces as a partition leader (see
+/// `quota`).
 fn pools(broker: &Broker) -> Vec<Pool> {
     let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
@@ -86,7 +88,8 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
 }
 
-/// The highest ratio of producer entries to entry limit in any `Pool` of replicas. 1.0 means full.
+/// Returns how full the fullest `Pool` of replicas is: its number of producer entries divided by its limit. 1.0 means
+/// full.
 pub(crate) fn usage(broker: &Broker) -> f64 {
     pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
@@ -99,8 +102,8 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
         return true;
     }
     let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
-    // Until usage is next measured, conservatively assume that the new producer's entry counts against the smallest
-    // quota.
+    // Conservatively charge the new producer's entry as if it counted against the smallest quota. The next measurement
+    // of memory usage replaces this estimate.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || {
         pools(broker).iter().for_each(Pool::expire_marker_only);
@@ -140,7 +143,8 @@ fn expire_idle<P>(
             break;
         }
         let before = count(partition);
-        // Spare the partitions within their fair share, so that a flood of producers elsewhere does not affect them.
+        // Expire producers only in partitions that exceed their equal share of the limit. A flood of producers in one
+        // partition then does not affect the other partitions.
         if before > limit / partitions.len() {
             expire(partition, minutes);
             expired += before.saturating_sub(count(partition));
@@ -149,8 +153,8 @@ fn expire_idle<P>(
     expired
 }
 
-/// Periodically expires idle producers early in each `Pool` of replicas that has used more than half of its entry
-/// limit.
+/// Periodically checks each `Pool` of replicas. If a pool holds more than half its limit of producer entries, idle
+/// producers are expired before `producer.id.expiration.ms`.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -109,8 +109,8 @@ pub(crate) struct Queues {
     pub sessions: Sessions,
     /// The groups for which this node is running a dead-letter redrive.
     pub redrives: Mutex<HashSet<String>>,
-    /// The start of the current reporting interval, and the groups whose coordinators have been told during this
-    /// interval that the group has HTTP consumers.
+    /// This node tells a group's coordinator that the group has HTTP consumers. This field holds the start of the
+    /// current reporting interval, and the groups already reported in that interval.
     pub reported: Mutex<(Option<Instant>, HashSet<String>)>,
 }
 

@@ -27,8 +27,8 @@ pub(crate) const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHA
 /// Reserved, because the metadata log's directory is named like a partition of this topic.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
 
-/// Maximum topic name length. A partition's directory name must also fit `-`, the partition number and, after deletion,
-/// an ID.
+/// Maximum topic name length. It leaves room for the rest of a partition's directory name: `-`, the partition number,
+/// and an ID that is added on deletion.
 pub const MAX_NAME: usize = 249;
 
 /// Whether this is an internal topic, which clients may not produce to.
@@ -112,7 +112,8 @@ fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<I
     ranked.into_iter().map(|(_, broker)| broker)
 }
 
-/// The candidate brokers for new replicas, interleaved by rack. Only live brokers are used if there are enough of them.
+/// The candidate brokers for new replicas, interleaved by rack. If there are enough live brokers, brokers that are down
+/// are left out.
 pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let image = broker.node.metadata();
     let all: Vec<Candidate> =
@@ -173,8 +174,8 @@ fn check_limits(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
     [("cleanup.policy", "compact"), ("compression.type", "producer"), ("segment.bytes", "104857600")];
 
-/// Creates an auto-created topic with the broker's defaults, or `__consumer_offsets` or `__transaction_state` with its
-/// own settings. The topic is ready when this returns.
+/// Auto-creates a topic. `__consumer_offsets` and `__transaction_state` have their own settings, and any other topic
+/// gets the broker's defaults. The topic is ready when this function returns.
 ///
 /// # Errors
 /// The same as `Node::create_topics`, except that an existing topic is returned instead of an error.
@@ -184,7 +185,8 @@ pub(crate) async fn create_with_defaults(
 ) -> Result<Arc<TopicInfo>, MetadataError> {
     let image = broker.node.metadata();
     let brokers = image.eligible_nodes();
-    // Cap Kafka's default replication factor of 3 at the broker count, so that groups work on a single broker.
+    // Kafka's default replication factor for the coordinator topics is 3. Limit it to the number of brokers, so that
+    // consumer groups work on a single broker.
     let coordinators = brokers.len().clamp(1, DEFAULT_REPLICAS) as i16;
     let config = &broker.config;
     let (partitions, factor, configs) = match name {

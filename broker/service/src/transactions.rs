@@ -52,8 +52,8 @@ const FEATURE: (&str, i16) = ("transaction.version", 2);
 #[derive(Debug)]
 pub(crate) struct Transactions {
     coordinators: Coordinators<Machine>,
-    /// The transactional IDs whose markers are being written. The value is true if the ID must afterwards be checked
-    /// for a newer commit or abort decision.
+    /// The transactional IDs whose markers are being written. A value of true means that a newer commit or abort
+    /// decision may have been made, so the ID must be checked again after these markers are written.
     busy: Mutex<HashMap<Arc<str>, bool>>,
     /// Whether the failure to enable transactions has already been logged.
     creation_failed: AtomicBool,
@@ -90,8 +90,8 @@ impl Transactions {
         }
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(LOAD_TIMEOUT).await;
-        // Confirm leadership: a deposed coordinator would mistake a new transaction's commit for a retried commit of
-        // the last transaction that it knows of.
+        // Confirm leadership before responding. A deposed coordinator does not know of newer transactions. It would
+        // mistake the commit of a newer transaction for a retried commit of the last one it knows.
         let is_retriable = |response: &Response| {
             use TransactionError::Ending;
             matches!(
@@ -181,7 +181,8 @@ impl Transactions {
         });
     }
 
-    /// The commit and abort decisions that still need markers at the coordinator for `id`.
+    /// Asks the coordinator of the transactional ID `id` for all its commit and abort decisions whose markers still
+    /// have to be written.
     async fn decisions(&self, broker: &Broker, id: &str) -> Vec<Decision> {
         match self.submit(broker, id, Request::Decided).await {
             Ok(Response::Decided(decided)) => decided,
@@ -189,16 +190,17 @@ impl Transactions {
         }
     }
 
-    /// Starts writing markers for the decisions that the coordinator for `id` made on its own, without an EndTxn
-    /// request.
+    /// A coordinator can decide to end a transaction on its own, without an EndTxn request. This method gets such
+    /// decisions from the coordinator of transactional ID `id`, and starts writing their markers.
     pub(crate) async fn complete_pending(&self, broker: &Arc<Broker>, id: &str) {
         for decision in self.decisions(broker, id).await {
             self.spawn_marker_writes(broker, decision);
         }
     }
 
-    /// Raises the `transaction.version` feature level and creates `__transaction_state`. The level keeps out older
-    /// brokers without transaction support, which would expose aborted records to consumers.
+    /// Raises the `transaction.version` feature level and creates `__transaction_state`. Older brokers without
+    /// transaction support would expose aborted records to consumers. The raised level keeps those brokers out of the
+    /// cluster.
     ///
     /// # Errors
     /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet.
@@ -246,8 +248,8 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     }
 }
 
-/// Background loop that writes the markers of committed or aborted transactions for which no client request will, such
-/// as those that timed out.
+/// Background loop that writes commit and abort markers when no client request is going to write them, for example
+/// after a transaction timeout.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     // The coordinators that have not yet answered a `Request::Decided`.
     let mut waiting: Vec<(Weak<Host<Machine>>, JoinHandle<()>)> = Vec::new();
@@ -261,8 +263,8 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             if !has_decided || waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host)) {
                 continue;
             }
-            // The response arrives only once the decisions are committed, so await it in a task to avoid delaying the
-            // other coordinators.
+            // The coordinator responds only after its decisions to commit or abort are committed to its log. Await the
+            // response in a separate task, so that this loop can go on to the other coordinators.
             let Ok(response) = host.submit(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
             let task = tokio::spawn(async move {

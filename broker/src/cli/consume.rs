@@ -215,7 +215,8 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     let mut starts = client.resolve(spec.from, &watermarks).await?;
     let times = match &arguments.group {
         None => spec.times(),
-        // A group commits offsets, so it must read a contiguous range and cannot filter by timestamp.
+        // A committed offset marks all earlier records as consumed. A group must therefore read a contiguous range, and
+        // cannot filter by timestamp.
         Some(_) => (None, None),
     };
     let mut stops = match (spec.to, arguments.exit, times) {
@@ -338,8 +339,8 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
 struct ConsumeState<'a> {
     sink: Sink<'a>,
     terminal: &'a Terminal,
-    /// Records below this offset are skipped. They can be fetched if the requested start offset is beyond a partition's
-    /// end, because fetching then starts at that end.
+    /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
+    /// end instead. Fetches may then return records below this offset, and those records are skipped.
     from_offset: i64,
     /// Timestamp filter: (inclusive start, exclusive end).
     times: (Option<i64>, Option<i64>),
@@ -357,7 +358,8 @@ struct ConsumeState<'a> {
     failures: Vec<Failure>,
 }
 
-/// How long a time-range read may print nothing before it reports that it is still scanning for out-of-order records.
+/// If a read of a time range prints nothing for this long, the command reports that it is still scanning for
+/// out-of-order records.
 const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 impl ConsumeState<'_> {
@@ -408,8 +410,8 @@ impl ConsumeState<'_> {
             && to.is_none_or(|to| record.timestamp < to)
     }
 
-    /// Reports an offline partition and continues with the others. A bounded read does not wait for the partition and
-    /// exits with an error.
+    /// Reports an offline partition and continues with the others. A read that has stop offsets does not wait for the
+    /// offline partition: it finishes the others, then exits with an error.
     fn skip_offline(&mut self, partition: &TopicPartition, failure: Failure) {
         self.positions.remove(partition);
         if !self.offline.insert(partition.clone()) {
@@ -540,7 +542,7 @@ struct Membership<'a> {
     commits: bool,
     /// The group's committed offsets, as last seen by this member.
     committed: BTreeMap<TopicPartition, i64>,
-    /// The offset after the last record that this process printed, for each partition it ever owned.
+    /// For each partition that this process has ever owned, the offset after the last record that it printed.
     printed: BTreeMap<TopicPartition, i64>,
     /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
@@ -596,7 +598,8 @@ impl Membership<'_> {
         }
     }
 
-    /// Chooses each partition's start offset: after the last printed or committed record, otherwise from `--offset`.
+    /// Chooses each partition's start offset. A partition resumes after its last printed or committed record, whichever
+    /// is later. If there is no such record, `--offset` sets the start.
     async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
         self.committed = self.client.committed(self.group).await?;
         let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());

@@ -55,7 +55,8 @@ struct Lines<R> {
     text: R,
     separator: u8,
     last: u8,
-    /// Whether the reader is inside a quoted cell. `ends_quotes` is set if the last byte was a closing quote.
+    /// `is_quoted` is set while the reader is inside a quoted cell. `ends_quotes` is set if the last byte was a closing
+    /// quote.
     is_quoted: bool,
     ends_quotes: bool,
     row_bytes: u64,

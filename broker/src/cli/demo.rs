@@ -192,8 +192,8 @@ async fn run_workload(
         Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
         Arc::clone(counters),
     ));
-    // The sample orders are numbered from 0 each time the demo starts, so the check for lost records must skip those
-    // left by an earlier demo (`--keep`).
+    // Each demo run numbers its sample orders from 0. With `--keep`, the topic may still hold orders from an earlier
+    // run. Record the end offsets, so that the check for lost records can skip those orders.
     let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
     let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
     tasks.spawn(produce(Arc::clone(&client), context.clock.clone(), arguments.rate, Arc::clone(counters)));

@@ -409,7 +409,8 @@ impl<'a> RowStream<'a> {
         Ok(exit)
     }
 
-    /// Records a failure. It is printed to stderr now, or in `json` mode at the end of the document.
+    /// Records a failure. In `json` mode, the failure is printed at the end of the JSON document. In other modes, it is
+    /// printed to stderr immediately.
     pub(crate) fn fail(&mut self, failure: Failure) {
         if self.terminal.mode != OutputMode::Json {
             self.terminal.print_failure(&failure);
@@ -469,8 +470,8 @@ impl Terminal {
         }
     }
 
-    /// A CSV cell's text. Control characters are escaped only on a terminal, and formulas only with
-    /// `--escape-formulas`.
+    /// Returns a CSV cell's text. Control characters are escaped only if stdout is a terminal. Text that looks like a
+    /// spreadsheet formula is escaped only with `--escape-formulas`.
     fn csv_cell(&self, row: &Value, column: &Column) -> String {
         let mut cell = raw_cell(row, column);
         if self.escapes_formulas

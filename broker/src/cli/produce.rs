@@ -261,7 +261,8 @@ fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
 struct Input {
     /// The input's name in messages.
     name: String,
-    /// The unit of positions in messages: "line", or "record" for formats that are not line-based.
+    /// The word that user-facing messages use for a position in the input: "line", or "record" for formats that are not
+    /// line-based.
     unit: &'static str,
     /// Parsed records with their line or record numbers. An error ends the stream.
     records: mpsc::Receiver<Result<(u64, ProducedRecord), InputError>>,
@@ -379,7 +380,8 @@ async fn produce_values(
 /// Input line numbers of in-flight records, in send order.
 #[derive(Default)]
 struct Lines {
-    /// The token (sequence number passed to `Producer::send`) of the record at `lines[0]`.
+    /// The token of the record at `lines[0]`. A token is the running number that was passed to `Producer::send` with
+    /// the record.
     first: u64,
     /// Each record's input line number, replaced by `None` once the record has been acknowledged or has failed.
     lines: VecDeque<Option<u64>>,
@@ -414,7 +416,7 @@ struct DeliveryStats {
     rejected: FailedRecords,
     /// Records that may or may not have been written.
     in_doubt: FailedRecords,
-    /// The earliest input line whose record failed with an error that stops further sending.
+    /// Some errors stop all further sending. This is the earliest input line whose record failed with such an error.
     ended_at: Option<u64>,
 }
 
@@ -431,8 +433,8 @@ struct FailedRecords {
 const MAX_REPORTED_LINES: usize = 10;
 
 impl DeliveryStats {
-    /// Records the result of sending one record. Returns false if it failed with an error that the remaining records
-    /// would hit too.
+    /// Handles the result of sending one record. Returns false if the send failed with an error that the remaining
+    /// records would hit too.
     fn complete(&mut self, delivery: Delivery, input: &Input) -> bool {
         let line = self.in_flight.complete(delivery.token);
         let failure = match delivery.result {

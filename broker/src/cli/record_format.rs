@@ -14,9 +14,10 @@
 //! gives its size: `-f '%k\t%v\n'`, `-f '%V{big32}%v'`. If the format's only `\n` is at its end, each line is parsed on
 //! its own, so a missing delimiter is an error instead of making the field run into the next line.
 //!
-//! A null key or value is printed as empty, or as the `--null` text, which parses back to null. Without `--null`, an
-//! empty key parses as null and an empty value as empty. A binary length of all ones means null, so the longest field
-//! is 254 bytes with an 8-bit length, and 65,534 with a 16-bit length.
+//! A null key or value is printed as the `--null` text, and that text is parsed as null. Without `--null`, null is
+//! printed as an empty string. An empty key is then parsed as null, but an empty value stays empty. A binary length
+//! with all bits set means null. The longest field is therefore 254 bytes with an 8-bit length, and 65,534 bytes with a
+//! 16-bit length.
 
 use std::io::{self, BufRead, Read};
 
@@ -367,7 +368,8 @@ enum Framing {
     Lines,
     /// Text input whose records span several lines.
     Text,
-    /// Raw bytes with no text conversion, for formats with binary or length fields, or without a newline.
+    /// The input is read as raw bytes, without text conversion. Used if the format has binary fields, has length
+    /// fields, or contains no newline.
     Bytes,
 }
 

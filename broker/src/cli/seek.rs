@@ -312,11 +312,11 @@ impl Columns {
     }
 }
 
-/// Offsets from a file, keyed by group name; `None` for rows without a group.
+/// Offsets read from a file, keyed by group name. Rows that name no group are under the key `None`.
 type OffsetsOfGroups = BTreeMap<Option<String>, BTreeMap<TopicPartition, i64>>;
 
-/// Reads `group`'s offsets from a file. A file with only one group, or no group column, is used even if it does not
-/// name `group`.
+/// Reads the offsets of `group` from a file. If the file has no group column, or contains only one group of any name,
+/// all of its offsets are used.
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
     let name = path.display().to_string();
     let mut text =

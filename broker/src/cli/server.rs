@@ -90,8 +90,8 @@ enum ReadyFormat {
     Json,
 }
 
-/// Flags that map to a setting, as (flag, setting). Their environment variables are read by the configuration loader
-/// instead of clap, so that its precedence rules apply.
+/// Flags that map to a setting, as (flag, setting). The environment variables for these flags must follow the
+/// configuration loader's precedence rules, so the loader reads them instead of clap.
 pub(super) const SETTING_FLAGS: [(&str, &str); 8] = [
     ("data-dir", "log.dir"),
     ("node-id", "node.id"),

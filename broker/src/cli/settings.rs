@@ -258,8 +258,8 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
             return Ok(Vec::new());
         }
         Err(error) => {
-            // The file also holds server settings, so it may be readable only by another user. Warn and continue
-            // without it.
+            // The file also holds server settings, so perhaps only the server's OS user may read it. Warn and continue
+            // without the file.
             warn_ignored(&error);
             return Ok(Vec::new());
         }

@@ -1,5 +1,5 @@
-//! Fault injection: while the file given to `--simulate-power-cuts switch=FILE` says `panic TOPIC`, that topic's Raft
-//! tasks panic.
+//! Fault injection that makes a topic's Raft tasks panic. It is controlled by the file named in
+//! `--simulate-power-cuts switch=FILE`. The tasks panic for as long as that file contains `panic TOPIC`.
 
 use std::{
     path::PathBuf,

@@ -32,7 +32,8 @@ impl Repeats {
         *count <= PER_WINDOW
     }
 
-    /// Removes expired windows. Returns each line that was suppressed in them, with its suppressed count.
+    /// Removes the rate-limiting windows that have expired. Returns each log line that was suppressed in its window,
+    /// and how many times it was suppressed.
     fn expire(&mut self, now: Instant) -> Vec<(String, u64)> {
         let over = self.0.extract_if(|_, (_, begun)| now - *begun >= WINDOW);
         over.filter(|(_, (count, _))| *count > PER_WINDOW)

@@ -39,7 +39,7 @@ impl Sockets {
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&descriptors));
         assert!(fits, "the control buffer is sized for four descriptors");
-        // A stream socket carries a control message only with at least one byte of data.
+        // To send a control message over a stream socket, at least one byte of data must be sent with it.
         sendmsg(channel, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
         Ok(())
     }

@@ -11,8 +11,8 @@ use super::PartitionId;
 type SubscribedTopics = BTreeMap<Uuid, i32>;
 type Target = BTreeSet<PartitionId>;
 
-/// Minimum number of share group members assigned to each partition, so that a partition is not left unread until a
-/// crashed member's session expires.
+/// Minimum number of share group members to assign to each partition. If a partition's only member crashed, the
+/// partition would stay unread until that member's session expired.
 const MIN_MEMBERS_PER_PARTITION: usize = 3;
 
 /// A partition assignment strategy.

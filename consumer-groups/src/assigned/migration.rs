@@ -1,8 +1,8 @@
 //! Classic protocol members in a consumer group, which let an application switch protocols with a rolling restart.
 //!
-//! A classic member sees its member epoch as the generation and is never the leader. JoinGroup acts as a heartbeat that
-//! reports its owned partitions, SyncGroup returns its assignment, and Heartbeat tells it to rejoin when the assignment
-//! must change.
+//! A classic member receives its member epoch as the generation, and is never the group leader. The member's JoinGroup
+//! request is treated as a heartbeat that reports which partitions the member owns. SyncGroup returns the member's
+//! assignment. When the assignment must change, the Heartbeat response tells the member to rejoin.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,8 +22,8 @@ use crate::{
 const CONSUMER: &str = "consumer";
 
 impl AssignedGroup {
-    /// Converts a classic group to a consumer group. Returns `None` unless the protocol type is `consumer` and no
-    /// assignment carries a custom assignor's user data, which the conversion would lose.
+    /// Converts a classic group to a consumer group. Returns `None` if the protocol type is not `consumer`. The
+    /// conversion would lose a custom assignor's user data, so it also returns `None` if any assignment has such data.
     pub(crate) fn upgraded(id: Arc<str>, classic: &ClassicGroup, context: &GroupContext<'_>) -> Option<Self> {
         let GroupMetadata { protocol_type, generation, members, .. } = classic.metadata();
         let mut group = Self::new(id, Kind::Consumer, context.now_ms);

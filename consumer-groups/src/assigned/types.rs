@@ -108,8 +108,8 @@ pub struct MemberHeartbeat {
     pub names: Option<BTreeSet<String>>,
     /// Subscribed topic regex; an empty string clears it.
     pub pattern: Option<String>,
-    /// The topic metadata version at which the regex was evaluated, and the matching topics that the client is
-    /// authorized to see.
+    /// The result of evaluating the regex: (topic metadata version used, matching topics). Includes only topics that
+    /// the client is authorized to see.
     pub matched: Option<(i64, BTreeSet<String>)>,
     /// The member's preferred server-side assignor.
     pub assignor: Option<Assignor>,

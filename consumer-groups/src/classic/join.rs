@@ -64,7 +64,8 @@ impl ClassicGroup {
         if self.pending_join.contains(&member_id) {
             match request.instance_id {
                 None => self.add_and_rebalance(request, token, member_id, context),
-                // Only dynamic members are asked to rejoin with an assigned member ID.
+                // Only dynamic members are asked to rejoin with an assigned member ID, so a pending ID cannot belong to
+                // this static member.
                 Some(_) => context.joined(token, Err(GroupError::UnknownMember)),
             }
             return;
@@ -78,7 +79,8 @@ impl ClassicGroup {
         let is_leader = self.leader.as_ref() == Some(&member_id);
         match self.state {
             State::CompletingRebalance if unchanged => {
-                // The member missed its last JoinGroup response and nothing has changed, so resend it.
+                // The member missed its last JoinGroup response. Nothing has changed since, so send the same response
+                // again.
                 context.joined(token, Ok(self.joined(&member_id)));
             }
             State::Stable if unchanged && !is_leader => {
@@ -104,7 +106,8 @@ impl ClassicGroup {
     fn accepts(&self, member_id: &Arc<str>, max_size: usize) -> bool {
         match self.state {
             State::Empty | State::Dead | State::Assigning | State::Reconciling => true,
-            // Count only members that have rejoined, so that an oversized group drops those that rejoin last.
+            // During a rebalance, only members that have already rejoined count toward the size limit. A group that is
+            // over the limit therefore drops the members that rejoin last.
             State::PreparingRebalance => {
                 self.awaiting_join < max_size
                     || self.members.get(member_id).is_some_and(|member| member.awaiting_join.is_some())
@@ -195,16 +198,17 @@ impl ClassicGroup {
                 if supports_skip_assignment {
                     joined.skip_assignment = self.leader.as_ref() == Some(&new_id);
                 } else {
-                    // If the restarted member is the leader, it must not compute a new assignment. Its client lacks
-                    // `skip_assignment`, so the response names the leader by its ID from before the restart, and the
-                    // client acts as a follower.
+                    // If the restarted member is the group leader, it must not compute a new assignment. This client
+                    // does not support `skip_assignment`. Instead, the response gives the leader's member ID from
+                    // before the restart. That ID differs from the client's new one, so the client acts as a follower.
                     joined.leader = old_leader.unwrap_or_default();
                     joined.members = Vec::new();
                 }
                 context.joined(token, Ok(joined));
             }
             State::Stable => self.rebalance_or_complete(cause, context),
-            // The leader may already be assigning to the old member ID, so the new ID would get no assignment.
+            // The group leader may already be computing an assignment that uses the old member ID. The new member ID
+            // would get no partitions, so start another rebalance.
             State::CompletingRebalance => self.prepare_rebalance(cause, context),
             State::PreparingRebalance => self.complete_join_if_ready(context),
             State::Empty | State::Dead | State::Assigning | State::Reconciling => {

@@ -81,9 +81,9 @@ impl ClassicGroup {
             self.complete_join_if_ready(context);
             return;
         }
-        // A member that is awaiting a JoinGroup or SyncGroup response cannot send heartbeats, so it does not expire;
-        // the response restarts its session. New members do expire while waiting, because their client may be long
-        // gone.
+        // A member cannot send heartbeats while it waits for a JoinGroup or SyncGroup response, so a waiting member
+        // does not expire. Its session restarts with the response. New members are the exception: their client may be
+        // long gone, so they expire even while waiting.
         let expired = self.members.get(member_id).is_some_and(|member| {
             member.is_new || (member.awaiting_join.is_none() && member.awaiting_sync.is_none())
         });

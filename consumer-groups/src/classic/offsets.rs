@@ -54,8 +54,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether offsets may be deleted: the group must be empty or have the protocol type `consumer`, so that its
-    /// subscribed topics are known.
+    /// Whether the group's offsets may be deleted. Deletion requires knowing which topics the group subscribes to. The
+    /// group must therefore be empty or have the protocol type `consumer`.
     pub(crate) fn allows_offset_deletion(&self) -> bool {
         self.state == State::Empty || self.uses_consumer_protocol()
     }

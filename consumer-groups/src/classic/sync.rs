@@ -75,8 +75,8 @@ impl ClassicGroup {
         }
         for (token, member_id, assignment) in synced {
             context.synced(token, Ok(self.synced(assignment)));
-            // Restart the session timer: if it fired while the member awaited this response, it was ignored and is no
-            // longer set.
+            // The session timer may have fired while the member was waiting for this response. Such an expiry is
+            // ignored but leaves no timer running, so restart the timer.
             self.restart_session(&member_id, context);
         }
         self.cancel_sync_timeout_if_done(context);

@@ -77,8 +77,8 @@ impl Coordinator {
         Ok(Description { state: self.shown_state(group, described.state), ..described })
     }
 
-    /// The state to report. A share group with no members is `Stable` instead of `Empty` while non-member consumers,
-    /// such as HTTP workers, are active.
+    /// The group state to report. A share group without members is normally `Empty`. It is reported as `Stable` while
+    /// it has active consumers that are not members, such as HTTP workers.
     pub(super) fn shown_state(&self, group: &str, state: State) -> State {
         if state == State::Empty && self.ledger.is_active(group) { State::Stable } else { state }
     }
@@ -198,8 +198,9 @@ impl Coordinator {
         Some(result)
     }
 
-    /// Converts an empty consumer group to a classic group. The protocol type stays `consumer`: without one, offset
-    /// retention would count from each commit instead of from when the group became empty.
+    /// Converts an empty consumer group to a classic group. The group keeps the protocol type `consumer`, so that
+    /// offset retention counts from when the group became empty. For a group without a protocol type, retention would
+    /// count from each commit.
     pub(super) fn downgrade_if_empty(&mut self, id: &Arc<str>, now_ms: i64, outcome: &mut Outcome) {
         if self.assigned(id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
             let empty = GroupMetadata {
@@ -223,7 +224,8 @@ impl Coordinator {
         self.replace_group(id, ClassicGroup::load(Arc::clone(id), metadata, value));
     }
 
-    /// Removes a group's consumer or share group state, leaving an empty classic group with the same offsets.
+    /// Turns a KIP-848 consumer group or a share group into an empty classic group. The group's committed offsets are
+    /// kept.
     pub(super) fn end_assigned(&mut self, id: &str, outcome: &mut Outcome) {
         let Self { groups, config, catalog, deadlines, .. } = self;
         let Some(group) = groups.get_mut(id).and_then(|group| group.assigned.take()) else { return };

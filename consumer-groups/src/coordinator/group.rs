@@ -11,8 +11,8 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// The classic protocol state. Unused (no members, no stored record) while `assigned` holds a consumer or share
-    /// group.
+    /// The group's state under the classic protocol. While `assigned` holds a consumer or share group, this state is
+    /// unused: it has no members and no stored record.
     pub(super) classic: ClassicGroup,
     pub(super) assigned: Option<Box<AssignedGroup>>,
     pub(super) offsets: OffsetsByTopic,

@@ -10,8 +10,8 @@ use crate::{
 /// Bytes of memory per byte of group state. There are up to three copies: the in-memory structures, the encoded record,
 /// and a snapshot while the log is compacted.
 pub const MEMORY_PER_BYTE: usize = 3;
-/// Estimated fixed memory overhead of a group or member, excluding strings. An existing member's request of up to this
-/// size is assumed to fit in this estimate and to add no memory.
+/// Estimated fixed memory overhead of a group or member, excluding strings. If an existing member sends a request of at
+/// most this size, the request is assumed to add no memory, because this estimate covers it.
 pub const ENTRY_BYTES: usize = 1024;
 /// Fixed overhead of an offset, excluding its key and metadata.
 const OFFSET_BYTES: usize = 64;

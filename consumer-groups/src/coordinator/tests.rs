@@ -1,7 +1,8 @@
 use super::*;
 use crate::{record::MemberMetadata, request::PartitionCommit};
 
-/// A small request must not become gigabytes of records because its group id is long.
+/// Every offset record repeats the group ID. A small commit request with a long group ID must not expand into gigabytes
+/// of records.
 #[test]
 fn a_commit_is_bounded_in_bytes() {
     let mut coordinator = Coordinator::new(GroupConfig::default());
@@ -32,8 +33,8 @@ fn a_commit_is_bounded_in_bytes() {
     }
 }
 
-/// Transactional offsets are unstable until the transaction commits, and then apply unless a newer offset was
-/// committed. Replaying the log or a snapshot gives the same state.
+/// Offsets sent in a transaction are unstable until the transaction commits. They then take effect, unless a newer
+/// offset was committed in the meantime. Replaying the log or a snapshot gives the same state.
 ///
 /// Proves: T8, O8. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -99,9 +100,9 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
-/// The log is compacted by appending a snapshot, while open transactions hold offsets both older and newer than the
-/// committed ones. No offset may move backwards, whether the next coordinator replays only the snapshot, or the old log
-/// followed by any prefix of the snapshot.
+/// The coordinator compacts its log by appending a snapshot. At that time, open transactions hold offsets both older
+/// and newer than the committed ones. The next coordinator replays either the snapshot alone, or the old log followed
+/// by any prefix of the snapshot. In neither case may an offset move backwards.
 #[test]
 fn a_log_rewrite_never_rewinds_an_offset() {
     let mut coordinator = Coordinator::new(GroupConfig::default());

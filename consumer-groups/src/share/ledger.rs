@@ -1,8 +1,8 @@
 //! Persisted share partition (queue) state, kept by the group coordinator.
 //!
-//! A partition leader that loads a queue picks a random lease ID and gives its updates sequence numbers. Updates with
-//! another lease ID or an old sequence number are rejected. Resetting or deleting the group's offsets revokes the
-//! lease.
+//! When a partition leader loads a queue, it picks a random lease ID. Each update from that leader carries the lease ID
+//! and a sequence number. An update with a different lease ID or an old sequence number is rejected. Resetting or
+//! deleting the group's offsets revokes the lease.
 //!
 //! A group's start offsets are initialized for all partitions of a topic at once (`begin`). A partition added later
 //! starts at its first record.
@@ -19,12 +19,12 @@ use crate::{
     own_record::{Part, value_of},
 };
 
-/// Fencing token of the partition leader that may update a queue's state.
+/// A fencing token. Only the partition leader that holds it may update the queue's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The epoch of the partition's leader.
     pub leader_epoch: i32,
-    /// Random and nonzero; 0 means that no leader holds the lease.
+    /// A random nonzero ID while a leader holds the lease, otherwise 0.
     pub id: u64,
     /// Sequence number of the last update.
     pub sequence: u64,
@@ -50,8 +50,8 @@ struct Head {
     delay_ms: i64,
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
-    /// Whether the group's start offsets for this topic are initialized. Not necessarily set on every partition: the
-    /// topic counts as initialized if any partition has this flag or a lease.
+    /// Whether the group's start offsets for this topic are initialized. The flag may be set on only some of the
+    /// topic's partitions. The topic counts as initialized if any of its partitions has the flag or a lease.
     #[serde(deserialize_with = "or_default")]
     has_begun: bool,
 }
@@ -62,8 +62,8 @@ impl Head {
     }
 }
 
-/// How long a share group counts as active after the last reported activity of a non-member consumer, such as an HTTP
-/// worker.
+/// Some consumers, such as HTTP workers, use a share group without joining it. The group counts as active for this long
+/// after such a consumer's last reported activity.
 const ACTIVE_MS: i64 = 30_000;
 
 #[derive(Debug, Default)]
@@ -77,7 +77,8 @@ struct Entry {
 pub struct Ledger {
     groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
     bytes: usize,
-    /// When each group with non-member consumers, such as HTTP workers, stops counting as active. Not persisted.
+    /// For each group, the time until which it counts as active because of consumers that are not members, such as HTTP
+    /// workers. Not persisted.
     active: BTreeMap<Arc<str>, i64>,
 }
 
@@ -150,8 +151,9 @@ impl Ledger {
         })
     }
 
-    /// Persists an update of the delivery state. A crash may keep only a prefix of the records written. So the end
-    /// offset is written after the per-offset state (`pages`) if it increases, and before that state if it decreases.
+    /// Persists an update of the delivery state. A crash may keep only a prefix of the records written, so their order
+    /// matters. An end offset that increases is written after the per-offset state (`pages`). An end offset that
+    /// decreases is written before that state.
     ///
     /// # Errors
     /// [`GroupError::FencedProgress`].
@@ -184,9 +186,10 @@ impl Ledger {
         self.head(group, partition).filter(|head| head.lease.id != 0).map(|head| head.lease.leader_epoch)
     }
 
-    /// Discards the delivery state from offset `end` on, because the log lost those records and will reuse their
-    /// offsets. Does nothing unless the stored leader epoch is still `epoch`. Returns whether anything was discarded.
-    /// Only the end offset is lowered here; the next leader drops the per-offset state beyond it.
+    /// Discards the delivery state from offset `end` on. This is needed when the log has lost those records, because it
+    /// will reuse their offsets. This call only lowers the stored end offset; the next leader drops the per-offset
+    /// state beyond that offset. Does nothing if the stored leader epoch is no longer `epoch`. Returns whether the end
+    /// offset was lowered.
     pub fn truncate(
         &mut self,
         group: &str,
@@ -216,7 +219,8 @@ impl Ledger {
         );
     }
 
-    /// Removes a group's queues for the topics that match the predicate. Returns whether there were any.
+    /// Removes a group's queues (share partitions) for the topics that match `is_selected`. Returns whether any queue
+    /// was removed.
     pub fn forget(
         &mut self,
         group: &str,

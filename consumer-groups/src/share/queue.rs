@@ -9,8 +9,9 @@
 //! due time can be derived from the record, so each page (a range of offsets) caches only the waiting
 //! records that are due soonest, and is re-read from the log when the first uncached one is due.
 //!
-//! Invariant: each record below the end offset whose delivery is not complete is either held in memory (ready, locked,
-//! waiting to be dead-lettered, or cached until due), or will be re-read from the log by the time it is due.
+//! Invariant: the queue keeps track of every record below its end offset until delivery is complete. Either the record
+//! is in memory, or it will be re-read from the log by the time it is due. A record in memory is ready, locked, waiting
+//! to be dead-lettered, or cached until it is due.
 
 mod backlog;
 mod pages;
@@ -29,11 +30,11 @@ use self::{backlog::Backlog, pages::Pages};
 use super::{Cause, FailedDeliveries, PAGE, Progress};
 use crate::GroupError;
 
-/// The queue stops reading new records from the log once it tracks `MAX_PAGES` ranges of 1,024 offsets, or
-/// `MAX_FAILED_RECORDS` records with failed deliveries.
+/// Limits on what a queue tracks: `MAX_PAGES` ranges of 1,024 offsets, and `MAX_FAILED_RECORDS` records with failed
+/// deliveries. At either limit, the queue stops reading new records from the log.
 const MAX_PAGES: usize = 50_000;
 const MAX_FAILED_RECORDS: usize = 100_000;
-/// Delay before rechecking records that an open transaction blocks.
+/// How long to wait before checking again for records that are blocked by an open transaction.
 const UNSTABLE_MS: i64 = 500;
 /// Approximate memory per tracked record, and per tracked range of 1,024 offsets (page).
 pub const RECORD_BYTES: usize = 64;
@@ -63,7 +64,7 @@ pub struct Policy {
 /// A queue's record counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// Records that are due for delivery or have not been read yet.
+    /// Records that are due for delivery, plus records that the queue has not yet read from the log.
     pub ready: u64,
     /// Records locked by a consumer.
     pub in_flight: u64,
@@ -106,7 +107,7 @@ pub struct FetchLimit {
     pub records: usize,
     /// Remaining bytes, counted in whole batches. The first batch of a response may exceed this.
     pub bytes: usize,
-    /// Whether to exceed `records` in order to complete a batch.
+    /// Whether a fetch may exceed the `records` limit in order to include the rest of a batch.
     pub whole_batches: bool,
     /// Whether the response has no records yet.
     pub is_empty: bool,
@@ -140,10 +141,10 @@ pub struct Queue {
     dropped: u64,
     /// No record from this offset on has been delivered.
     undelivered: i64,
-    /// Consumer-supplied failure reasons of records waiting to be dead-lettered.
+    /// The failure reason that the consumer gave for each record that is waiting to be dead-lettered, by offset.
     reasons: BTreeMap<i64, Arc<str>>,
-    /// The former lock owner of each offset recently accepted through `settle`, so that a retried acknowledgement
-    /// succeeds.
+    /// For each offset that `settle` recently accepted, the consumer that held the lock. This lets that consumer's
+    /// acknowledgement succeed if it is retried.
     accepted: BTreeMap<i64, Arc<str>>,
     /// The keys of `accepted`, oldest first.
     accepted_order: VecDeque<i64>,
@@ -221,8 +222,8 @@ impl Queue {
             .map_or(expiry_ms, |(due_ms, _)| due_ms.min(expiry_ms))
     }
 
-    /// The offset range that the caller should read from the log next; call `tick` first. The read must cover every
-    /// offset that `unfinished` returns for the range.
+    /// The offset range that the caller should read from the log next. Call `tick` before this method. The caller's
+    /// read must cover every offset that `unfinished` returns for the range.
     pub fn wanted(&self, log_end: i64, now_ms: i64) -> Option<Range<i64>> {
         match self.pages.next_due() {
             _ if self.ready.len() >= self.policy.lookahead => None,
@@ -243,20 +244,21 @@ impl Queue {
         records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
-    /// The offsets whose delivery is not complete, in a range returned by `wanted`; `None` if the range has never been
-    /// read.
+    /// Returns the offsets in `range` whose delivery is not complete, or `None` if `range` has never been read. `range`
+    /// must come from `Queue::wanted`.
     pub fn unfinished(&self, range: &Range<i64>) -> Option<Vec<i64>> {
         (range.start < self.end).then(|| self.pages.open_in(range.clone()).collect())
     }
 
-    /// Defers re-reading the offset range that starts at `base` after a failed log read, so that the failure does not
-    /// block other records.
+    /// Called after a failed log read. Postpones re-reading the offset range that starts at `base`, so that other
+    /// records can be delivered in the meantime.
     pub fn postpone(&mut self, base: i64, until_ms: i64) {
         self.pages.postpone(base, until_ms);
     }
 
-    /// Adds the records read for a range returned by `wanted`, in offset order. Offsets missing from `records` have
-    /// nothing to deliver. When offsets are being re-read, `range` may end early at an open transaction.
+    /// Adds records that were read from the log. `range` comes from `wanted`, and `records` is in offset order. An
+    /// offset that is missing from `records` has nothing to deliver. A re-read may stop at an open transaction, so
+    /// `range` may be shorter than requested.
     pub fn seen(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         if range.start >= self.end {
             self.end = range.end;
@@ -278,8 +280,8 @@ impl Queue {
         }
     }
 
-    /// Drops the records in a range that was removed from the log, except those that are locked or waiting to be
-    /// dead-lettered. Returns the number of offsets that the group lost.
+    /// Drops the queue's records in `range`, which has been removed from the log. Keeps records that are locked or
+    /// waiting to be dead-lettered. Returns the number of offsets that the group lost.
     pub fn discard(&mut self, range: Range<i64>) -> u64 {
         let mut lost = u64::try_from(range.end - range.start.max(self.end)).unwrap_or(0);
         for offset in self.pages.open_in(range) {
@@ -338,8 +340,9 @@ impl Queue {
 
     /// Locks records for a consumer. Returns them in offset order, each with its delivery count.
     ///
-    /// Records that failed repeatedly are delivered separately from others, in ever smaller sets, and alone on their
-    /// last attempt. So a record that crashes its consumer causes no other record to be dead-lettered.
+    /// Records whose delivery has failed repeatedly are kept apart from other records, and are delivered in ever
+    /// smaller sets. On its last attempt, a record is delivered alone. So a record that crashes its consumer cannot get
+    /// other records dead-lettered.
     pub fn acquire(
         &mut self,
         owner: &Arc<str>,
@@ -368,7 +371,8 @@ impl Queue {
                 Some(max_records) => taken.len() < max_records && taken[0].1 == count + 1,
                 None => count < self.throttled_from(),
             };
-            // Clients process a response in offset order, so all its records must have the same priority.
+            // Clients process the records of a response in offset order, not by priority. All records in one response
+            // must therefore have the same priority.
             let fits = is_compatible
                 && bytes <= fetch_limit.bytes
                 && last.is_none_or(|last| last.priority == record.priority);
@@ -401,9 +405,10 @@ impl Queue {
         ((limit + 1) / 2).max(2).min(limit - 1).max(1)
     }
 
-    /// The record limit for a response that starts with this record; `None` if the record has failed too few times to
-    /// be throttled. As in Kafka, the limit is the number of consecutive failed records around `offset`, halved with
-    /// each further failure.
+    /// Returns the maximum number of records in a response that starts with the record at `offset`, which has failed
+    /// `count` times. Returns `None` if that is too few failures for throttling. As in Kafka, the limit is based on the
+    /// number of consecutive failed records around `offset`. That number is halved when throttling begins, and again
+    /// with each further failure.
     fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
         let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
         if count + 1 >= self.policy.delivery_limit {

@@ -120,8 +120,8 @@ impl World {
 }
 
 proptest! {
-    /// Despite failovers and partly persisted updates, no record is delivered early, locked by two consumers,
-    /// redelivered after its completion was persisted, or lost.
+    /// Injects failovers and partly persisted updates. No record may be lost, delivered early, or locked by two
+    /// consumers. Once a record's completion is persisted, the record must not be redelivered.
     ///
     /// Proves: S16, S31. `tests/CODES.md` defines these requirement IDs.
     #[test]

@@ -1,4 +1,4 @@
-//! Keys and values of `__transaction_state`, in Kafka's own format, so that its formatter reads them.
+//! Keys and values of `__transaction_state`. They use Kafka's format, so that Kafka's message formatter can read them.
 //!
 //! ```text
 //! key     int16 version 0   transactional id string
@@ -32,7 +32,8 @@ pub struct Transaction {
     pub(super) next_id: i64,
     /// The producer epoch. During a commit or abort, the epoch to write in the markers.
     pub epoch: i16,
-    /// The previous epoch if the producer may not have received the new one, otherwise -1. Not persisted.
+    /// The epoch before the last bump, kept while the producer may not know its new epoch. Otherwise -1. This field is
+    /// not persisted.
     pub(super) last_epoch: i16,
     /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,

@@ -146,7 +146,8 @@ fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
     assert_eq!(run.end((id, 0), true, true), Err(TransactionError::Fenced));
     assert_eq!(run.end((id, 2), true, true), Err(TransactionError::InvalidState));
-    // Another producer takes over: the open transaction has epoch 2, its abort marker 3, and the new producer 4.
+    // Another producer takes over the transactional ID. The open transaction has epoch 2, its abort marker gets epoch
+    // 3, and the new producer gets epoch 4.
     run.add((id, 2), "a", true).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, 3), false)]);

@@ -315,8 +315,8 @@ impl<'a> Iterator for SnappyBlocks<'a> {
         {
             self.rest = tail;
         }
-        // A truncated stream header is not skipped above. Its first bytes then parse as a negative block length, which
-        // is an error.
+        // The loop above skips only complete stream headers. If a header is truncated, its first bytes parse as a
+        // negative block length, so the data is reported as corrupt.
         (!self.rest.is_empty()).then(|| self.read().ok_or(CompressionError::Corrupt { codec: Codec::Snappy }))
     }
 }
@@ -408,7 +408,7 @@ pub fn compress(codec: Codec, level: Option<i32>, input: &[u8]) -> Vec<u8> {
 /// Like `compress`, but reads from a stream and limits the output to `limit` bytes.
 ///
 /// # Errors
-/// Read errors from `input`; [`io::ErrorKind::FileTooLarge`] above the limit.
+/// Returns any error from reading `input`. Returns [`io::ErrorKind::FileTooLarge`] if the output exceeds `limit`.
 pub(crate) fn compress_from(
     codec: Codec,
     level: Option<i32>,
@@ -590,7 +590,8 @@ mod tests {
             assert_eq!(error, CompressionError::Corrupt { codec: Codec::Snappy });
             assert_eq!(decompressor.buffer.capacity(), 0);
         }
-        // A zstd frame that claims 2^62 bytes of content (and hence such a window), then one raw block of 1 byte.
+        // This zstd frame declares 2^62 bytes of content, which implies a window of the same size. It actually holds
+        // one raw block of 1 byte.
         let mut frame = vec![0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000];
         frame.extend([0, 0, 0, 0, 0, 0, 0, 0x40]);
         frame.extend([0b0000_1001, 0, 0, 7]);

@@ -11,9 +11,10 @@
 //! ```
 //! Varints are zig-zag encoded, at most 5 bytes long, varlongs at most 10.
 //!
-//! No length is trusted: each one is checked against the record's end, and the record's end against the available bytes.
-//! [`walk`] checks all records of a produced batch. It finds the start of the next record from the length alone, so that
-//! the processor can work on several records at once, and then checks the inner fields against that length.
+//! No length field is trusted. Each length is checked against the record's end, and the record's end is checked against
+//! the available bytes. [`walk`] checks all records of a produced batch. It finds the next record from the current
+//! record's length alone, which lets the CPU work on several records at once. It then checks the current record's
+//! fields against that length.
 
 use std::fmt;
 
@@ -146,8 +147,9 @@ pub(crate) fn check_body(body: &[u8]) -> Result<BodyFields, RecordField> {
     check_long(body)
 }
 
-/// Fast path for a record with no headers whose varints before the value length take at most two bytes each. Returns
-/// `None` for any other record, including malformed ones, which `check_long` then handles.
+/// Fast path for common records. The record must have no headers. Its timestamp delta, offset delta and key length must
+/// each take at most two bytes. Returns `None` for any other record, including a malformed one; the caller then uses
+/// `check_long`.
 #[inline(always)]
 fn check_short(body: &[u8], window: &[u8; 16]) -> Option<BodyFields> {
     let (timestamp_delta, at) = short_varint(window, 1)?;

@@ -117,7 +117,7 @@ impl<'a> RecordStream<'a> {
         })
     }
 
-    /// The fields of the next record that produce validation needs.
+    /// Reads the next record. Returns only the fields that are needed to validate a produced batch.
     pub(super) fn next_fields(&mut self) -> Option<Result<BodyFields, BatchError>> {
         let fields = self.read_fields().transpose()?;
         self.failed = fields.is_err();

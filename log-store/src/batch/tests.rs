@@ -768,7 +768,7 @@ fn long_batches_are_treated_as_short_ones() {
     }
 }
 
-/// All three record parsers detect a corrupt byte, and in the same record.
+/// After any change to one byte, all three record parsers agree on whether a record is corrupt, and on which one.
 #[test]
 fn streams_and_the_walk_agree_on_every_byte_changed_to_every_value() {
     let mut builder = BatchBuilder::new(Codec::None);

@@ -38,7 +38,7 @@ pub struct ProduceRules {
 }
 
 impl ProduceRules {
-    /// The rules of a topic for a Produce request outside of transactions.
+    /// The topic's validation rules for a non-transactional Produce request.
     pub fn new(config: &LogConfig, zstd: bool) -> Self {
         Self {
             max_message_bytes: u64::from(config.max_message_bytes),
@@ -79,8 +79,9 @@ impl ProduceRules {
 /// Maximum number of rejected records to report; a batch can have millions.
 pub(super) const MAX_REJECTED: usize = 1000;
 
-/// Thresholds above which validation is deferred as a `LongBatch`: compressed size, decompressed size, and decompressed
-/// size when recompressing. Each corresponds to about 10 ms of CPU time.
+/// A batch that exceeds one of these sizes is returned as a `LongBatch` and validated later. The first limits the
+/// compressed size, and the second the decompressed size. The third limits the decompressed size of a batch that must
+/// be recompressed. Each corresponds to about 10 ms of CPU time.
 const SHORT_COMPRESSED: usize = 2 << 20;
 const SHORT_DECOMPRESSED: usize = 8 << 20;
 const SHORT_RECOMPRESSED: usize = 1 << 20;
@@ -112,11 +113,15 @@ pub struct LongBatch {
 
 /// Checks the records that a client sent for one partition, and returns the batch to append.
 ///
-/// The checks and their order are those of Kafka's `ProduceRequest.validateRecords`, `UnifiedLog` and `LogValidator`,
-/// with these differences. Stricter: bytes after the batch, offset deltas with gaps (Kafka renumbers them in compressed
-/// batches and stores them in others), key and value lengths below -1, a producer id without an epoch, and a timestamp
-/// beyond 64 bits are rejected. More lenient: if a producer sets the LogAppendTime bit on a CreateTime topic, the bit
-/// is cleared and the records' own timestamps are used.
+/// The checks and their order follow Kafka's `ProduceRequest.validateRecords`, `UnifiedLog` and `LogValidator`. One
+/// check is more lenient: if a producer sets the LogAppendTime bit on a CreateTime topic, the bit is cleared and the
+/// records' own timestamps are used. Unlike Kafka, this function rejects:
+/// - bytes after the batch;
+/// - gaps in the offset deltas (Kafka renumbers the records of a compressed batch, and keeps the gaps in an
+///   uncompressed one);
+/// - key and value lengths below -1;
+/// - a producer ID without an epoch;
+/// - a timestamp that overflows 64 bits.
 ///
 /// # Errors
 /// The first check that failed.
@@ -207,7 +212,8 @@ impl LongBatch {
     }
 }
 
-/// Compresses the checked records with another codec, up to the size that the topic accepts.
+/// Recompresses validated records with the `target` codec. The result may not exceed the batch size that the topic
+/// accepts.
 fn recompress(
     batch: &RecordBatch,
     codec: Codec,
@@ -227,7 +233,8 @@ fn recompress(
     let mut source = Interruptible(compression::reader(codec, &batch.records)?, should_continue);
     compression::compress_from(target, level, &mut source, max_bytes).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => {
-            // How large the batch would become is unknown: compressing stopped at the first byte above the limit.
+            // Compression stopped at the first byte above the limit, so the batch's full size is unknown. Report the
+            // size as `limit + 1`.
             check_size(limit + 1, rules).expect_err("limit + 1 exceeds the limit")
         }
         io::ErrorKind::TimedOut => CompressionError::TooSlow { codec: target }.into(),
@@ -321,8 +328,8 @@ fn check_records(
     Ok(walk)
 }
 
-/// Validates the summary of one pass over the records. Returns `true` if some records may be unacceptable and each must
-/// be checked individually.
+/// Validates `walk`, which summarizes one pass over the batch's records. Returns `true` if the topic may not accept
+/// some of the records. The caller must then check each record individually.
 fn check_walk(
     walk: &Walk,
     header: &BatchHeader,
@@ -342,8 +349,8 @@ fn check_walk(
     let (smallest, largest) = (timestamp(walk.min_timestamp_delta)?, timestamp(walk.max_timestamp_delta)?);
     let in_range = rules.timestamp_type == TimestampType::LogAppendTime
         || (smallest >= earliest_allowed(rules, now_ms) && largest <= latest_allowed(rules, now_ms));
-    // An out-of-range minimum or maximum only triggers the per-record check, because it may be -1 (no timestamp), which
-    // is always allowed.
+    // The smallest or largest timestamp may be -1 (no timestamp), which is always allowed. So if either is out of
+    // range, do not reject the batch yet, but have each record checked.
     Ok(!in_range || header.is_log_append_time() || (rules.compacted && walk.null_key))
 }
 

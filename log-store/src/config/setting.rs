@@ -36,8 +36,8 @@ pub struct TopicSetting {
     pub kind: SettingKind,
     /// The default, written as a user would write it.
     pub default: &'static str,
-    /// Broker settings that supply the default, highest precedence first, each with the factor that converts it to this
-    /// setting's unit.
+    /// The broker settings that supply this setting's default, highest precedence first. Each has a factor that
+    /// converts the broker setting's value to this setting's unit.
     pub synonyms: &'static [(&'static str, i64)],
     /// If false, the setting is only validated and reported.
     pub has_effect: bool,
@@ -46,7 +46,7 @@ pub struct TopicSetting {
 }
 
 impl TopicSetting {
-    /// Defines a setting that has an effect and no synonyms.
+    /// Defines a setting without synonyms. The broker acts on the setting (`has_effect` is true).
     #[must_use]
     pub const fn new(
         name: &'static str,

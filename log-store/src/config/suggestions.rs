@@ -1,7 +1,7 @@
 //! "Did you mean" suggestions for misspelled names.
 
-/// The candidate most similar to `name`, if the edit distance is at most a third of the longer name. Unit suffixes
-/// match by dimension: any time unit matches another time unit but never a size unit, and vice versa.
+/// Returns the candidate most similar to `name`. The edit distance may be at most a third of the longer name's length.
+/// In unit suffixes, all time units count as equal, and so do all size units. A time unit never matches a size unit.
 pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (lower, dotted) = (name.to_ascii_lowercase(), dotted(name));
     let (stem, quantity) = without_unit(&dotted);
@@ -24,7 +24,8 @@ pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         .map(|(_, candidate)| candidate)
 }
 
-/// Formats a suggestion. Mentions the suggested setting's unit if `name` has a different one.
+/// Formats a hint that suggests the setting `meant` instead of `name`. If the two names end in different units, the
+/// hint also gives the unit of `meant`.
 pub fn did_you_mean(name: &str, meant: &str) -> String {
     let unit = match meant.rsplit('.').next() {
         Some(unit) if without_unit(&dotted(name)).1.is_none() || name.ends_with(unit) => "",
@@ -50,7 +51,8 @@ fn dotted(name: &str) -> String {
     out
 }
 
-/// Splits a setting name into its stem and the dimension of its unit suffix (time or size).
+/// Removes the unit suffix from a setting name. Returns the rest of the name, and whether the unit measures time or
+/// size.
 fn without_unit(name: &str) -> (&str, Option<&'static str>) {
     const TIME: [&str; 22] = [
         "ms",

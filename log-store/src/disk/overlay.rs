@@ -1,6 +1,6 @@
-//! A disk that turns a process kill into a simulated power failure: unsynced data and directory entries stay in memory,
-//! and only a sync writes them to the real files. Used by the broker's crash tests and by the preview of
-//! `alluvium recover`.
+//! A disk on which killing the process has the effect of a power failure. Unsynced data and directory entries stay in
+//! memory, and only a sync writes them to the real files. The broker's crash tests and the preview of
+//! `alluvium recover` use this disk.
 //!
 //! ```text
 //!   write, set_len ---------> in-memory pages and length ----sync------> real file
@@ -37,8 +37,8 @@ pub struct OverlayFaults {
     pub fail_sync: Option<u64>,
     /// The Nth sync since process start (1-based) succeeds but takes `SLOW_SYNC`.
     pub slow_sync: Option<u64>,
-    /// A control file with which a test toggles a persistent fault. It contains `hung`, `slow` (every sync), `full` or
-    /// nothing.
+    /// A control file through which a test turns a persistent fault on and off. The file is empty or names the fault:
+    /// `hung`, `slow` (every sync is slow) or `full`.
     pub switch: Option<PathBuf>,
 }
 
@@ -96,8 +96,8 @@ struct FileNode {
     /// The synced bytes of a file that has no durable directory entry.
     unnamed: Vec<u8>,
     len: u64,
-    /// Length of the durable prefix that is still valid. Durable bytes beyond it were truncated since the last sync and
-    /// read as zeros.
+    /// How many bytes at the start of the synced contents are still valid. Any later synced bytes were removed by a
+    /// truncation since the last sync, so reads return zeros in their place.
     valid: u64,
     pages: BTreeMap<u64, Box<[u8]>>,
 }
@@ -116,7 +116,7 @@ struct State {
     /// Parent directory and name of each file or directory on the real disk; `None` until its entry is durable.
     places: Vec<Option<(NodeId, OsString)>>,
     changes: Vec<NameChange>,
-    /// Synced changes in directories that are not yet durable themselves.
+    /// Changes to directory entries that were synced, but whose directory does not yet exist durably itself.
     unreachable: Vec<NameChange>,
     random: u64,
     syncs: u64,
@@ -251,7 +251,7 @@ impl State {
         Ok(Some(real))
     }
 
-    /// Reads the durable contents of a page, with bytes truncated since the last sync zeroed.
+    /// Reads the durable contents of a page. Bytes that were truncated since the last sync read as zeros.
     fn durable_page(&mut self, id: NodeId, page: u64) -> io::Result<Box<[u8]>> {
         let mut bytes = vec![0; PAGE as usize].into_boxed_slice();
         let real = self.real(id)?;
@@ -309,8 +309,9 @@ impl State {
         Some(self.random >> 8)
     }
 
-    /// Simulates early write-back of either one page (whole or some sectors, possibly past the durable length) or the
-    /// file length (zero-extended). The process sees no difference, and the page still counts as unsynced.
+    /// Simulates the kernel writing part of a file to disk before a sync. It writes either one page or the file's
+    /// length. A page is written whole or only in some sectors, and may lie past the durable length. Writing the length
+    /// extends the file with zeros. The process sees no difference, and the page still counts as unsynced.
     fn write_back_some(&mut self, id: NodeId) -> io::Result<()> {
         let Some(chance) = self.chance().filter(|chance| chance % 8 < 3) else { return Ok(()) };
         if self.real_path(id).is_none() {
@@ -323,7 +324,8 @@ impl State {
             real.set_len(file.valid)?;
             return real.set_len(file.len);
         }
-        // Pick the first dirty page at or after a random position; picking the Nth page would take linear time.
+        // Choose a random dirty page. Finding the Nth dirty page would take linear time, so take the first one at or
+        // after a random position.
         let (Some((first, _)), Some((last, _))) = (file.pages.first_key_value(), file.pages.last_key_value())
         else {
             return Ok(());
@@ -339,8 +341,8 @@ impl State {
         Ok(())
     }
 
-    /// Records a directory change. As with a file system's journal, some of the changes up to this one may become
-    /// durable early.
+    /// Records a directory change. Sometimes a random prefix of the pending changes, possibly including this one,
+    /// becomes durable without a sync. This imitates a file system's journal.
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
         self.changes.push(change);
         let Some(chance) = self.chance().filter(|chance| chance % 4 == 0) else { return Ok(()) };
@@ -421,8 +423,8 @@ impl State {
                 if let NameChange::Rename(from, ..) = change
                     && from != dir
                 {
-                    // Apply the source directory's earlier changes first: the link that created the old name must
-                    // precede this rename.
+                    // Apply the source directory's earlier changes first, because the old name must exist on disk
+                    // before it can be renamed.
                     self.sync_dir(from)?;
                 }
                 self.make_durable(change)?;
@@ -452,7 +454,8 @@ impl State {
                 if let Some(replaced) =
                     replaced.filter(|it| matches!(&self.nodes[*it], Node::File(file) if file.handles > 0))
                 {
-                    // Open the real file now so that existing handles stay usable.
+                    // The file that is about to be replaced still has open handles. Open its real file first, so that
+                    // those handles stay usable.
                     self.real(replaced)?;
                 }
                 match (&mut self.nodes[node], before) {
@@ -479,7 +482,7 @@ impl State {
                     match &self.nodes[node] {
                         Node::Dir(_) => fs::remove_dir(path)?,
                         Node::File(_) => {
-                            // Open the real file now so that existing handles stay usable.
+                            // Open the real file before removing it, so that existing handles stay usable.
                             self.real(node)?;
                             fs::remove_file(path)?;
                         }
@@ -519,7 +522,8 @@ impl Disk for OverlayDisk {
         let node = state.find(from)?;
         let (from_dir, old) = state.place(from)?;
         let (to_dir, new) = state.place(to)?;
-        // Load the rename target, if it exists on the real disk, so that its replacement is tracked.
+        // The rename may replace a file that exists on the real disk. Load that file first, so that the overlay can
+        // track that it was replaced.
         _ = state.child(to_dir, &new)?;
         state.names(from_dir)?.remove(&old);
         state.names(to_dir)?.insert(new.clone(), node);

@@ -17,8 +17,8 @@ impl Log {
         now_ms: i64,
         queue: &mut Vec<QueuedWrite>,
     ) {
-        // Collect before locking to avoid deadlock: the iterator may take locks that other threads hold while reading
-        // the log.
+        // The iterator may take locks that other threads hold while they read the log. To avoid a deadlock, collect the
+        // entries before locking the log.
         let entries = Vec::from_iter(entries);
         let mut state = self.state();
         for entry in entries {
@@ -111,7 +111,8 @@ impl Log {
     /// Marks entries up to `log_id` as durable.
     pub fn durable(&self, log_id: LogId) {
         let mut state = self.state();
-        // If `log_id` has since been truncated away, the remaining entries before it are still durable.
+        // The log may have been truncated below `log_id` in the meantime. The remaining entries are still durable, so
+        // use the last of them.
         let Some(log_id) = state.last.map(|last| if last.index < log_id.index { last } else { log_id })
         else {
             return;

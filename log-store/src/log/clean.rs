@@ -26,9 +26,9 @@ use crate::{
 /// File that stores the offset up to which the log is compacted.
 pub(crate) const CLEANED: &str = "cleaner-offset-checkpoint";
 
-/// Version suffix that follows the offset in `cleaner-offset-checkpoint`. If the suffix is missing, the log is
-/// compacted again from the start: older Alluvium versions left the codec bits set in emptied batches, which stalls
-/// some clients.
+/// The version suffix that follows the offset in `cleaner-offset-checkpoint`. Older Alluvium versions wrote no suffix.
+/// They also left the codec bits set in batches that compaction had emptied, which stalls some clients. So if the
+/// suffix is missing, the log is compacted again from the start.
 const CLEANED_VERSION: &str = "\nversion 2\n";
 
 /// Read size in bytes.
@@ -109,8 +109,9 @@ impl Log {
         *self.state().cleaned.get_or_insert(known)
     }
 
-    /// The range eligible for compaction below `limit`. It ends at the first segment that is not fully written or has
-    /// records younger than `min.compaction.lag.ms`. Returns `None` if nothing is dirty.
+    /// The range below offset `limit` that is eligible for compaction. The range ends before the first segment that is
+    /// not fully written or has records younger than `min.compaction.lag.ms`. Returns `None` if nothing in that range
+    /// still needs compaction.
     pub fn dirty_range(&self, limit: i64, now_ms: i64) -> Option<DirtyRange> {
         let from = self.cleaned_upto();
         let state = self.state();
@@ -272,7 +273,7 @@ impl Log {
         let Output { file, path, stats, mut index, base_offset, .. } = output;
         index.close(&stats, base_offset);
         let index = Arc::new(index);
-        // Reads can use the new file before it is renamed, because the segment holds it open.
+        // The segment holds the new file open, so reads can use the file even before it is renamed.
         let segment = Segment::from_compaction(&self.pool, &self.dir, self.owner, base_offset, file);
         let first = {
             let mut guard = self.state();
@@ -298,7 +299,8 @@ impl Log {
         };
         self.replace_files(old, &segment, &path)?;
         if segment.is_gone() {
-            // Retention deleted the segment concurrently, possibly before the rename.
+            // Retention has deleted the segment in the meantime. If that happened before the rename, the rename
+            // recreated the segment's file, so remove the files again.
             for path in segment.files() {
                 remove_file(&**self.pool.disk(), &path)?;
             }
@@ -316,8 +318,8 @@ impl Log {
         Ok(true)
     }
 
-    /// Renames the new file into place and deletes the files it replaces. Each step is synced before the next, because
-    /// indexes that do not match their segment would look like corruption.
+    /// Renames the new file into place and deletes the files that it replaces. A crash must not leave indexes that do
+    /// not match their segment, because that would look like corruption. So each step is synced before the next.
     fn replace_files(&self, old: &[View], segment: &Segment, new: &Path) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let sync = || disk.sync_dir(&self.dir).map_err(LogStoreError::io("sync", &*self.dir));
@@ -430,8 +432,8 @@ impl<'a> Output<'a> {
                 }
                 Ok(true)
             })?;
-            // Do not merge emptied batches across old segments. If the next old segment survives a crash, recovery
-            // truncates the new file at this offset, so a batch must end here.
+            // An old segment ends here, so stop merging emptied batches. If the next old segment survives a crash,
+            // recovery truncates the new file at this offset. The new file therefore needs a batch boundary here.
             self.end_gap(appended_ms)?;
             if completed.is_none() {
                 return Ok(false);

@@ -1,4 +1,4 @@
-//! The Raft entries of a log, with and without their records.
+//! Types that represent a log's Raft entries, either with or without the record data.
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ impl Entry {
     }
 }
 
-/// An entry without its records, as the state machine needs it for applying.
+/// A log entry without its records. This is all that the Raft state machine needs to apply the entry.
 #[derive(Clone, Debug)]
 pub enum EntryHead {
     /// An entry without records: a no-op, a membership change or a log trim.

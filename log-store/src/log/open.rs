@@ -62,10 +62,10 @@ struct VerifiedLog {
 }
 
 impl Log {
-    /// Opens a log at the durable end recorded in `state`: truncates later bytes, deletes segments with no surviving
-    /// entry, and scans the headers that are not indexed. Verifies the CRCs of batches from `unchecked` on, or of the
-    /// whole active segment if that is `None`. Recovery passes the lowest position that the log end has had since the
-    /// last checkpoint.
+    /// Opens a log at the durable end recorded in `state`. Truncates the bytes after that end, deletes segments that
+    /// have no entry left, and scans the batch headers that are not indexed. Batch CRCs are verified from position
+    /// `unchecked` on. If `unchecked` is `None`, the whole active segment is verified. Recovery sets `unchecked` to the
+    /// lowest log end since the last checkpoint.
     ///
     /// # Errors
     /// `LogStoreError::Corrupt` if durable data is missing or corrupt (nothing is truncated in that case); I/O errors.
@@ -198,7 +198,8 @@ impl Log {
         let mut stats = SegmentStats::empty(base_offset);
         let mut index = SegmentIndex::default();
         if let Some(summary) = summary {
-            // If a closed segment's size and end offset match its `.raft` file, defer further checks until it is read.
+            // If a closed segment's size and end offset match its `.raft` file, defer further checks until the segment
+            // is read.
             if target.bytes.is_none()
                 && summary.sealed
                 && summary.stats.end_offset == target.end_offset
@@ -241,7 +242,8 @@ impl Log {
             }
             index.add(&mut stats, base_offset, &found.head, &found.header, interval, now_ms);
         }
-        // Compare with the statistics recorded when the segment was closed, unless it has been rewritten since.
+        // Check the scan's result against the statistics recorded when the segment was closed. Skip that check if the
+        // segment has been rewritten since.
         let sealed = raft.summary.filter(|summary| {
             summary.sealed && target.bytes.is_none() && summary.stats.bytes <= target.unchecked
         });
@@ -270,7 +272,8 @@ impl Log {
             return Err(LogStoreError::cut_short(path, len, sealed.bytes));
         }
         if target.bytes.is_none() && found.bytes == len && found.end_offset < target.end_offset {
-            // this segment is complete, but the next one does not follow it: one between them is missing
+            // This segment is complete, but the next segment does not start where it ends. A segment between the two is
+            // missing.
             return Err(LogStoreError::lost(&self.segment(found.end_offset).path()));
         }
         if found.end_offset != target.end_offset || target.bytes.is_some_and(|bytes| bytes != found.bytes) {
@@ -357,10 +360,11 @@ impl Log {
         Ok(slot.stats.batches)
     }
 
-    /// Whether a segment file that is not part of the log may hold the only copy of some records. True if the segment
-    /// is neither purged nor marked as this replica's, or lies past the log's `end` (e.g. a backup was restored over
-    /// newer files). A segment that starts exactly at `end` and has no statistics in its `.raft` file is assumed to
-    /// hold only unacknowledged writes.
+    /// Checks a segment file that is not part of the log, and returns whether it may hold the only copy of some
+    /// records. There are two such cases. In the first, the segment has not been purged and is not marked as belonging
+    /// to this replica. In the second, the segment lies past the log's `end`, for example because a backup was restored
+    /// over newer files. The second case excludes a segment that starts exactly at `end` and has no statistics in its
+    /// `.raft` file. Such a segment is assumed to hold only unacknowledged writes.
     fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
@@ -382,7 +386,7 @@ impl Log {
         let disk = &**self.pool.disk();
         let purged = self.purged().map(|(_, offset)| offset);
         let end = self.next_offset();
-        // Must run before the deletions below, because `is_unknown` reads `.raft` files.
+        // Move unknown segments aside first, because `is_unknown` reads `.raft` files that the next loop may delete.
         for name in names {
             if let Some((base, "log")) = parse_name(name)
                 && kept.binary_search(&base).is_err()
@@ -393,7 +397,7 @@ impl Log {
         }
         for name in names {
             let obsolete = match parse_name(name) {
-                // This snapshot is the only source of producer state for purged batches.
+                // Keep this snapshot, because it is the only source of producer state for the purged batches.
                 Some((base, "snapshot")) if Some(base) == purged => false,
                 Some((base, _)) => kept.binary_search(&base).is_err(),
                 None => name.strip_suffix(".tmp").is_some_and(is_partition_file),
@@ -415,9 +419,9 @@ impl Log {
     }
 }
 
-/// Checks that the `.log` file has the batches that its `.raft` file describes, since it may have been replaced by
-/// another file of the same name. Checking the headers after the last index entry is enough: another file is very
-/// unlikely to have headers at those positions.
+/// Checks that the `.log` file has the batches that its `.raft` file describes. This detects a `.log` file that was
+/// replaced by another file of the same name. Only the batch headers after the last index entry are checked. That is
+/// enough, because another file is very unlikely to have headers at the same positions.
 fn check_last_batches(
     path: &Path,
     open: &OpenSegment,

@@ -1,9 +1,9 @@
 //! Reading a [`Log`]: by offset for consumers, by Raft index for replication and apply, by time for ListOffsets.
 //!
-//! A fetch resolves to a byte range of a segment without reading every batch. The start comes from the cached end of an
-//! earlier read, or from the index and a short header scan. The end is the upper bound, whose position is known from
-//! the in-memory tail, or an index entry. Data in the page cache is returned from the memory map, other data as a file
-//! range.
+//! A fetch finds its byte range in a segment without reading every batch. The start position is the cached end of an
+//! earlier read, or is found with the index and a short scan of batch headers. The range ends either at an index entry
+//! or at the fetch's upper bound. The position of that bound is known from the log's in-memory tail. Data that is in
+//! the page cache is returned from the memory map. Other data is returned as a file range.
 
 use std::{ops::Range, sync::Arc};
 
@@ -24,10 +24,11 @@ use crate::{
     },
 };
 
-/// Non-blocking reads within this many bytes of a segment's written end are served from the memory map; older data goes
-/// through `sendfile`. A larger value does not help: `sendfile` avoids a copy, whereas mapped pages must be faulted in
-/// and copied. Small partitions would also be served almost entirely from the map, even data just read from disk. With
-/// a value of 16 MiB, reading 64 partitions of 11 MB took 50% more CPU per byte, with a cold or a warm cache.
+/// Non-blocking reads within this many bytes of a segment's written end are served from the memory map. Older data goes
+/// through `sendfile`. A larger value costs more CPU, because mapped pages must be faulted in and copied, and
+/// `sendfile` avoids the copy. A larger value would also serve small partitions almost entirely from the map, even data
+/// just read from disk. In a test that read 64 partitions of 11 MB, a value of 16 MiB took 50% more CPU per byte. This
+/// held with both a cold and a warm cache.
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
@@ -135,7 +136,8 @@ struct SeekResult {
 }
 
 impl State {
-    /// The segment and position of the first byte that is not yet in its file.
+    /// Locates the first appended byte that has not been written to a segment file yet. Returns (segment base offset,
+    /// position in the segment).
     pub(super) fn unwritten_from(&self) -> Option<(i64, u64)> {
         let at = self.tail.partition_point(|batch| batch.log_id.index < self.written);
         self.tail.get(at).map(|batch| (batch.segment, batch.position))
@@ -409,7 +411,8 @@ impl Log {
         Ok(heads)
     }
 
-    /// Finds the entry at `index`, or the next one if that index is unused; with `records`, batches are returned whole.
+    /// Finds the entry at `index`, or the next entry if that index is unused. If `records` is set, batches include
+    /// their records and not just their headers.
     fn at(&self, index: u64, end: u64, records: bool) -> EntryLookup {
         let state = self.state();
         if state.last.is_none_or(|last| last.index < index) {
@@ -470,9 +473,9 @@ impl Log {
         EntryLookup::File(IndexRun { view, ordinal, controls, end })
     }
 
-    /// Reads whole batches, beginning with the one that contains `offset` (in a gap, the next one). Returns only batches
-    /// that end at or below `upper_bound`, and at most `max_bytes`; with `at_least_one`, the first batch is returned even
-    /// if it is larger.
+    /// Reads whole batches, beginning with the batch that contains `offset`. If `offset` falls in a gap, begins with
+    /// the next batch. Returns only batches that end at or below `upper_bound`, and at most `max_bytes` in total. With
+    /// `at_least_one`, the first batch is returned even if it exceeds `max_bytes`.
     ///
     /// # Errors
     /// [`LogStoreError::OffsetOutOfRange`]; [`LogStoreError::Corrupt`]; I/O errors.
@@ -578,8 +581,8 @@ impl Log {
         Ok((whole && stop == view.stats.bytes && segment_end < upper_bound).then_some(segment_end))
     }
 
-    /// The last batch boundary at or below position `limit`. If no batch fits and `at_least_one` is set, the end of the
-    /// first batch.
+    /// Returns the last batch boundary at or below position `limit`. If no batch fits and `at_least_one` is set,
+    /// returns the end of the first batch instead.
     fn boundary_below(
         &self,
         view: &View,
@@ -605,7 +608,8 @@ impl Log {
             if let Some(found) = in_tail(limit) {
                 return Ok(found);
             }
-            // No in-memory batch ends within the limit. So if the first batch is in memory, it alone exceeds the limit.
+            // No in-memory batch ends within the limit. So if the batch at `start` is in memory, that single batch is
+            // already larger than the limit allows.
             let first =
                 state.tail.iter().find(|batch| batch.segment == base_offset && batch.position >= start);
             if let Some(batch) = first
@@ -777,10 +781,10 @@ impl Log {
         })
     }
 
-    /// Verifies a whole closed segment: each batch's CRC, offset contiguity, and the checksum over all headers recorded
-    /// when it was closed, which detects stale or misplaced batches. Afterwards, reads of corrupt batches fail while
-    /// other batches remain readable. `should_continue` is called with each batch's size and aborts the check by returning
-    /// `false`.
+    /// Verifies a whole closed segment. Checks each batch's CRC and that the offsets are contiguous. To detect stale or
+    /// misplaced batches, also compares the checksum of all batch headers with the value recorded when the segment was
+    /// closed. Afterwards, reads of corrupt batches fail, and other batches remain readable. `should_continue` is
+    /// called with each batch's size, and aborts the check by returning `false`.
     ///
     /// # Errors
     /// [`LogStoreError::Corrupt`] with the position of the first corruption; I/O errors.
@@ -839,8 +843,8 @@ impl Log {
         Ok(())
     }
 
-    /// Checks the CRCs of `bytes` bytes of batches starting at `offset`. Returns the base offset of the first segment
-    /// that fails, for `Log::scrub`.
+    /// Checks batch CRCs, starting at `offset` and stopping after `bytes` bytes. Returns the base offset of the first
+    /// segment that fails the check. The caller can pass that offset to `Log::scrub`.
     pub fn find_corrupt_segment(&self, offset: i64, mut bytes: usize) -> Option<i64> {
         for view in self.views().0.iter().filter(|view| view.stats.end_offset > offset) {
             let checked = self.find_batch(view, offset, i64::MAX, |header, batch| {
@@ -862,8 +866,8 @@ impl Log {
         (filled.map(|slot| state.view(slot)).collect(), state.log_start)
     }
 
-    /// Calls `visit` for the batches of a segment below `upper_bound`, beginning with the one that contains `from`, until
-    /// one returns a result.
+    /// Calls `visit` on a segment's batches in order, starting with the batch that contains offset `from`. Stops at
+    /// offset `upper_bound`, or as soon as `visit` returns `Some`.
     fn find_batch<T>(
         &self,
         view: &View,
@@ -916,8 +920,8 @@ impl Log {
     }
 }
 
-/// The first record of a batch, within the bounds, whose timestamp satisfies `wanted`: (offset, timestamp, leader
-/// epoch).
+/// Finds the batch's first record that has an offset in `log_start..upper_bound` and a timestamp that satisfies
+/// `wanted`. Returns its (offset, timestamp, leader epoch).
 fn first_record(
     view: &View,
     batch: &RecordBatch,

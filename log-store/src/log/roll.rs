@@ -69,7 +69,7 @@ impl Log {
         for (segment, stats, first, index) in closed {
             if let Some(first) = first {
                 segment.write_indexes(first, &stats, &index, true)?;
-                // from here on the index is read from its files when it is needed
+                // The index is now in its files and can be loaded on demand, so drop the in-memory copy.
                 let mut state = self.state();
                 let slot = state.segments.iter_mut().find(|slot| Arc::ptr_eq(&slot.segment, &segment));
                 if let Some(slot) = slot.filter(|slot| slot.stats == stats) {

@@ -641,8 +641,8 @@ fn the_pool_closes_deleted_segments() {
         node.log.state().segments.iter().map(|slot| Arc::clone(&slot.segment)).collect();
     let (_, files) = node.log.purge(node.last().unwrap()).unwrap();
     assert_eq!(node.pool.open_segments(), 0);
-    // Until the purge is durable in the WAL, a checkpoint may still sync these segments and a worker may unpin them.
-    // Neither may leave a file open.
+    // Until the purge is durable in the WAL, a checkpoint may still sync the purged segments, and a worker may still
+    // unpin them. These calls must not leave a file open.
     for segment in &gone {
         segment.sync().unwrap();
         segment.unpin();
@@ -651,8 +651,8 @@ fn the_pool_closes_deleted_segments() {
     assert_eq!(node.pool.open_segments(), 0);
 }
 
-/// A deleted log closes its files even while still referenced, and writes no indexes, since another log may be reusing
-/// its path.
+/// A deleted log closes its files even while it is still referenced. It also writes no indexes, because another log may
+/// be reusing its path.
 #[test]
 fn a_closed_log_holds_nothing_open() {
     let dir = tempfile::tempdir().unwrap();
@@ -786,7 +786,8 @@ fn a_non_blocking_read_does_not_load_indexes() {
     assert!(!known.would_wait && known.bytes > 0);
 }
 
-/// Reads at the end come from memory before the batch is in its file, and from the file afterwards, as one slice.
+/// Batches at the end of the log are read from memory until they are written to the segment file. After that, they are
+/// read from the file as one slice.
 #[test]
 fn the_tail_is_read_before_and_after_it_is_written() {
     let dir = tempfile::tempdir().unwrap();
@@ -810,8 +811,8 @@ fn the_tail_is_read_before_and_after_it_is_written() {
     assert_eq!((slices, &written), (1, &unwritten), "contiguous batches are one slice");
 }
 
-/// A lagging consumer gets a file range for `sendfile` instead of mapped memory, because the data may need disk I/O
-/// even if both ends of the range are cached.
+/// Reading a range may need disk I/O even if both of its ends are in the page cache. A lagging consumer is therefore
+/// served from a file range with `sendfile`, not from mapped memory.
 #[test]
 fn data_before_the_tail_is_sent_from_the_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -825,7 +826,7 @@ fn data_before_the_tail_is_sent_from_the_file() {
     assert_eq!(read.bytes, node.bytes(&read).len());
 }
 
-/// A removed segment is not opened again by its name, which may belong to another segment by then.
+/// A deleted segment's file name may be reused by another segment, so a deleted segment must never reopen its file.
 #[test]
 fn a_deleted_segment_is_not_reopened() {
     let dir = tempfile::tempdir().unwrap();

@@ -80,8 +80,8 @@ impl Log {
                     index.times.truncate(crate::segment::relative(first_removed.offset, base_offset));
                     slot.stats = before;
                 }
-                // the batch is no longer in the tail, or the index no longer in memory: rebuild the statistics and the
-                // index from the file
+                // Either the first removed batch has left the in-memory tail, or the segment's index is no longer in
+                // memory. Rebuild the statistics and the index from the file.
                 _ => {
                     let open = slot.segment.handle()?;
                     let append_ms = slot.stats.last_append_ms;
@@ -118,7 +118,8 @@ impl Log {
             {
                 remove_file(&**self.pool.disk(), &path)?;
             }
-            // Mark the deleted segment as dirty: syncing it also syncs its directory, which makes the deletion durable.
+            // Mark the deleted segment as dirty, so that it gets synced. Syncing a segment also syncs its directory,
+            // which makes the deletion durable.
             if segment.discard_indexes().is_ok() && segment.make_dirty() {
                 dirty.push(segment);
             }
@@ -132,9 +133,9 @@ impl Log {
         Ok(())
     }
 
-    /// Purges the entries up to `upto`, in memory. Returns the offset after `upto` (for the WAL's `Purge` record) and
-    /// the files to remove once that record is durable. Needs no disk read if `upto` is still in memory, or is the last
-    /// entry of the log or before a segment boundary.
+    /// Purges the entries up to `upto` from the in-memory state. Returns the offset after `upto`, for the WAL's `Purge`
+    /// record. Also returns the files to remove once that record is durable. No disk read is needed if entry `upto` is
+    /// still in memory, or if it is the last entry of the log or of a segment.
     ///
     /// # Errors
     /// The segment that contains `upto` cannot be read.
@@ -176,9 +177,9 @@ impl Log {
         Ok((offset, files_of(&obsolete)))
     }
 
-    /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is
-    /// `next_offset`. If the log already has the entry `last`, the entries after it are kept. Returns the files to
-    /// remove, after the WAL's `Installed` record is durable and before anything is appended.
+    /// Replaces the log with a snapshot whose last entry is `last`. If the log already contains that entry, later
+    /// entries are kept. Otherwise the log becomes empty and continues at `next_offset`. Returns the obsolete files.
+    /// The caller must remove them after the WAL's `Installed` record is durable and before the next append.
     ///
     /// # Errors
     /// See [`Log::purge`].

@@ -1,4 +1,5 @@
-//! The writes that appends queue for the flusher. Adjacent batches of a segment are written together.
+//! Segment writes. Each append queues a write, which the flusher performs later. Adjacent batches of a segment are
+//! written together.
 
 use std::{io::IoSlice, sync::Arc};
 
@@ -28,9 +29,9 @@ pub enum QueuedWrite {
     },
 }
 
-/// Writes batches of one log into their segments (page cache only), in the order of `writes`; skips control entries. Adds
-/// segments that were clean before to `dirty`, so that the caller can sync them ([`Segment::sync`]). Files are created when
-/// they are first written.
+/// Writes one log's batches to their segments, in the order of `writes`, and skips control entries. The data reaches
+/// only the page cache. Each segment that becomes dirty is added to `dirty`, so that the caller can sync it with
+/// [`Segment::sync`]. A segment's files are created on its first write.
 ///
 /// # Errors
 /// After an I/O error the partial write is truncated if possible, and the log must be reopened at its durable end.

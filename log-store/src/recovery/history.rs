@@ -1,4 +1,5 @@
-//! Steps 1 and 2 of recovery: replays the WAL onto the checkpoint's states, in memory.
+//! Steps 1 and 2 of recovery. Starts from the replica states in the checkpoint, and applies the WAL records to those
+//! states in memory.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -16,10 +17,10 @@ pub(super) struct History {
     pub(super) last_round: u64,
     /// Total size of the batches whose data is stored in the WAL.
     pub(super) batch_bytes: u64,
-    /// (sequence number, bytes) of each group commit since the checkpoint. The bytes include batches written only to
-    /// their segment, with a pointer in the WAL.
+    /// The (sequence number, size in bytes) of each group commit since the checkpoint. The size includes the batches
+    /// for which the WAL holds only a pointer into a segment.
     pub(super) uncovered: VecDeque<(u64, u64)>,
-    /// Whether the WAL contains an empty group commit, which shows that an earlier recovery resumed it.
+    /// Whether the WAL contains an empty group commit. Recovery writes one as a marker when it resumes the WAL.
     pub(super) marked: bool,
     /// Replicas with WAL records since the checkpoint.
     pub(super) in_wal: HashSet<ReplicaId>,
@@ -31,14 +32,14 @@ pub(super) struct History {
 /// Per-replica information collected during WAL replay.
 #[derive(Default)]
 pub(super) struct ReplicaHistory {
-    /// The replica was created after the checkpoint, so each of its batches has a WAL record, with either the data or a
-    /// pointer to it.
+    /// Whether the replica was created after the checkpoint. If so, each of its batches has a WAL record, which holds
+    /// either the batch or a pointer to the batch.
     pub(super) new: bool,
-    /// Some batch was written only to this replica's segments, with a pointer in the WAL. The replica's directory is
-    /// synced before such a pointer is written, so the directory is durable.
+    /// Whether the WAL holds a pointer to a batch in this replica's segments, instead of the batch itself. If so, the
+    /// replica's directory is known to be durable, because it is synced before such a pointer is written.
     pub(super) placed: bool,
-    /// The lowest position that the log end has had since the checkpoint, allowing for truncations. Data after it is
-    /// newer than the checkpoint and must be verified.
+    /// The log end at the checkpoint, or the lowest position that a later truncation moved it to. Data after this
+    /// position is newer than the checkpoint and must be verified.
     pub(super) unchecked: Option<LogEnd>,
     /// Truncations as (WAL record number, first Raft index removed).
     pub(super) cuts: Vec<(u64, u64)>,

@@ -57,8 +57,9 @@ pub(super) struct Redo<'a> {
     dirs: HashMap<ReplicaId, PathBuf>,
     /// Segment files open for writing, by replica and base offset.
     open: HashMap<(ReplicaId, i64), Arc<dyn DiskFile>>,
-    /// Segments that have batches in the WAL (with their byte range) or were truncated. Sorted so that recovery is
-    /// deterministic and a crash during it is reproducible.
+    /// The segments that were truncated or have batches in the WAL. Maps (replica, base offset) to the byte range of
+    /// those batches. The map is sorted to make recovery deterministic, so that a crash during recovery can be
+    /// reproduced.
     touched: BTreeMap<(ReplicaId, i64), Range<u64>>,
     /// The first error of each unwritable replica, reported when its log is opened.
     failed: HashMap<ReplicaId, LogStoreError>,
@@ -87,8 +88,9 @@ impl<'a> Redo<'a> {
         }
     }
 
-    /// Removes the directories of deleted replicas, those of replicas whose creation never became durable, and
-    /// temporary files. A directory with records that belongs to no replica is moved aside instead.
+    /// Removes temporary files and obsolete replica directories. A directory is obsolete if its replica was deleted, or
+    /// if the replica's creation never became durable. If a directory belongs to no replica but contains records, it is
+    /// moved aside instead of removed.
     pub(super) fn clear_data_directory(&self) -> Result<(), LogStoreError> {
         let owned: HashSet<_> = self.dirs.values().collect();
         for entry in self.disk.list(self.data).map_err(LogStoreError::io("list", self.data))? {
@@ -105,7 +107,8 @@ impl<'a> Redo<'a> {
             {
                 set_aside(self.disk, self.data, &name)?;
             } else if let Err(error) = remove_partition_directory(self.disk, &path) {
-                // A leftover directory is harmless: creating a replica with the same name checks for it.
+                // A leftover directory is harmless, because the node checks for one before it creates a replica with
+                // the same directory name.
                 tracing::warn!(%error, "a directory that belongs to no partition could not be removed");
             }
         }
@@ -118,8 +121,8 @@ impl<'a> Redo<'a> {
         directory.ends_with("-delete") || self.history.dropped.values().any(|dropped| dropped == directory)
     }
 
-    /// Creates missing directories and rewrites the batches of replicas whose segments differ from the WAL. Returns
-    /// those replicas. The WAL is reread because it may not fit in memory.
+    /// Creates missing directories. If a replica's segments differ from the WAL, rewrites the replica's batches.
+    /// Returns the replicas that were rewritten. The WAL may not fit in memory, so this step reads it again.
     pub(super) fn prepare(
         &mut self,
         rounds: &mut WalReader,
@@ -186,8 +189,8 @@ impl<'a> Redo<'a> {
         Ok(groups)
     }
 
-    /// Finds the replicas whose segments lack batches that are in the WAL. A replica that also lacks earlier data is
-    /// marked as failed.
+    /// Finds the replicas that have batches in the WAL which are missing from their segments. If a segment also lacks
+    /// data that precedes the WAL's batches, its replica is marked as failed.
     fn compare(
         &mut self,
         rounds: &mut WalReader,
@@ -218,8 +221,9 @@ impl<'a> Redo<'a> {
         Ok(different)
     }
 
-    /// Checks that a segment extends to `position`, where its first batch in the WAL starts. The WAL cannot restore
-    /// earlier bytes, and writing after a hole would make the file look complete.
+    /// Checks that a segment file is at least `position` bytes long. The WAL has the segment's batches only from
+    /// `position` on, so it cannot restore earlier bytes. Writing those batches to a shorter file would leave a hole,
+    /// yet make the file look complete.
     fn check_reaches(&self, replica: ReplicaId, segment: i64, position: u64) -> Result<(), LogStoreError> {
         if position == 0 {
             return Ok(());
@@ -237,7 +241,8 @@ impl<'a> Redo<'a> {
         }
     }
 
-    /// Calls `take` with the WAL's batches that were not truncated later, once per group commit and segment.
+    /// Passes the WAL's batches to `take`, except those that a later truncation removed. Each call gets the batches
+    /// that one group commit added to one segment.
     fn each_run(
         &mut self,
         rounds: &mut WalReader,
@@ -310,8 +315,8 @@ impl<'a> Redo<'a> {
             }
             let mut whole = Vec::with_capacity(batches.len());
             for held in &batches {
-                // Skip a batch that is corrupt in the WAL. It may be intact in its segment; if not, the log will fail
-                // to open.
+                // Skip a batch whose copy in the WAL is corrupt. The copy in the segment may still be intact. Otherwise
+                // the log will fail to open.
                 if let Some(batch) = rounds.payload(&held.record, &held.payload)? {
                     written += batch.size() as u64;
                     whole.push((held.position, batch));
@@ -329,7 +334,7 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// For logs that failed to open, rewrites their batches from the WAL and retries.
+    /// Retries each log that failed to open, after rewriting the log's batches from the WAL.
     pub(super) fn rebuild(
         &mut self,
         pool: &Arc<SegmentPool>,
@@ -374,7 +379,8 @@ impl<'a> Redo<'a> {
             && groups.iter().all(|group| group.log.is_ok())
     }
 
-    /// Marks the WAL's batches as unsynced in their segments, so that the next checkpoint syncs them.
+    /// Marks the segment ranges that hold batches from the WAL as unsynced, so that the next checkpoint syncs those
+    /// ranges.
     pub(super) fn mark_unsynced(&self, groups: &[RecoveredGroup], mutation: Mutation) -> Vec<Arc<Segment>> {
         let logs: HashMap<_, _> =
             groups.iter().filter_map(|group| Some((group.state.replica, group.log.as_ref().ok()?))).collect();
@@ -424,8 +430,8 @@ impl<'a> Redo<'a> {
         Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
     }
 
-    /// Finds the replicas with batches that an earlier recovery saved in a `.rescued` file and that the next startup
-    /// can write to their segments.
+    /// Checks the `.rescued` files in which an earlier recovery saved batches. Returns the replicas for which the next
+    /// startup can write those batches to the segments.
     fn compare_rescued(&mut self) -> Vec<ReplicaId> {
         let mut different = Vec::new();
         for state in self.history.states.iter() {
@@ -485,7 +491,7 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Saves the WAL batches of unwritable replicas to `.rescued` files.
+    /// For each replica whose files cannot be written, copies its batches from the WAL to a `.rescued` file.
     pub(super) fn rescue(&mut self, rounds: &mut WalReader, mutation: Mutation) -> Result<(), LogStoreError> {
         if self.unwritable.is_empty() || planted!(mutation, NothingRescued) {
             return Ok(());
@@ -528,9 +534,9 @@ impl<'a> Redo<'a> {
         self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
     }
 
-    /// Repeats the truncations in the WAL, whose file changes may not have been durable. Truncates each segment closed
-    /// since the checkpoint to its final size, and deletes stale segment files between those segments. The active
-    /// segment is truncated when its log is opened.
+    /// Repeats the log truncations that the WAL records, because their changes to the segment files may not have been
+    /// durable. Each segment that was closed since the checkpoint is truncated to its final size. Stale segment files
+    /// between those segments are deleted. The active segment is truncated later, when its log is opened.
     fn redo_truncations(&mut self) {
         let mut failed = Vec::new();
         for state in self.history.states.iter().filter(|state| !self.unwritable.contains(&state.replica)) {
@@ -556,8 +562,8 @@ impl<'a> Redo<'a> {
                 continue;
             }
             let path = dir.join(&entry.name);
-            // `unchecked` is the lowest log end since the checkpoint, so only later segments can be left over from a
-            // truncation.
+            // `unchecked` is the lowest position that the log end has had since the checkpoint. No truncation went
+            // below it, so only segments after it can be leftovers of a truncation.
             let since = known.unchecked.is_none_or(|end| base > end.segment);
             if since && base != state.end.segment && !known.closed.contains_key(&base) {
                 self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
@@ -586,8 +592,8 @@ impl<'a> Redo<'a> {
             let name = state.directory();
             match writer_of(self.disk, dir)? {
                 Some(writer) if writer == state.replica => {}
-                // Keep the directory. If it belonged to an earlier replica of this topic, a `.raft` file would name
-                // that replica.
+                // The directory has this topic's ID, and no `.raft` file in it names a replica. An earlier replica of
+                // the topic would have left such a file, so keep the directory.
                 None if is_directory_of(self.disk, dir, state.topic_id) => {}
                 Some(_) if !self.was_dropped(&name) => {
                     set_aside(self.disk, self.data, &name)?;
@@ -599,10 +605,10 @@ impl<'a> Redo<'a> {
         write_partition_metadata(self.disk, dir, state.topic_id)
     }
 
-    /// Deletes a dropped replica's files from a directory whose name a new replica now uses. Dropping renames the
-    /// directory without syncing, so a power failure can bring it back under its old name. The new replica loses
-    /// nothing, because all its batches are in the WAL. Not called if any of its batches was written only to a segment,
-    /// because the rename is made durable before the WAL points to such a batch.
+    /// Deletes a dropped replica's files from a directory whose name a new replica now uses. Dropping a replica renames
+    /// its directory without a sync, so a power failure can undo the rename. The new replica loses nothing here,
+    /// because all its batches are in the WAL. If the WAL holds only a pointer to one of those batches, this function
+    /// is not called: the rename is made durable before such a pointer is written.
     fn empty_directory(&self, dir: &Path) -> Result<(), LogStoreError> {
         let mut emptied = false;
         for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
@@ -615,7 +621,8 @@ impl<'a> Redo<'a> {
         if !emptied {
             return Ok(());
         }
-        // Sync now: once the new checkpoint contains the replica, later recoveries will not empty its directory again.
+        // Make these deletions durable now. Once the new checkpoint contains the replica, later recoveries do not empty
+        // its directory again, so files that reappeared after a crash would stay.
         self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
     }
 
@@ -711,8 +718,8 @@ impl<'a> Redo<'a> {
         }
         let unchecked = self.unchecked(state, options.mutation);
         let dir = &self.dirs[&state.replica];
-        // Recovery must sync a truncated segment itself: the new checkpoint does not record the truncation, and the log
-        // may roll without ever writing or syncing this segment again.
+        // The new checkpoint does not record that a segment was truncated. The log may also roll without ever writing
+        // or syncing that segment again. Recovery must therefore sync the truncated segment itself.
         let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
         if cut {
@@ -791,8 +798,8 @@ fn is_data_file(name: &str) -> bool {
     [CHECKPOINT, CHECKPOINT_COPY, META].contains(&name) || spill::replica_of(name).is_some()
 }
 
-/// The replica that owns the segments in a directory, according to their `.raft` files; `None` if none is intact, as
-/// after a power cut.
+/// The replica that owns the segments in a directory, according to their `.raft` files. `None` if no `.raft` file is
+/// intact, which can happen after a power cut.
 fn writer_of(disk: &dyn Disk, dir: &Path) -> Result<Option<ReplicaId>, LogStoreError> {
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
         if entry.name.to_string_lossy().ends_with(".raft") {

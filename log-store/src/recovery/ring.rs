@@ -58,9 +58,12 @@ impl Ring {
         self.usable[0].0
     }
 
-    /// Whether the node can keep appending to the existing WAL: there are no surplus files, every file with records
-    /// since the checkpoint is usable, and there is room for another group commit. If there is only one file, it must
-    /// be at most half full; otherwise the node would soon need a second one, which cannot be created on a full disk.
+    /// Whether the node can keep appending to the existing WAL. All of these must hold:
+    /// - There are no surplus files.
+    /// - Every file that has records written since the checkpoint is usable.
+    /// - There is room for another group commit.
+    /// - If there is only one file, it is at most half full. Otherwise the node would soon need a second file, which
+    ///   cannot be created on a full disk.
     pub(super) fn can_resume(&self, rounds: &WalReader, options: &WalOptions) -> bool {
         let used: BTreeSet<u32> = rounds.used_files().collect();
         let position = rounds.end().position;

@@ -1,6 +1,6 @@
-//! `<data>/<replica>.rescued`: batches that recovery could not write into their partition, because it could not use the
-//! partition's directory. Recovery's checkpoint allows the WAL to be overwritten, so this file is the only copy of
-//! these batches.
+//! If recovery cannot use a partition's directory, it saves the batches that it could not write there in
+//! `<data>/<replica>.rescued`. Recovery then writes a checkpoint, after which the WAL may be overwritten. This file is
+//! therefore the only copy of these batches.
 //!
 //! ```text
 //!   records, encoded as in the WAL | CRC-32 of the records (4 bytes)

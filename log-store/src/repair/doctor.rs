@@ -8,8 +8,9 @@
 //! ```
 //! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The checkpoint is written last, so an interrupted repair can be rerun.
 //!
-//! Repair renumbers a replica's Raft entries and makes it the only voter of its group. In a multi-node cluster, only
-//! unreplicated partitions are therefore repaired; the cluster replaces the other corrupt replicas.
+//! A repair renumbers a replica's Raft entries and makes the replica the only voter of its Raft group. In a multi-node
+//! cluster, a partition is therefore repaired only if it has a single replica. If a corrupt replica has peers, the
+//! cluster replaces that replica instead.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, hash_map::Entry},
@@ -142,8 +143,8 @@ pub fn examine(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
     let had_lock = disk.exists(&lock).map_err(LogStoreError::io("look for", &lock))?;
     let found = examine_locked(target);
     if !had_lock {
-        // Examining must leave no trace. The lock file may not exist if the directory was rejected before it was
-        // locked.
+        // The examination must leave no trace, so remove the lock file that it created. Ignore errors: if the directory
+        // was rejected before it was locked, there is no lock file.
         let _ = disk.remove_file(&lock);
     }
     found
@@ -221,8 +222,8 @@ fn is_ours(name: &str) -> bool {
 #[derive(Default)]
 struct DurableState {
     states: GroupStates,
-    /// For each replica, the first batch whose data is in the WAL. Recovery rewrites it and all later batches to the
-    /// segments.
+    /// For each replica, the first batch whose data is in the WAL. Recovery writes that batch and all later ones to the
+    /// segment files again.
     held: HashMap<ReplicaId, BatchLocation>,
     /// Why recovery would not serve a replica.
     broken: HashMap<ReplicaId, String>,
@@ -286,8 +287,8 @@ impl DurableState {
     }
 }
 
-/// Checks one partition's files. `held` locates its first batch in the WAL; batches from there on need not be intact in
-/// the segments.
+/// Checks one partition's files. `held` is the location of the partition's first batch that the WAL still holds. That
+/// batch and later ones need not be intact in the segments.
 fn examine_partition(
     disk: &dyn Disk,
     data: &Path,
@@ -371,8 +372,8 @@ fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreErro
     Ok(bad)
 }
 
-/// Repairs the data directory so that a node can start and serve all surviving batches. Returns the directory that
-/// preserves the changed or unusable files.
+/// Repairs the data directory so that a node can start and serve all surviving batches. Files that are changed or
+/// unusable are preserved in a backup directory. Returns the path of that backup directory.
 ///
 /// # Errors
 /// [`LogStoreError::Rejected`] if the directory is in use, is not a data directory, or belongs to a cluster node that
@@ -390,7 +391,7 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
             for segment in &recovered.dirty {
                 segment.sync()?;
             }
-            // this drops the open logs, whose files are about to be changed
+            // The rest of `recovered` is dropped here. That closes the logs before the repair changes their files.
             (recovered.states, Some(recovered.wal.position()), recovered.wal.salt())
         }
         Err(error @ LogStoreError::Io { .. }) => return Err(error),
@@ -415,7 +416,8 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
             backup_dir,
         );
     }
-    // Look up by topic ID: after a cluster shrinks to one node, that node's metadata replica may have any replica ID.
+    // Find the metadata replica by topic ID rather than by replica ID. If a cluster has shrunk to one node, that node's
+    // metadata replica may have any replica ID.
     let metadata =
         states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
     let metadata_replica = metadata.replica;
@@ -468,8 +470,8 @@ fn finish_repair(
     Ok(backup_dir)
 }
 
-/// Finds replicas whose topic records were lost from the metadata log. Unless the records are recreated, the next
-/// startup would treat these topics as deleted and remove them.
+/// Finds replicas whose topics have lost their records in the metadata log. Those records must be recreated. Otherwise
+/// the next startup would treat the topics as deleted and remove the replicas.
 fn orphaned_replicas(
     target: &RepairTarget<'_>,
     states: &GroupStates,
@@ -526,8 +528,9 @@ fn rebuild(
     Ok(repaired.state(state, (target.snapshot)(state, floor, repaired.start)))
 }
 
-/// Writes the batches that recovery saved in the replica's `.rescued` file to their segment positions, then moves that
-/// file aside. If a segment ends before a batch's position, the write leaves a hole.
+/// Restores the batches that recovery saved in the replica's `.rescued` file. Each batch is written to its recorded
+/// position in its segment. If the segment ends before that position, the write leaves a hole. Afterwards the
+/// `.rescued` file is moved aside.
 fn restore_rescued(
     target: &RepairTarget<'_>,
     backup_dir: &Path,
@@ -644,8 +647,8 @@ impl RepairTarget<'_> {
         DataDirectory::open(Arc::clone(&self.disk), &self.data, &opener)
     }
 
-    /// Returns the error as the reason why the node would not start. Fails instead if the directory is not a data
-    /// directory or is in use.
+    /// Returns `Ok(error)` if `error` should be reported as the reason why the node cannot start. Returns `Err` if the
+    /// directory is not a data directory, or if it is in use.
     fn unless_in_use(&self, error: LogStoreError) -> Result<LogStoreError, LogStoreError> {
         self.identity()?;
         match self.disk.lock(&self.data.join(LOCK)) {

@@ -58,7 +58,7 @@ pub enum SegmentFault {
     Io { position: u64, source: io::Error },
 }
 
-/// Reads the batches of a `.log` file in order, one at a time in memory.
+/// Reads the batches of a `.log` file in order. Only one batch is in memory at a time.
 #[derive(Debug)]
 pub struct BatchReader<R> {
     reader: R,

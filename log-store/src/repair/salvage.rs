@@ -40,7 +40,8 @@ pub struct Run {
     pub positions: Range<u64>,
     pub offsets: Range<i64>,
     pub batches: u64,
-    /// (leader epoch, number of batches before its first one, start offset) for each leader epoch in these batches.
+    /// One entry for each leader epoch in these batches: (epoch, number of batches that precede the epoch, the epoch's
+    /// start offset).
     epochs: Vec<(i32, u64, i64)>,
 }
 
@@ -187,9 +188,9 @@ impl SegmentScan {
         self.damages.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
     }
 
-    /// Builds a log from the intact batches, ending at `end` or after the last intact batch, whichever is later. First
-    /// copies the files it changes or cannot use to `backup_dir`. All changes are durable on return. No segment of the
-    /// partition may be open.
+    /// Builds a log from the intact batches. The log ends at offset `end` or after the last intact batch, whichever is
+    /// later. Files that must be changed or cannot be used are first copied to `backup_dir`. All changes are durable on
+    /// return. The caller must not have any segment of the partition open.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; the repair can be repeated.
@@ -214,7 +215,8 @@ impl SegmentScan {
         }
         // Copy each sequence of intact batches (`run`) to its new file before truncating the source file.
         let mut kept: BTreeMap<i64, u64> = BTreeMap::new();
-        // Go in reverse order: the copy of a file's first intact batches may get that file's name and so replace it.
+        // A file's first run may be copied to the file's own name, which replaces the file. The file's later runs must
+        // be copied before that happens, so go in reverse order.
         for run in self.runs.iter().rev() {
             let bytes = run.positions.end - run.positions.start;
             kept.insert(run.offsets.start, bytes);
@@ -239,8 +241,8 @@ impl SegmentScan {
                 None => disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?,
             }
         }
-        // Delete the indexes of unchanged segments too, because their entries get new Raft indexes. Opening the log
-        // rebuilds them.
+        // The repair gives new Raft indexes to the entries of unchanged segments too, so delete the index files of all
+        // segments. Opening the log rebuilds the index files.
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let path = dir.join(&entry.name);
             let name = entry.name.to_string_lossy();
@@ -324,7 +326,8 @@ impl RepairedLog {
         let last = LogId { term, index: floor.index + self.batches };
         let terms = self.epochs.iter().enumerate().map(|(place, (epoch, number, offset))| TermStart {
             term: epoch.unsigned_abs().into(),
-            // A filler batch for lost offsets at the start of the log belongs to the first term.
+            // If offsets were lost at the start of the log, a filler batch takes their place. That batch counts as part
+            // of the first term.
             first_index: if place == 0 { floor.index + 1 } else { floor.index + 1 + number },
             start_offset: if place == 0 { self.start } else { *offset },
         });

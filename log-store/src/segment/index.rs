@@ -287,9 +287,10 @@ impl Segment {
     }
 }
 
-/// Returns the first `len` bytes if they exist and match `crc` (`None` skips the check, for mutation testing). A sealed
-/// segment's file must be exactly that long. An active segment's may be longer if the node stopped before updating the
-/// summary.
+/// Returns the first `len` bytes of an index file, or `None` if the file has the wrong length or those bytes do not
+/// match `crc`. For a sealed segment, the file must be exactly `len` bytes long. For an active segment it may be
+/// longer, because the node may have stopped before updating the summary. Mutation tests pass no `crc`, which skips the
+/// CRC check.
 fn checked(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Option<Vec<u8>> {
     if bytes.len() < len || sealed && bytes.len() > len {
         return None;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::{index::SegmentIndex, lock, raft_file::SegmentStats};
 use crate::disk::{Advice, DiskFile};
 
-/// Size of one memory-mapped window; a longer read gets a larger one.
+/// How many bytes of a segment are memory-mapped as one window. A read of more bytes gets a larger window.
 const MAP_WINDOW: u64 = 8 << 20;
 
 /// Memory maps kept per open segment: one for reads at the tail and one for reads of older records.
@@ -38,7 +38,8 @@ pub(crate) struct OpenSegment {
     /// The most recently used maps, newest first.
     windows: Mutex<VecDeque<Window>>,
     pub(super) index: Mutex<Option<CachedIndex>>,
-    /// Memory used by `index`. Kept separately so that the pool does not block on the lock while an index loads.
+    /// Memory used by `index`. The mutex of `index` is held while an index loads, so the size is kept outside it, where
+    /// the segment pool can read it without blocking.
     pub(super) index_bytes: AtomicUsize,
 }
 
@@ -51,9 +52,9 @@ impl fmt::Debug for OpenSegment {
 
 impl OpenSegment {
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Arc<Self> {
-        // Disable read-ahead. Otherwise reading a batch header would read megabytes, and delay the next commit's
-        // `fdatasync`. Code that sends a file range requests its own read-ahead. If this call fails, reads are only
-        // slower.
+        // Disable read-ahead. With read-ahead, reading one batch header would load megabytes and delay the next
+        // commit's `fdatasync`. Code that sends a file range requests its own read-ahead. Ignore a failure here,
+        // because it only makes reads slower.
         _ = file.advise(0..1, Advice::Random);
         Arc::new(Self {
             file,
@@ -74,9 +75,9 @@ impl OpenSegment {
 
     /// Returns written bytes as a slice of a memory map, or as a copy if the disk does not support mapping.
     ///
-    /// A map covers a window of the file and may reach beyond its end, so that readers at the tail can use it while the
-    /// file grows. Old windows are unmapped once no reader uses them, so that they do not keep counting towards the
-    /// process's memory.
+    /// Each memory map covers one window of the file. A map may extend beyond the end of the file, so that readers at
+    /// the tail can keep using it while the file grows. Mapped windows count towards the process's memory, so an old
+    /// window is unmapped once no reader uses it.
     pub(crate) fn bytes(&self, position: u64, len: usize) -> io::Result<Bytes> {
         let end = position + len as u64;
         let mut windows = lock(&self.windows);
@@ -110,8 +111,8 @@ impl OpenSegment {
     }
 }
 
-/// A cached index with the fingerprint of the contents it describes, because a segment may be truncated and resealed
-/// with different batches.
+/// A cached index, and a fingerprint of the segment contents that it describes. A segment may be truncated and then
+/// sealed again with different batches. The fingerprint then shows that the index is stale.
 pub(super) struct CachedIndex {
     pub(super) content: (u64, u32),
     pub(super) index: Arc<SegmentIndex>,

@@ -1,5 +1,5 @@
-//! The sparse offset index of a segment, in Kafka's format: the **last** offset of a batch -> the byte at which that
-//! batch begins.
+//! The sparse offset index of a segment, in Kafka's format. Each entry maps the **last** offset of a batch to the byte
+//! position at which that batch begins.
 //!
 //! ```text
 //! .index   0 relativeOffset  int32  last offset of the batch, minus the segment's base offset
@@ -101,7 +101,8 @@ impl OffsetIndex {
         self.entries.last()
     }
 
-    /// The last entry whose batch ends at or before a relative offset: a search for that offset begins there.
+    /// Returns the index entry at which a search for `relative_offset` starts. This is the last entry whose batch ends
+    /// at or before that offset.
     pub fn floor_by_offset(&self, relative_offset: u32) -> Option<&OffsetIndexEntry> {
         self.floor(|entry| entry.relative_offset <= relative_offset)
     }

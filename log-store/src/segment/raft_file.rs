@@ -1,5 +1,5 @@
-//! The `.raft` file of a segment: which replica owns the segment, which Raft entry its first batch is, and a summary that
-//! makes it unnecessary to read the segment when it is opened.
+//! The `.raft` file of a segment. It records the replica that owns the segment, and the Raft entry of the segment's
+//! first batch. It also holds a summary, so that the segment can be opened without being read.
 //!
 //! ```text
 //!   0 magic          8 bytes "ALVMRAFT"
@@ -41,7 +41,8 @@ use crate::{LogId, ReplicaId};
 
 /// Size of the `.raft` file header.
 pub const RAFT_HEAD_BYTES: usize = 68;
-/// Byte position in the `.raft` file of the ordinals: each indexed batch's number within the segment.
+/// The byte position at which the ordinals start in the `.raft` file. An ordinal is an indexed batch's number within
+/// its segment.
 pub const RAFT_ORDINALS_AT: usize = 160;
 const MAGIC: [u8; 8] = *b"ALVMRAFT";
 const VERSION: u16 = 1;
@@ -122,7 +123,8 @@ pub struct IndexSums {
     pub time_entries: u32,
     /// CRC-32 of the `.timeindex` entries.
     pub time_crc: u32,
-    /// CRC-32 of the ordinals: the batch numbers that the `.raft` file stores for the `.index` entries.
+    /// CRC-32 of the ordinals in the `.raft` file. Each `.index` entry has one ordinal, which is the number of its
+    /// batch within the segment.
     pub ordinal_crc: u32,
 }
 
@@ -239,7 +241,7 @@ impl RaftSummary {
 /// Why a `.raft` file header is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftFileError {
-    /// Too short, no magic, or a wrong checksum: the file is written again.
+    /// The header is too short, lacks the magic bytes, or has a wrong checksum. Such a file is rewritten.
     #[error("damaged")]
     Damaged,
     /// The file was written by a newer version.

@@ -1,4 +1,5 @@
-//! Makes a segment durable: fsync, incremental writeback, and rewriting the unsynced bytes that recovery found.
+//! Makes a segment durable, with fsync and incremental writeback. Unsynced bytes that recovery found in the file are
+//! first written again.
 
 use std::{
     io::{self, IoSlice},
@@ -39,9 +40,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Syncs the data written so far and all directory entries from the data directory down to the file, so that the
-    /// WAL can store pointers to these batches instead of copies. Returns `false` if the segment is being deleted; the
-    /// batches must then be copied into the WAL.
+    /// Syncs the data written so far, and every directory entry on the path from the data directory to the file. The
+    /// WAL can then store pointers to the synced batches instead of copies. Returns `false` if the segment is being
+    /// deleted. In that case, the batches must be copied into the WAL.
     ///
     /// # Errors
     /// I/O errors are fatal (durability rule 6).
@@ -106,7 +107,8 @@ impl Segment {
         }
     }
 
-    /// Reserves space for bytes after the written ones, see [`DiskFile::reserve`](crate::disk::DiskFile::reserve).
+    /// Reserves disk space for `range`, which lies beyond the data written so far. See
+    /// [`DiskFile::reserve`](crate::disk::DiskFile::reserve).
     ///
     /// # Errors
     /// I/O errors here do not lose data.
@@ -153,8 +155,8 @@ impl Segment {
         self.make_dirty();
     }
 
-    /// Whether batches that recovery found in the file must still be rewritten before a sync, because they may exist
-    /// only in the page cache.
+    /// Whether any batches still have to be written again before a sync. This applies to batches that recovery found in
+    /// the file, because those may exist only in the page cache.
     pub fn needs_rewrite(&self) -> bool {
         !lock(&self.found).is_empty()
     }
@@ -165,7 +167,7 @@ impl Segment {
         *lock(&self.found) = 0..0;
     }
 
-    /// Rewrites all recovered batches. The caller then syncs the file system.
+    /// Writes all batches that recovery found in this file again. The caller must then sync the file system.
     ///
     /// # Errors
     /// I/O errors, or `LogStoreError::Corrupt` if a batch has disappeared. Both are fatal (durability rule 6).
@@ -187,8 +189,8 @@ impl Segment {
             return Ok(false);
         }
         let path = self.path();
-        // Rewrite the batches even if the segment is being deleted. If another segment has reused the file name, this
-        // harmlessly rewrites that segment's own bytes.
+        // Rewrite the batches even if the segment is being deleted. Another segment may have reused the file name by
+        // now. That is harmless, because only bytes read from the file are written back to it.
         let file = match self.pool.disk.open(&path, Access::Existing) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

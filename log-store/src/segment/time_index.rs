@@ -82,7 +82,8 @@ impl TimeIndex {
         &self.entries
     }
 
-    /// The last entry below `timestamp`: every batch up to its offset is older.
+    /// The last index entry with a timestamp below `timestamp`. Every batch up to that entry's offset is older than
+    /// `timestamp`.
     pub fn last_before(&self, timestamp: i64) -> Option<&TimeIndexEntry> {
         self.entries[..self.entries.partition_point(|entry| entry.timestamp < timestamp)].last()
     }

@@ -96,7 +96,8 @@ pub(crate) fn read_resident_at(file: &File, buffer: &mut [u8], position: u64) ->
     });
     match read {
         Ok(read) => Ok(read == wanted),
-        // Not in the page cache, or the file system cannot say: both count as not resident.
+        // Either the data is not in the page cache, or non-blocking reads are unsupported. Report the data as not
+        // cached in both cases.
         Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
         Err(error) => Err(error.into()),
     }
@@ -127,8 +128,8 @@ pub fn send_file(
     rustix::fs::sendfile(socket, file, Some(position), len)
 }
 
-/// Appends possibly memory-mapped bytes to `to`. Returns an error if the file was truncated, where a plain copy would
-/// raise SIGBUS.
+/// Appends `from`, which may be memory-mapped, to `to`. If the mapped file was truncated, a plain copy would raise
+/// SIGBUS. This function returns an error instead.
 ///
 /// # Errors
 /// A byte cannot be read.
@@ -210,7 +211,8 @@ pub fn has_ipv6() -> bool {
     fs::read("/proc/net/if_inet6").is_ok_and(|addresses| !addresses.is_empty())
 }
 
-/// Finds the line of `/proc/self/maps` that covers an address; returns its length. Safe to call in a signal handler.
+/// Copies the line of `/proc/self/maps` that covers `address` into `line`, and returns the line's length. Safe to call
+/// in a signal handler.
 pub(super) fn mapping_of(address: usize, line: &mut [u8; 512]) -> usize {
     let Ok(maps) = rustix::fs::open(c"/proc/self/maps", OFlags::RDONLY, Mode::empty()) else { return 0 };
     let mut piece = [0_u8; 1024];

@@ -54,7 +54,8 @@ pub(crate) fn reserve(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Asks `mincore` before reading. If a page is evicted in between, the read blocks.
+/// Uses `mincore` to check that the pages are in the page cache, then reads them. If a page is evicted after the check,
+/// the read blocks.
 pub(crate) fn read_resident_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<bool> {
     if !buffer.is_empty() && !is_resident(file, position, buffer.len()) {
         return Ok(false);
@@ -107,7 +108,8 @@ pub fn send_file(
 /// Appends possibly memory-mapped bytes to `to`.
 ///
 /// # Errors
-/// Never: a byte that is no longer in its file raises SIGBUS, which aborts the process.
+/// This implementation never returns an error. If a mapped byte no longer exists in its file, reading it raises SIGBUS,
+/// which aborts the process.
 pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     to.extend_from_slice(from);
     Ok(())
@@ -124,7 +126,8 @@ pub fn return_free_memory() {}
 /// Does nothing: outside Linux, `setpriority` applies to the whole process.
 pub fn lower_thread_priority(_nice: i32) {}
 
-/// `OPEN_MAX` or the present finite soft limit, whichever is higher, within the hard limit.
+/// The highest soft limit on file descriptors to ask for. This is `OPEN_MAX`, or the current soft limit if that is
+/// finite and higher. The result is capped at the hard limit.
 pub fn descriptor_ceiling(limit: Rlimit) -> Option<u64> {
     Some(limit.current.unwrap_or(0).max(OPEN_MAX).min(limit.maximum.unwrap_or(u64::MAX)))
 }

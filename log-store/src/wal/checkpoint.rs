@@ -61,13 +61,14 @@ pub const CHECKPOINT_COPY: &str = "checkpoint.copy";
 /// The state of all local replicas as of one group commit in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The salt (a random WAL identifier) in the group commits that follow the checkpoint.
+    /// The salt is a random number that identifies a WAL. The group commits written after this checkpoint carry this
+    /// salt.
     pub salt: u64,
     /// The last group commit included in the checkpoint, and its end position.
     pub position: WalPosition,
     pub groups: GroupStates,
-    /// Raft groups whose state is corrupt in both the checkpoint and its copy. Later checkpoints carry the bytes
-    /// forward so that the groups' files are not deleted.
+    /// Raft groups whose state is corrupt in both the checkpoint and its copy. The corrupt bytes are copied into each
+    /// later checkpoint, so that these groups' files are not deleted.
     pub damaged: Vec<DamagedGroup>,
 }
 
@@ -95,8 +96,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Loads the checkpoint, falling back to the copy for corrupt groups or a corrupt file. Returns `None` if neither
-    /// file exists.
+    /// Loads the checkpoint. Falls back to the checkpoint's copy if the whole file is corrupt, and for each Raft group
+    /// whose state is corrupt. Returns `None` if neither file exists.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if neither file is usable, or a newer version wrote it.
@@ -104,9 +105,10 @@ impl Checkpoint {
         Self::load_matching(disk, data, None)
     }
 
-    /// `Checkpoint::load` for recovery. After a crash the checkpoint and its copy may differ; either is valid, because
-    /// WAL files are reused only after both are written. One of the two may also be stale or from another node, so
-    /// prefer the one whose salt matches `recorded_round`, the last group commit this node recorded.
+    /// The variant of `Checkpoint::load` that recovery uses. A crash can leave the checkpoint and its copy different.
+    /// WAL files are reused only after both are written, so either file is then valid. However, one file may also be
+    /// stale or come from another node. The file with the same salt as `recorded_round` is therefore preferred.
+    /// `recorded_round` is the last group commit that this node recorded.
     ///
     /// # Errors
     /// As [`Checkpoint::load`].
@@ -128,8 +130,8 @@ impl Checkpoint {
             (File::Whole(main), File::Whole(copy)) if fits(&copy) > fits(&main) => (copy, Some(main)),
             (File::Whole(main), File::Whole(copy)) => (main, Some(copy)),
             (File::Whole(main), _) => (main, None),
-            // WAL files are reused only after the checkpoint's copy is durable too, so the WAL still has everything
-            // after the copy's position.
+            // The main checkpoint file is unusable, so fall back to the copy. WAL files are reused only after both
+            // files are durable, so the WAL still has everything after the copy's position.
             (_, File::Whole(copy)) => (copy, None),
             _ => {
                 return Err(LogStoreError::Rejected(format!(
@@ -139,8 +141,8 @@ impl Checkpoint {
                 )));
             }
         };
-        // A checkpoint copy from a different WAL position cannot supply a Raft group's state: the WAL between the two
-        // positions may have been overwritten.
+        // Use the checkpoint's copy to restore a Raft group's state only if both files have the same WAL position. If
+        // the positions differ, the WAL between them may have been overwritten.
         let copy = copy.filter(|copy| (copy.salt, copy.position) == (main.salt, main.position));
         let mut loaded = Self {
             salt: main.salt,
@@ -209,8 +211,9 @@ impl Checkpoint {
     }
 }
 
-/// Syncs the segments written up to the checkpoint's WAL position, and the data directory that lists the partition
-/// directories. Must be called before writing a checkpoint. Calls `before_sync` on each segment first.
+/// Syncs the segments that were written before the checkpoint's WAL position, calling `before_sync` on each one first.
+/// Also syncs the data directory, because it lists the partition directories. Must be called before writing a
+/// checkpoint.
 ///
 /// # Errors
 /// [`LogStoreError::Io`], fatal (durability rule 6).
@@ -224,8 +227,8 @@ pub fn sync_segments(
         dirty
             .iter()
             .try_for_each(|segment| before_sync(segment).and_then(|()| segment.rewrite_all_recovered()))?;
-        // Sync the file system once: even an fsync of a clean file flushes the disk cache, and 1,000 of them took five
-        // seconds.
+        // Sync the whole file system once instead of each segment. Every fsync flushes the disk cache, even for a clean
+        // file, and 1,000 fsyncs took five seconds.
         dirty.iter().for_each(|segment| segment.mark_clean());
         return disk.sync_file_system(data).map_err(LogStoreError::io("sync", data));
     }
@@ -304,7 +307,7 @@ impl Parsed {
             let replica = ReplicaId(rows.get_u64());
             let len = usize::try_from(rows.get_u32()).ok()?;
             table.push(Row { replica, len, crc: rows.get_u32() });
-            // If the file is truncated, only the groups in the missing part are lost.
+            // If the checkpoint file is truncated, only the Raft group states in its missing part are lost.
             groups.push(bytes.split_to(len.min(bytes.len())));
         }
         Some((version, Self { salt, position: WalPosition { round, file, position }, table, groups }))

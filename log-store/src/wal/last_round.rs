@@ -1,9 +1,9 @@
 //! Stores the number of the last durable WAL round (group commit) outside the WAL.
 //!
-//! Recovery reads group commits until there are no more. The WAL alone does not show whether it really ended there or
-//! whether its next file is missing, empty, or an old copy, which would silently lose acknowledged records. So the node
-//! writes the number of each durable group commit to the `last-round` file, and recovery refuses to start if the WAL
-//! ends before that number.
+//! Recovery reads group commits until it finds no more. From the WAL alone, recovery cannot tell whether it has reached
+//! the real end. The next file could instead be missing, empty or an old copy, and acknowledged records would then be
+//! lost silently. The node therefore writes the number of each durable group commit to the `last-round` file. Recovery
+//! refuses to start if the WAL ends before that number.
 //!
 //! ```text
 //!   <data>/last-round
@@ -89,7 +89,8 @@ impl LastRound {
     /// Records that group commit number `round` is durable.
     pub fn note(&self, round: u64) {
         let bytes = encode(self.directory_id, RecordedRound { salt: self.salt, round });
-        // On failure the old number remains: recovery may then miss a loss, but never reports a false one.
+        // If the write fails, the file keeps the previous number. Recovery may then fail to notice lost group commits,
+        // but it never reports a loss that did not happen.
         let _ = self.file.write_all_at(&[IoSlice::new(&bytes)], 0);
     }
 }

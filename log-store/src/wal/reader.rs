@@ -40,12 +40,13 @@ impl Round {
         self.records.is_empty()
     }
 
-    /// Decodes every WAL record of this group commit. Batches are returned without their payload, as
-    /// [`WalRecord::Placed`]. If the WAL holds the payload, its location is returned too, for [`WalReader::payload`].
+    /// Decodes every WAL record of this group commit. A batch is returned as [`WalRecord::Placed`], without its
+    /// payload. If the payload is stored in the WAL, the payload's location is returned too. Pass that location to
+    /// [`WalReader::payload`] to read the batch.
     ///
     /// # Errors
-    /// [`LogStoreError::Rejected`]: the round's checksum is right, so a record that does not decode was written by another
-    /// version.
+    /// Yields [`LogStoreError::Rejected`] for a record that cannot be decoded. The group commit's checksum is valid, so
+    /// another version must have written that record.
     pub fn records(
         &self,
     ) -> impl Iterator<Item = Result<(WalRecord, Option<Payload>), LogStoreError>> + use<> {
@@ -85,7 +86,7 @@ pub struct Payload {
 
 /// Bytes to read at a time when the reads are sequential.
 const WINDOW: usize = 4 << 20;
-/// Bytes to read first, before it is known whether the reads are sequential.
+/// The size of the first read, in bytes. At that point it is not yet known whether the reads will be sequential.
 const FIRST_WINDOW: usize = 16 << 10;
 /// Forward gaps up to this size still count as sequential reading.
 const MAX_SEQUENTIAL_GAP: u64 = 128 << 10;
@@ -122,25 +123,26 @@ pub struct WalReader {
     files: Vec<ReadFile>,
     window: Option<Window>,
     expected: u64,
-    /// CRC of the previous group commit; `None` until the first one after the checkpoint has been read.
+    /// CRC of the previous group commit. `None` until the reader has read the first group commit after the checkpoint.
     pub(super) before: Option<u32>,
     /// (file index, byte position) of the next group commit, unless it starts a new file.
     at: (usize, u64),
     /// The initial values of `at` and `expected`, for `WalReader::rewind`.
     start: ((usize, u64), u64),
-    /// The location of each group commit found in the first pass over the WAL. Later passes read only these.
+    /// The location of each group commit found in the first pass over the WAL. Later passes read only these group
+    /// commits.
     found: Vec<(usize, u64)>,
     /// Whether the first pass over the WAL has reached its end.
     is_read: bool,
     /// Padded size of the last group commit.
     last_len: u64,
-    /// (file number, number of its last group commit) for each WAL file that contains any.
+    /// One entry for each WAL file that contains group commits: (file number, number of the file's last group commit).
     pub(super) written: Vec<(u32, u64)>,
 }
 
 impl WalReader {
-    /// Opens the WAL directory. Syncs the files and the directory first: after kill -9, a group commit or a directory
-    /// entry may exist only in the page cache, and a power failure may follow.
+    /// Opens the WAL directory. After kill -9, a group commit or a directory entry may exist only in the page cache,
+    /// where a later power failure would lose it. So the files and the directory are synced first.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if the file that `after` points to is missing.
@@ -321,7 +323,8 @@ impl WalReader {
         Ok(Some(Round { number: header.number, end, padded_len, records, crc: header.crc, file, payload }))
     }
 
-    /// Whether the group commit (`round`) was completely written: either its successor exists or its payload is intact.
+    /// Whether the group commit `round` was written completely. That is the case if the WAL contains the next group
+    /// commit, or if the payload of `round` is intact.
     fn is_durable(&mut self, round: &Round) -> Result<bool, LogStoreError> {
         for (file, position) in self.candidate_locations((round.file, round.end.position), round.number + 1) {
             let head = self.read(file, position, ROUND_HEADER)?;
@@ -332,7 +335,7 @@ impl WalReader {
         }
         let mut bytes = 0;
         for record in round.records() {
-            // A record that does not decode is reported by the caller that applies the records.
+            // Ignore a decoding error here. The caller reports the error when it applies the records.
             let Ok((record, payload)) = record else { return Ok(true) };
             if let Some(payload) = payload {
                 bytes += payload.bytes.end - payload.bytes.start;
@@ -399,9 +402,10 @@ impl WalReader {
         Ok(part)
     }
 
-    /// Fails if this WAL has a later group commit beyond the last intact one. It could only have been written after the
-    /// missing one was durable, so acknowledged data is corrupt. A header is sufficient evidence: client data cannot
-    /// imitate one, because clients do not know the random salt, and a header cannot be torn.
+    /// Fails if the WAL contains a group commit that is newer than the first unreadable one. A group commit is written
+    /// only after its predecessor is durable, so finding a newer one means that acknowledged data is corrupt. Finding
+    /// just its header is enough. A header cannot be torn, and client data cannot imitate a header because clients do
+    /// not know the random salt.
     fn check_nothing_later(&mut self) -> Result<(), LogStoreError> {
         for index in 0..self.files.len() {
             let mut position = 0;

@@ -56,7 +56,7 @@ pub enum WalRecord {
         replica: ReplicaId,
         /// The last entry kept.
         after: Option<LogId>,
-        /// The end of the log from now on; `end.last` is `after`.
+        /// The log end that results from the truncation. Its `last` field equals `after`.
         end: LogEnd,
     },
     /// All entries up to `floor` were purged.
@@ -77,8 +77,8 @@ pub enum WalRecord {
         /// Offset of the first record after the snapshot.
         next_offset: i64,
     },
-    /// A snapshot was taken of entries that are still in the log. It preserves the Raft membership, which purging them
-    /// would lose.
+    /// A snapshot was taken of entries that are still in the log. The snapshot stores the Raft membership, which would
+    /// otherwise be lost when those entries are purged.
     Snapshot {
         replica: ReplicaId,
         /// The snapshot's bytes; this crate does not interpret them.
@@ -229,8 +229,8 @@ impl WalRecord {
         })
     }
 
-    /// Decodes one record without its payload. A batch is returned as `WalRecord::Placed`, with its payload length if
-    /// the WAL stores the payload.
+    /// Decodes one record without its payload. Every batch is returned as `WalRecord::Placed`, even if the WAL stores
+    /// its payload. The second value is the length of that stored payload, if any.
     pub(super) fn decode_head(bytes: &mut Bytes) -> Option<(Self, Option<u32>)> {
         let kind = bytes.try_get_u8().ok()?;
         let replica = ReplicaId(bytes.try_get_u64().ok()?);

@@ -32,7 +32,7 @@ fn files_of_the_ring_are_whole_blocks() {
     assert_eq!(WalOptions::new(dir.path().to_owned(), u64::MAX, 0).file_bytes, u64::MAX - 4095);
 }
 
-/// A WAL that failed to allocate a file requests checkpoints sooner, and resumes growing when it can.
+/// After the WAL fails to allocate a file, it requests checkpoints sooner. It grows again once an allocation succeeds.
 #[test]
 fn a_ring_that_cannot_grow_checkpoints_sooner() {
     let dir = tempfile::tempdir().unwrap();
@@ -288,8 +288,8 @@ fn a_full_ring_waits_for_a_checkpoint() {
     assert_eq!(writer.write_round(&mut round).unwrap(), 4);
 }
 
-/// A WAL that shrank after a checkpoint is still readable from that checkpoint, with or without new files, even if the
-/// checkpoint points to the end of a file that was released for reuse.
+/// The WAL shrinks after a checkpoint. It must still be readable from that checkpoint, whether or not new files were
+/// added since. This holds even if the checkpoint points to the end of a file that was released for reuse.
 #[test]
 fn a_ring_that_shrank_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -452,8 +452,8 @@ fn held(bytes: usize) -> WalRecord {
     WalRecord::Batch { replica: ReplicaId(7), index: 0, segment: 0, position: 0, batch }
 }
 
-/// The last group commit is torn, and the one that reuses its number starts in the next file. The torn one must never
-/// be read as valid again, even after a rewind.
+/// The last group commit is torn. A new group commit reuses its sequence number, but starts in the next WAL file. The
+/// torn group commit must never be read as valid again, even after the reader is rewound.
 #[test]
 fn a_torn_round_is_ignored_after_its_number_is_reused() {
     let dir = tempfile::tempdir().unwrap();
@@ -491,7 +491,8 @@ fn a_torn_round_is_ignored_after_its_number_is_reused() {
     }
 }
 
-/// A group commit that another version wrote after the checkpoint is rejected, not skipped.
+/// If a group commit after the checkpoint has a different format version, reading the WAL fails instead of skipping
+/// that group commit.
 #[test]
 fn rounds_of_another_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();

@@ -67,7 +67,8 @@ impl RoundBuilder {
         self.len().next_multiple_of(BLOCK)
     }
 
-    /// Total size of the batches that are written only to their segments, with just a pointer in this group commit.
+    /// Total size of the batches for which this group commit holds only a pointer. The data of those batches is written
+    /// only to their segments.
     pub fn placed_bytes(&self) -> u64 {
         self.placed
     }
@@ -95,7 +96,7 @@ impl RoundBuilder {
         }
     }
 
-    /// Removes the records and keeps the memory, unless a huge record made it grow.
+    /// Removes all records. Keeps the buffer for reuse, unless a huge record has enlarged it.
     pub fn reset(&mut self) {
         self.len = ROUND_HEADER;
         self.records.clear();
@@ -149,7 +150,8 @@ impl NewWalFile {
     /// Creates the file and syncs it and its directory. See [`DiskFile::preallocate`] for `wants_zeros`.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; the WAL continues without the file until another one is requested.
+    /// Returns [`LogStoreError::Io`] if the file cannot be created. The WAL then continues with its existing files
+    /// until another new file is requested.
     pub fn make(self, disk: &dyn Disk, wants_zeros: &dyn Fn() -> bool) -> Result<WalFile, LogStoreError> {
         let temporary = temporary_name(&self.path);
         if let Err(error) = self.create_as(disk, &temporary, wants_zeros) {
@@ -237,25 +239,26 @@ pub struct WalWriter {
     growth_failed: bool,
     /// Number of files needed to absorb another write burst like the last one.
     pub(super) wanted: usize,
-    /// The WAL file that the latest checkpoint points to, if it has been released for reuse. Recovery starts reading
-    /// there, so it may be overwritten but not deleted.
+    /// The WAL file that the latest checkpoint points to. `None` unless that file has been released for reuse. The file
+    /// may be overwritten. It must not be deleted, because recovery starts reading there.
     named_by_checkpoint: Option<u32>,
-    /// (sequence number, bytes) for each group commit since the last checkpoint. The bytes are what recovery would
-    /// read: the group commit and the batches in segments that it points to.
+    /// The sequence number and size of each group commit since the last checkpoint. The size is the number of bytes
+    /// that recovery would read. It includes any batches that are stored in segments, with only a pointer in the group
+    /// commit.
     uncovered: VecDeque<(u64, u64)>,
     uncovered_bytes: u64,
     /// Writes the number of each durable group commit to the file `last-round`.
     last_round: Option<LastRound>,
-    /// Number of bytes at the start of the current file that precede the last checkpoint, so recovery no longer needs
-    /// them.
+    /// Number of bytes at the start of the current WAL file that precede the last checkpoint. Recovery no longer needs
+    /// these bytes.
     covered: u64,
     /// Number of files started since the last call to `WalWriter::needs_wiping`.
     files_begun: usize,
 }
 
 impl WalWriter {
-    /// Creates a writer that starts after group commit number `round`. `files` must be safe to overwrite, and they and
-    /// their directory entries must be synced.
+    /// Creates a writer that continues after group commit number `round`. The files in `files` must be safe to
+    /// overwrite. Both the files and their directory entries must already be synced.
     ///
     /// # Panics
     /// If `files` is empty.
@@ -286,9 +289,10 @@ impl WalWriter {
         }
     }
 
-    /// Creates a writer that continues where recovery stopped reading. `files` are all the WAL files. Rewrites the last
-    /// group commit, because part of it may exist only in the page cache; earlier ones were durable before it was
-    /// written. Then writes an empty group commit as a marker, which tells the next recovery that the WAL was resumed.
+    /// Creates a writer that continues where recovery stopped reading. `files` are all the WAL files. Part of the last
+    /// group commit may exist only in the page cache, so that group commit is written again. Earlier group commits need
+    /// no rewrite, because they were durable before the last one was written. Finally writes an empty group commit,
+    /// which tells the next recovery that the WAL was resumed.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; [`LogStoreError::WalFull`] if the empty group commit does not fit.
@@ -344,14 +348,15 @@ impl WalWriter {
         Ok(writer)
     }
 
-    /// Starts recording the number of each durable group commit in `last_round`, beginning with the current one, which
-    /// is already durable in the WAL or the checkpoint.
+    /// From now on, records the number of each durable group commit in `last_round`. The current number is recorded
+    /// immediately, because that group commit is already durable in the WAL or the checkpoint.
     pub(crate) fn record_rounds(&mut self, last_round: LastRound) {
         last_round.note(self.round);
         self.last_round = Some(last_round);
     }
 
-    /// Creates an empty group commit with this writer's salt.
+    /// Creates a builder for a new group commit. The builder uses this writer's salt, the random value that
+    /// distinguishes group commits from stale bytes.
     pub fn builder(&self) -> RoundBuilder {
         RoundBuilder::new(self.salt)
     }
@@ -381,9 +386,10 @@ impl WalWriter {
         self.position + padded_len as u64 <= self.options.file_bytes
     }
 
-    /// A checkpoint is due when recovery would have to read two thirds of the WAL's capacity, or two thirds of the WAL
-    /// files are in use. The last third absorbs writes during the checkpoint, when each byte goes to both the WAL and a
-    /// segment. If creating a WAL file failed, only the existing files count as capacity.
+    /// Whether a checkpoint is due. It is due when recovery would have to read two thirds of the WAL's capacity, or
+    /// when two thirds of the WAL files are in use. While the checkpoint runs, each new byte goes to both the WAL and a
+    /// segment. The last third leaves room for those writes. If creating a WAL file failed, only the existing files
+    /// count as capacity.
     pub fn checkpoint_due(&self) -> bool {
         let files = if self.growth_failed { self.files() } else { self.files().max(self.baseline_files()) };
         let used = 1 + self.full.len();
@@ -410,8 +416,8 @@ impl WalWriter {
         1 + self.full.len() + self.free.len()
     }
 
-    /// Sets the WAL's target size so that it can absorb a burst of `bytes` before a checkpoint is due.
-    /// `WalWriter::is_whole` reports when that size is reached.
+    /// Sets the WAL's target size. The target is chosen so that a write burst of `bytes` fits before a checkpoint is
+    /// due. `WalWriter::is_whole` returns true once the WAL has grown to the target.
     pub fn expect_load(&mut self, bytes: u64) {
         let files = bytes.saturating_add(bytes / 2).div_ceil(self.options.file_bytes) + 1;
         self.wanted = usize::try_from(files).unwrap_or(usize::MAX).min(self.options.files);
@@ -438,14 +444,15 @@ impl WalWriter {
         !self.full.is_empty()
     }
 
-    /// Bytes that recovery would have to read: the WAL since the last checkpoint, and the batches in segments that it
-    /// points to.
+    /// The number of bytes that recovery would have to read. This covers the WAL records written since the last
+    /// checkpoint, plus the batches that those records point to in segment files.
     pub fn uncovered_bytes(&self) -> u64 {
         self.uncovered_bytes
     }
 
-    /// The next WAL file to create, if any. Normally the WAL grows only while it has fewer than `baseline_files` files
-    /// and none is ready for reuse. If `whole` is set, it grows to the size set by `expect_load`.
+    /// The next WAL file to create, if any. Normally a file is created only if the WAL has fewer than `baseline_files`
+    /// files and no file is ready for reuse. If `whole` is set, files are created until the WAL reaches the size that
+    /// `expect_load` set.
     pub fn next_file(&mut self, whole: bool) -> Option<NewWalFile> {
         let files = if whole { self.wanted } else { self.baseline_files() };
         if self.creating_file || self.files() >= files || !(whole || self.free.is_empty()) {
@@ -508,7 +515,8 @@ impl WalWriter {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("write", &self.current.path)(source));
         }
-        // Recovery reads both the group commit and the batches in segments that it points to (`placed`).
+        // Count the bytes that recovery would read: the group commit itself, plus the batches that it only points to in
+        // segment files (`placed`).
         let uncovered = padded as u64 + round.placed;
         round.reset();
         (self.round, self.crc) = (number, crc);
@@ -564,9 +572,9 @@ impl WalWriter {
         }
     }
 
-    /// Removes unused files from the WAL until only `files` remain or all are in use. Returns their paths; the caller
-    /// may delete them at any time, since no checkpoint needs them. A deleted file that reappears after a power failure
-    /// simply counts as unused.
+    /// Removes unused files from the WAL until only `files` remain, or all remaining files are in use. Returns the
+    /// paths of the removed files. No checkpoint needs them, so the caller may delete them at any time. If a deleted
+    /// file reappears after a power failure, it counts as unused.
     pub fn shrink_to(&mut self, files: usize) -> Vec<PathBuf> {
         let mut removed = Vec::new();
         while self.files() > files

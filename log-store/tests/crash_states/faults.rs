@@ -54,17 +54,17 @@ fn again(disk: &RecordingDisk) -> RecordingDisk {
     RecordingDisk::new(Some(disk.files()), Allowed::default())
 }
 
-/// Corrupts each sector of the WAL in turn. Only corruption in the last group commit may be treated as a torn write. If
-/// a corrupt earlier one holds a batch that is missing from its segment, that replica goes offline and keeps its
-/// acknowledged log end.
+/// Corrupts each sector of the WAL in turn. Only corruption in the last group commit may be treated as a torn write. An
+/// earlier corrupt group commit may hold a batch that is missing from its segment. The batch's replica then goes
+/// offline and keeps its acknowledged log end.
 ///
 /// Proves: fault D13 (the write-ahead log). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
     let (disk, model_state) = after_power_cut();
     let (mut rejected, mut offline, mut ended) = (0, 0, 0);
-    // Group commits 1 and 2 created the Raft groups, and the checkpoint was taken after number 3. Numbers 4 to 6 take
-    // one 4 KiB block each; 5 and 6 are in the second WAL file.
+    // Group commits 1 and 2 created the Raft groups. The checkpoint was taken after group commit 3. Group commits 4 to
+    // 6 occupy one 4 KiB block each, and the last two of them are in the second WAL file.
     for sector in (3 * 4096..6 * 4096).step_by(512) {
         let (file, at) = (sector / 16384, sector % 16384);
         let wal = Path::new("/data/wal").join(format!("{file}.wal"));
@@ -104,8 +104,9 @@ fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
     assert!(rejected > 1 && offline > 0 && ended > 0, "{rejected} refused, {offline} offline, {ended} ended");
 }
 
-/// After a kill -9, erases each WAL block in turn, alone and with all later blocks. If the block held a group commit,
-/// startup must fail without changing anything, even though the rest of the WAL cannot reveal that its tail is missing.
+/// After a kill -9, tests each WAL block in two ways: erases only that block, or erases it and all later blocks. If the
+/// block held a group commit, startup must fail without changing anything. This applies even when the remaining WAL
+/// shows no sign that its end is missing.
 ///
 /// Proves: fault D13 (the write-ahead log as a whole). `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -146,8 +147,8 @@ fn loss_of_durable_wal_rounds_is_detected() {
     assert!(rejected > 5, "{rejected} refused");
 }
 
-/// Corrupts the checkpoint at every 16th byte in turn; recovery uses the backup copy. If both files are corrupt, at
-/// most one Raft group is lost, and none of its files are removed.
+/// Corrupts every 16th byte of the checkpoint, one at a time. Recovery must then use the backup copy. If the copy is
+/// corrupt too, at most one Raft group is lost, and none of that group's files are removed.
 ///
 /// Proves: fault D25 (the vote and the snapshot live in the checkpoint). `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -189,8 +190,8 @@ fn one_corrupt_checkpoint_loses_nothing_and_two_lose_one_group() {
     assert!(rejected > 0 && lost > 0, "{rejected} refused, {lost} with a lost group");
 }
 
-/// A batch removed by log truncation may reappear intact on disk if the write that replaced it was lost. Recovery
-/// overwrites it with the batch from the WAL.
+/// Log truncation removes a batch, and a new batch is written in its place. If that write is lost, the old batch may
+/// reappear intact on disk. Recovery overwrites the old batch with the new one from the WAL.
 ///
 /// Proves: fault C02 (in recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -215,8 +216,8 @@ fn an_intact_stale_batch_is_overwritten() {
     }
 }
 
-/// Recovery continues the existing WAL at most once per checkpoint; a second recovery starts a new WAL. Otherwise
-/// crashes in quick succession would fill the WAL files, which blocks all acknowledgements.
+/// Only the first recovery after a checkpoint continues the existing WAL. A second recovery starts a new WAL. Without
+/// this rule, crashes in quick succession would fill the WAL, and a full WAL blocks all acknowledgements.
 #[test]
 fn recovery_resumes_the_wal_ring_once_per_checkpoint() {
     let (disk, model_state) = after_power_cut();
@@ -289,8 +290,8 @@ fn a_full_disk_loses_no_acknowledged_data() {
     }
 }
 
-/// One partition's directory cannot be read: only this partition is offline. Once the directory is readable again nothing
-/// is missing, even after a power cut in between.
+/// If one partition's directory is unreadable, only that partition goes offline. Once the directory is readable again,
+/// no data is missing, even if there was a power cut in between.
 ///
 /// Proves: fault D22. `tests/CODES.md` defines this requirement ID.
 #[test]
@@ -316,7 +317,8 @@ fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
         compare(&disk, &mut started, &model_state).unwrap_or_else(|difference| panic!("{difference}"));
         assert!(disk.paths().iter().all(|path| path.extension().is_none_or(|it| it != "rescued")));
     }
-    // Planted bug: WAL space is freed although its records could not be written to the partition.
+    // Check that the test detects a planted bug: recovery fails to copy WAL records to their partition, but frees their
+    // WAL space anyway.
     let lossy = again(&disk);
     lossy.deny(Some(&Path::new(DATA).join("a-0")));
     drop(start(&lossy, 2, Mutation::NothingRescued).unwrap());
@@ -325,8 +327,9 @@ fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
     assert!(compare(&lossy, &mut started, &model_state).is_err());
 }
 
-/// The disk corrupts data that recovery writes, which the header and CRC checks detect. Only that partition goes
-/// offline, until the data is restored. It keeps its acknowledged log end, and nothing is truncated or deleted.
+/// The disk corrupts the data that recovery writes to one partition. The header and CRC checks detect the corruption.
+/// Only that partition goes offline, until the data is restored. The partition keeps its acknowledged log end, and
+/// nothing is truncated or deleted.
 ///
 /// Proves: fault D12, fault D13 (what recovery itself writes). `tests/CODES.md` defines these requirement IDs.
 #[test]

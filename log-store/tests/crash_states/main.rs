@@ -1,6 +1,6 @@
-//! Enumerates crash states. Runs the real write-ahead log, checkpoint, recovery and log on a disk that records all
-//! operations, stops before each operation, loses different subsets of the unsynced changes, and recovers each resulting
-//! state with the real recovery.
+//! Enumerates crash states. The real write-ahead log, checkpoint, recovery and log code runs on a disk that records all
+//! operations. A crash is simulated before each operation, with different subsets of the unsynced changes lost. The
+//! real recovery code then runs on each resulting state.
 //!
 //! ```text
 //!   script -> Node over RecordingDisk -> points (before each operation)
@@ -63,7 +63,8 @@ impl Random {
 enum Step {
     Create(&'static str),
     Delete(usize),
-    /// (group, batch sizes with 0 for a control entry, whether to start a new term)
+    /// Appends entries. Each tuple is (Raft group, batch sizes, whether to start a new term). A batch size of 0 stands
+    /// for a control entry.
     Append(Vec<(usize, Vec<usize>, bool)>),
     Vote(usize),
     Commit(usize),
@@ -83,11 +84,11 @@ enum Step {
     /// A sync fails during a checkpoint, and the process aborts and restarts. The page cache then holds pages that are
     /// marked clean but are not on disk.
     FailedSync(usize),
-    /// The WAL sync fails for a group commit that appends a batch, and the process aborts and restarts. Holds (Raft
-    /// group, batch size).
+    /// Appends a batch and makes the WAL sync of its group commit fail. The process then aborts and restarts. The
+    /// fields are (Raft group, batch size).
     FailedRound(usize, usize),
-    /// A batch becomes durable in its segment, and the process is killed before the WAL records it. Holds (Raft group,
-    /// batch size).
+    /// A batch becomes durable in its segment, but the process is killed before the batch is recorded in the WAL. The
+    /// fields are (Raft group, batch size).
     NoRound(usize, usize),
     Kill,
     PowerCut,
@@ -117,7 +118,8 @@ fn focused() -> Vec<Vec<Step>> {
             Checkpoint,
             a(&[1300]),
         ],
-        // Install a snapshot whose next offset is an existing segment's base offset, while background deletion lags.
+        // Install a snapshot whose next offset equals the base offset of an existing segment. The background worker
+        // runs only later, so file deletions are delayed.
         vec![
             Create("a"),
             a(&[2000]),
@@ -139,7 +141,7 @@ fn focused() -> Vec<Vec<Step>> {
             Worker,
             a(&[50]),
         ],
-        // Purge during a checkpoint that still lists the purged entries as durable.
+        // Purge entries while a checkpoint is in progress. That checkpoint still lists the entries as durable.
         vec![
             Create("a"),
             a(&[2500]),
@@ -186,8 +188,8 @@ fn focused() -> Vec<Vec<Step>> {
             a(&[70]),
             Worker,
         ],
-        // A trim entry (which advances the log start offset) is itself purged; another is checkpointed before its
-        // segments are deleted.
+        // A trim entry advances the log start offset. In this script, one trim entry is itself purged. Another trim
+        // entry is checkpointed before the trimmed segments are deleted.
         vec![
             Create("a"),
             a(&[2500]),
@@ -224,8 +226,8 @@ fn focused() -> Vec<Vec<Step>> {
             Create("a"),
             Append(vec![(0, vec![100], false), (1, vec![0, 300], false)]),
         ],
-        // kill -9, recovery, power cut. Then the WAL reuses its files, leaving stale group commits past the write
-        // position.
+        // The first script below cuts the power after recovering from a kill -9. The second writes enough that the WAL
+        // reuses its files, which leaves stale group commits past the write position.
         vec![Create("a"), a(&[800]), Kill, a(&[900]), PowerCut, a(&[700]), Vote(0), Kill, PowerCut, a(&[10])],
         vec![
             Create("a"),
@@ -265,7 +267,7 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(0),
             Checkpoint,
         ],
-        // A restart loses a file truncation, then the log rolls to the next segment.
+        // The truncation of a segment file is lost in a restart. The log then rolls to the next segment.
         vec![
             Create("a"),
             a(&[2000, 700]),
@@ -289,7 +291,8 @@ fn focused() -> Vec<Vec<Step>> {
             Checkpoint,
             a(&[0]),
         ],
-        // If the deletion of a truncated segment is lost, the segment reappears between two acknowledged ones.
+        // A truncation deletes a segment. If a crash undoes that deletion, the segment reappears between two segments
+        // that hold acknowledged batches.
         vec![
             Create("a"),
             a(&[2000]),
@@ -333,8 +336,9 @@ fn focused() -> Vec<Vec<Step>> {
             Vote(0),
             PowerCut,
         ],
-        // An unacknowledged batch sits at the position where another batch with the same log ID is later acknowledged.
-        // These scripts are short because few of their many crash states expose the bug.
+        // A batch is written but never acknowledged. Another batch with the same log ID is then written at the same
+        // position and acknowledged. Only a few of the many crash states expose a bug here, so these scripts are kept
+        // short.
         vec![Create("a"), NoRound(0, 600), a(&[600])],
         vec![Create("a"), a(&[500]), NoRound(0, 900), a(&[900])],
         // Non-empty indexes are truncated and rewritten.
@@ -372,8 +376,8 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(1),
             Checkpoint,
         ],
-        // Recovery finds batches that exist only in the page cache. With no append in between, a checkpoint then
-        // declares them durable.
+        // Recovery finds batches that exist only in the page cache. A checkpoint follows before anything else is
+        // appended, and declares those batches durable.
         vec![Create("a"), a(&[800, 900]), Kill, Checkpoint, Vote(0)],
     ]
 }
@@ -426,8 +430,8 @@ struct Enumeration {
     distinct: HashSet<u64>,
     checked_states: HashSet<u64>,
     random: Random,
-    /// Whether some batches are written only to their segment, with a pointer in the WAL. Off for some scripts, because
-    /// the extra segment syncs hide other bugs.
+    /// Whether some batches are written only to their segment, while the WAL holds just a pointer to them. This needs
+    /// extra segment syncs, which can hide other bugs, so some scripts turn it off.
     references_batches: bool,
     salt: u64,
     /// The first recovery result that the model does not allow.
@@ -581,8 +585,9 @@ impl Enumeration {
         }
     }
 
-    /// Selects which combinations of unsynced changes survive. Tries every combination if there are few; otherwise
-    /// none, all, each change alone, all but one, and random combinations.
+    /// Chooses the sets of unsynced changes that survive a simulated crash. Returns every combination if there are at
+    /// most `max`. Otherwise returns a sample in which the survivors are no change, all changes, a single change, all
+    /// but one change, or a random subset.
     fn choose(&mut self, arities: &[usize], max: usize) -> Vec<Vec<usize>> {
         let product = arities
             .iter()
@@ -641,7 +646,8 @@ impl Enumeration {
             }
             Ok((started, model_state)) if deeper => {
                 drop(started);
-                // The recovered state counts as acknowledged from now on.
+                // Treat the recovered state as acknowledged: recovery from any further crash must produce the same
+                // state.
                 disk.allow(Allowed(vec![model_state]));
                 self.explore(disk.take_points(), depth + 1);
             }
@@ -732,7 +738,8 @@ fn compare(disk: &RecordingDisk, started: &mut Started, model_state: &ModelState
     }
     for entry in disk.list(Path::new(DATA)).map_err(|error| error.to_string())? {
         let name = entry.name.to_string_lossy().into_owned();
-        // Recovery may set aside an unacknowledged segment that lost its `.raft` file, but never a whole partition.
+        // If an unacknowledged segment has lost its `.raft` file, recovery may move the segment to `unclaimed/`.
+        // Recovery must never move a whole partition there.
         let has_only_segments = name == UNCLAIMED && unclaimed(disk, Path::new(DATA)).is_empty();
         let known =
             groups.iter().any(|group| group.state.directory() == name) || name == "wal" || has_only_segments;
@@ -827,9 +834,9 @@ fn compare_lookups(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
     Ok(())
 }
 
-/// Checks that the log start offset is the one set by the last trim entry (a Raft entry that advances it). The
-/// checkpointed offset may be lower while that entry or a snapshot exists, but never higher. After a Raft log purge
-/// without a trim entry, it is unspecified how many purged records stay readable.
+/// Checks the log start offset against the last trim entry, which is a Raft entry that advances the log start offset.
+/// The checkpoint may record a lower offset while that entry or a snapshot exists, but never a higher offset. If the
+/// Raft log was purged without a trim entry, any number of the purged records may stay readable.
 fn compare_start(
     log: &log_store::Log,
     state: &log_store::GroupState,
@@ -900,10 +907,11 @@ fn misses(bug: Bug, mutation: Mutation) -> bool {
     })
 }
 
-/// Runs scripts until enough distinct states are recovered or an illegal one is found.
+/// Runs scripts until recovery has been checked on `wanted` distinct crash states. Stops early if it finds an illegal
+/// state.
 fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<usize, String> {
     let mut scripts = focused();
-    // Split the state budget among the focused scripts and a few random ones.
+    // Divide the `wanted` number of crash states among the scripts from `focused` and a few random scripts.
     let turn = wanted / (scripts.len() + 4) + 50;
     let mut total = Enumeration::new(seed, 0, bug, mutation);
     let mut number = 0;
@@ -915,8 +923,8 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
         };
         total.wanted = wanted.min(total.distinct.len() + turn);
         total.checked_states.clear();
-        // In every other script, the WAL stores only pointers to some batches. The next seed does so in the remaining
-        // scripts.
+        // In half of the scripts, the WAL stores pointers to some batches instead of their data. The next seed covers
+        // the other half.
         total.references_batches = (seed as usize + number).is_multiple_of(2);
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| total.run(&script)));
         let failure = match run {
@@ -1001,8 +1009,8 @@ fn every_planted_bug_of_recovery_is_found() {
         Mutation::CheckpointBeforeSegments,
         Mutation::OnlyAfterTheLastCut,
         Mutation::CutTailsKept,
-        // No planted bug skips the sync after a truncation, because that would be harmless: opening a log truncates its
-        // closed and active segments again.
+        // Opening a log truncates its closed and active segments again, so skipping the sync after a truncation would
+        // be harmless. That is why this list has no such bug.
         Mutation::ForeignDirectoriesKept,
         Mutation::NewDirectoriesKept,
         Mutation::DirectoriesNotSynced,

@@ -52,8 +52,8 @@ impl ModelGroup {
         self.entries.last().map(|entry| entry.log_id).or(self.floor)
     }
 
-    /// The log start offset: the highest set by a remaining Raft entry or the snapshot. No checkpoint may record a
-    /// higher one.
+    /// The highest log start offset that the snapshot or any remaining Raft entry sets. No checkpoint may record a
+    /// higher log start offset.
     pub(crate) fn log_start(&self) -> i64 {
         let trims = self.entries.iter().filter_map(ModelEntry::trim);
         trims.chain(trim_of(&self.snapshot)).max().unwrap_or(0)

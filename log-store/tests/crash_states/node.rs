@@ -1,5 +1,6 @@
-//! A simulated node on a `RecordingDisk`. It runs the steps of the flusher and its background worker sequentially, and
-//! keeps the model in step. Each `Bug` breaks one durability or checkpoint rule here; each `Mutation` breaks recovery.
+//! A simulated node on a `RecordingDisk`. It runs the steps of the flusher and of the background worker one at a time,
+//! and updates the test's model to match. Each `Bug` makes this node break one durability or checkpoint rule. Each
+//! `Mutation` plants a bug in recovery instead.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -47,7 +48,7 @@ pub(crate) enum Bug {
     RoundBeforeRound,
     /// Durability rule 1: the WAL points to batches in segments that are not synced.
     RoundBeforeItsSegments,
-    /// Durability rule 2: a vote is acknowledged although it is only queued.
+    /// Durability rule 2: a vote is acknowledged while it is still queued for the WAL.
     VotePastTheQueue,
     /// Durability rule 3: a segment file is truncated before the WAL record of the truncation is durable.
     FileCutBeforeCut,
@@ -57,8 +58,8 @@ pub(crate) enum Bug {
     UnlinkBeforePurge,
     /// Durability rule 5: a deleted replica's directory is renamed before the deletion's WAL record is durable.
     MovedAsideBeforeDropped,
-    /// Durability rule 5: after a snapshot install, the worker unlinks old files by name, although new files may have
-    /// those names by then.
+    /// Durability rule 5: after a snapshot is installed, the worker unlinks the old files by name. By then, those names
+    /// may belong to new files.
     InstalledFilesByName,
     /// Checkpoint: the checkpoint is written before its segments are synced.
     CheckpointBeforeSegments,
@@ -66,8 +67,8 @@ pub(crate) enum Bug {
     CheckpointBeforeNames,
     /// Checkpoint: WAL files are reused before the checkpoint is durable.
     ReleaseBeforeCheckpoint,
-    /// Durability rule 4: the log start offset advances and is checkpointed while the Raft entry that advances it is
-    /// still queued.
+    /// Breaks durability rule 4: a new log start offset is applied and checkpointed while its Raft entry is still
+    /// queued.
     TrimBeforeItsEntry,
 }
 
@@ -145,7 +146,7 @@ pub(crate) fn start_with(
 /// A group commit that has not been written yet.
 struct Pending {
     records: Vec<WalRecord>,
-    /// Logs to notify when the group commit is durable, and up to which entry.
+    /// The logs to notify once the group commit is durable, each with the last entry that becomes durable.
     durable: Vec<(ReplicaId, LogId)>,
     next: ModelState,
 }
@@ -249,7 +250,8 @@ impl Node {
             self.builder.push(record);
         }
         self.ensure_space()?;
-        // Once the write starts, recovery may find this group commit.
+        // If the process crashes after the write has started, recovery may or may not find this group commit. Allow
+        // both outcomes.
         self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.in_flight = Some(pending.next.clone());
         self.wal.write(&mut self.builder)?;
@@ -285,9 +287,10 @@ impl Node {
         Ok(())
     }
 
-    /// Appends to several logs in one group commit. Each item is (replica, batch sizes with 0 for a control entry,
-    /// whether to start a new term). The high bits of `fill` select which batches are written only to their segment,
-    /// with a pointer in the WAL: none, the first log's, or all.
+    /// Appends to several logs in one group commit. Each item of `appends` is (replica, batch sizes, whether to start a
+    /// new term). A size of 0 stands for a control entry. `fill` also decides whether the WAL gets copies of the
+    /// batches or only pointers into their segments. From 0x80 up, the first log uses pointers. From 0xc0 up, all logs
+    /// do.
     pub(crate) fn append(
         &mut self,
         appends: &[(ReplicaId, Vec<usize>, bool)],
@@ -366,7 +369,8 @@ impl Node {
         let last = log.last_log_id();
         let log_id =
             LogId { term: last.map_or(1, |last| last.term), index: last.map_or(0, |last| last.index + 1) };
-        // Pad to the next 4 KiB block, allowing for the real group commit's 40-byte header.
+        // The real group commit starts with a 40-byte header. Pad the rest of its 4 KiB block, so that the forged
+        // header starts on a block boundary.
         let mut bytes = vec![0; 4096 - 40];
         bytes.extend_from_slice(b"ALVMWAL\x02");
         bytes.extend_from_slice(&7u64.to_be_bytes());
@@ -389,8 +393,8 @@ impl Node {
         self.round(pending)
     }
 
-    /// Planted bug: writes a second group commit before the first is durable, each with one append. A power cut may
-    /// then keep only the second.
+    /// Planted bug: writes a second group commit before the first one is durable. A power cut may then keep the second
+    /// group commit and lose the first.
     fn overtaken_round(&mut self, pending: Pending) -> Result<(), LogStoreError> {
         for record in &pending.records {
             self.builder.push(record);
@@ -469,8 +473,9 @@ impl Node {
         }
     }
 
-    /// Appends a trim entry that advances the log start offset to entry number `keep`, or to the log end if there is
-    /// none. Once it is applied, a snapshot and a purge remove the whole segments below the new start.
+    /// Appends a trim entry, which advances the log start offset. The new start is the offset of entry number `keep`,
+    /// or the log end if that entry does not exist. Once the trim entry is applied, a snapshot and a purge remove the
+    /// segments that lie entirely below the new start.
     pub(crate) fn trim(&mut self, replica: ReplicaId, keep: usize) -> Result<(), LogStoreError> {
         let group = &self.model_state.groups[&replica];
         let log_start = group.entries.get(keep).map_or(group.next_offset(), |entry| entry.offset);
@@ -517,8 +522,8 @@ impl Node {
         self.purge_to(replica, keep, Some(trim_to(start)), false)
     }
 
-    /// Purges the log up to entry number `keep`, if that entry is committed. With `amid_checkpoint`, a running
-    /// checkpoint completes between the purge and its WAL record.
+    /// Purges the log up to entry number `keep`, if that entry is committed. If `amid_checkpoint` is set, a running
+    /// checkpoint completes after the purge but before the purge's WAL record is written.
     pub(crate) fn purge(
         &mut self,
         replica: ReplicaId,
@@ -550,7 +555,8 @@ impl Node {
             self.unlink(&files)?;
         }
         if amid_checkpoint {
-            // The checkpoint completes before the purge's WAL record is durable, so it still lists the purged entries.
+            // Complete the checkpoint before the purge's WAL record is durable. The checkpoint then still lists the
+            // purged entries.
             while !self.checkpoint_step()? {}
         }
         let mut pending = self.pending();
@@ -569,8 +575,9 @@ impl Node {
         Ok(())
     }
 
-    /// Installs a leader's snapshot, replacing the log. The snapshot ends `gap` entries past the log end. With `gap` 0,
-    /// its next offset is the base offset of an existing segment above the committed entries, if there is one.
+    /// Installs a leader's snapshot, replacing the log. The snapshot ends `gap` entries past the log end. If `gap` is 0
+    /// and a segment starts after the committed entries, the snapshot uses that segment's base offset as its next
+    /// offset.
     pub(crate) fn install(&mut self, replica: ReplicaId, gap: u64) -> Result<(), LogStoreError> {
         let group = &self.model_state.groups[&replica];
         let last = group.last().unwrap_or(LogId { term: 1, index: 0 });

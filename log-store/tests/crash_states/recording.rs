@@ -74,7 +74,8 @@ pub(crate) struct Point {
     pub(crate) before: String,
 }
 
-/// An unsynced page, file length or directory entry, with the number of versions that a power cut could leave.
+/// One unsynced item: a page, a file length or a directory entry. `versions` counts the different values that the item
+/// could have after a power cut.
 #[derive(Clone, Copy, Debug)]
 enum Unit {
     Page { node: NodeId, page: usize, versions: usize },
@@ -99,7 +100,8 @@ pub(crate) struct Choices {
 }
 
 impl Choices {
-    /// The number of versions of each unsynced item. Version 0 loses all its changes, and the last version keeps all.
+    /// For each unsynced item, the number of versions that a power cut could leave on disk. Version 0 has none of the
+    /// item's unsynced changes, and the last version has all of them.
     pub(crate) fn arities(&self) -> Vec<usize> {
         self.units.iter().map(Unit::versions).collect()
     }
@@ -229,7 +231,7 @@ impl Files {
         }
     }
 
-    /// A hash of the file system's content, whatever its history.
+    /// A hash of the current file names and contents. It does not depend on the operations that produced them.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.hash_dir(0, &mut hasher);
@@ -289,8 +291,8 @@ impl Files {
     }
 
     fn sync_file(&mut self, id: NodeId) {
-        // Apply the pending changes instead of copying the current bytes: pages dropped by an earlier failed sync are
-        // never written back.
+        // The file's current bytes may include pages that an earlier failed sync dropped. Those pages must never become
+        // durable, so apply only the pending changes instead of copying the current bytes.
         if let Node::File { durable, pending, .. } = &mut self.nodes[id]
             && !pending.is_empty()
         {
@@ -348,7 +350,7 @@ struct State {
     files: Files,
     allowed: Allowed,
     points: Option<Vec<Point>>,
-    /// Number of syncs that still succeed. Afterwards each one fails, and what it should have written is lost.
+    /// How many more syncs will succeed. Every later sync fails and loses the data that it should have written.
     syncs_left: Option<usize>,
     /// Number of bytes that can still be written.
     space: Option<usize>,
@@ -399,7 +401,7 @@ impl RecordingDisk {
         self.state().files.clone()
     }
 
-    /// Sets the states that recovery may produce after a crash from now on.
+    /// Sets the states that recovery is allowed to produce. They apply to any crash after this call.
     pub(crate) fn allow(&self, allowed: Allowed) {
         self.state().allowed = allowed;
     }

@@ -1,9 +1,9 @@
 //! A no-op replacement for the crate `base2histogram` (see `[patch.crates-io]` in the workspace's `Cargo.toml`).
 //!
-//! openraft has fifteen histograms per group, records into a dozen of them with every batch, and cannot be configured not
-//! to. Nothing here reads them: operators use `/metrics`. With 10,000 partitions they took 380 MB of 1.2 GB. So this crate
-//! implements only the part of the interface that openraft uses. It behaves like a histogram without any samples, and takes
-//! no memory.
+//! openraft keeps fifteen histograms per Raft group and updates a dozen of them for every batch. This cannot be turned
+//! off. With 10,000 partitions, the histograms took 380 MB out of 1.2 GB. Alluvium never reads them, because operators
+//! use `/metrics`. This crate is therefore a stub that implements only the part of the interface that openraft uses.
+//! The stub behaves like a histogram without any samples, and takes no memory.
 
 use std::{fmt, marker::PhantomData};
 

@@ -26,8 +26,8 @@ use crate::{
 /// How long a restarting node waits for the seeds to respond. A running node responds within milliseconds.
 const SEED_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// With `BootstrapQuorum::All`: the minimum wait before bootstrapping, so that a cluster that this node belonged to before
-/// losing its disk has time to contact it.
+/// The minimum wait before bootstrapping with `BootstrapQuorum::All`. This node may have belonged to a cluster and then
+/// lost its disk. The wait gives that cluster time to contact the node.
 const BOOTSTRAP_DELAY: Duration = Duration::from_secs(2);
 
 /// Minimum interval between log messages while waiting for other nodes.
@@ -48,7 +48,8 @@ pub(crate) struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
-    /// Waits until a seed belongs to a cluster, or enough initial voters are up, counting this node.
+    /// Waits until a seed node reports that it belongs to a cluster, or until enough initial voters are up. This node
+    /// counts as one of those voters.
     pub(crate) async fn wait_for_quorum(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
         let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
         let others: Vec<Arc<str>> = initial_voters
@@ -97,8 +98,9 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Handshakes with the seeds, whose addresses may have changed since the last start. Fails if most of them reject
-    /// this node. A single rejection is tolerated, since that seed may be the misconfigured one.
+    /// Performs a handshake with each seed. The seeds' addresses may have changed since the last start. Fails if most
+    /// seeds reject this node. A single rejection is tolerated, because that seed may be misconfigured rather than this
+    /// node.
     pub(crate) async fn contact_seeds(&self) -> Result<(), ReplicationError> {
         let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
         let (first, mut greeted) = mpsc::unbounded_channel();
@@ -116,8 +118,8 @@ impl Bootstrap<'_> {
                     let response = peer_transport
                         .send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                         .await;
-                    // Keep polling a peer that was force-recovered independently of this node (split brain), so that
-                    // the split is reported for as long as the peer responds.
+                    // If the peer and this node were force-recovered separately, the cluster has a split brain. Keep
+                    // polling in that case, so that the split is reported for as long as the peer responds.
                     let has_responded = match &response {
                         Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
                         response => response.is_ok(),
@@ -150,7 +152,8 @@ impl Bootstrap<'_> {
                 acceptances += 1;
             }
         }
-        // If two nodes were force-recovered separately, the running one continues and the starting one fails.
+        // Two nodes that were force-recovered separately cannot share a cluster. The node that is already running
+        // continues, and the node that is starting fails here.
         self.peer_transport
             .registry
             .split()

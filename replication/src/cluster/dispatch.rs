@@ -35,8 +35,8 @@ pub(crate) struct Dispatcher {
     pub(crate) repair: Arc<Repair>,
     pub(crate) registration: Arc<Registration>,
     pub(crate) clients: std::sync::OnceLock<ClientHandler>,
-    /// This mutex is held while forwarding another node's registration to the controller. Prevents a forwarding loop
-    /// between two nodes that each believe the other is the controller.
+    /// This mutex is held while forwarding another node's registration to the controller. Without it, two nodes that
+    /// each believe the other is the controller would forward the registration back and forth.
     pub(crate) registering: tokio::sync::Mutex<()>,
 }
 
@@ -57,7 +57,7 @@ impl Dispatcher {
                 self.unclean.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
             }
             NodeRequest::Register | NodeRequest::Rejoin => {
-                // Forward to the controller: a new node may know only this node's address.
+                // A new node may know no address other than this node's, so forward its request to the controller.
                 if !self.context.is_metadata_leader()
                     && let Some(peer_transport) = &self.context.peer_transport
                     && let Ok(_one_at_a_time) = self.registering.try_lock()
@@ -65,8 +65,8 @@ impl Dispatcher {
                     let leader = self.controller_client.controller_address(peer_transport)?;
                     let response = peer_transport.send_request(&leader, node_request, body, TIMEOUT).await;
                     if matches!(response, Err(Failure::Rejected(_))) {
-                        // The controller may have rejected this node's connection rather than the registration. A
-                        // heartbeat request tells the two apart.
+                        // The controller rejected either the forwarded registration or this node's own connection. Send
+                        // a heartbeat to find out which: if the connection was rejected, the heartbeat fails too.
                         peer_transport
                             .send_request(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                             .await
@@ -111,8 +111,8 @@ impl Dispatcher {
                 let to = bytes.try_get_i32().map_err(unreachable)?;
                 let known = self.context.metadata().topics_by_id.get(&topic).cloned();
                 let known = known.ok_or_else(|| unreachable("there is no such topic"))?;
-                // A peer already forwarded this request, so fail instead of forwarding it again if this node is not the
-                // leader.
+                // A peer has already forwarded this request once. If this node is not the leader, fail instead of
+                // forwarding it again.
                 match self.membership.leader(&known, partition) {
                     Some(leader) if leader.node == self.context.node_id() => {
                         self.elections

@@ -49,15 +49,16 @@ use crate::{
 const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between the candidacies of successive replicas.
 const ELECTION_STAGGER: Duration = Duration::from_millis(150);
-/// How long a Raft group may be leaderless while all its nodes are up, since an election may be in progress.
+/// How long to tolerate a leaderless Raft group whose nodes are all up. The delay gives any election in progress time
+/// to finish.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(600);
-/// Each term without a leader doubles `ELECTION_STAGGER`, up to this factor. From the third such term, `LEADERLESS_TIMEOUT` doubles
-/// too. Without backoff, replicas on slow disks or overloaded nodes could split the vote forever, or depose each new
-/// leader before it is announced.
+/// The maximum backoff factor for elections. Each term without a leader doubles the `ELECTION_STAGGER` delay, up to
+/// this factor. From the third such term, `LEADERLESS_TIMEOUT` doubles too. Without backoff, replicas on slow disks or
+/// overloaded nodes could split the vote forever. They could also depose each new leader before it is announced.
 const MAX_BACKOFF: u32 = 16;
-/// The position in the campaign order of a node that no peer can reach, if the peers can elect a leader without it.
-/// Such a node campaigns late because it does not see their elections and would disrupt them. It still campaigns
-/// eventually, because one of their replicas may be offline.
+/// An unreachable node's position in the campaign order. It applies when no peer can reach the node, and the peers can
+/// elect a leader without it. The node does not see the peers' elections and would disrupt them, so it campaigns late.
+/// It still campaigns eventually, because a peer's replica may be offline.
 const UNREACHABLE_RANK: usize = 40;
 /// Maximum concurrent elections per node. Thousands at once would time out and restart.
 const MAX_CONCURRENT_ELECTIONS: usize = 256;
@@ -97,11 +98,12 @@ struct ElectionTimer {
     vote: Option<Vote>,
     /// The new leader's progress toward its first commit at the last check.
     step: takeover::Step,
-    /// Number of term changes since the Raft group last had a leader or lacked a majority. Drives the backoff.
+    /// The number of term changes without a leader being elected, which determines the election backoff. The count
+    /// restarts whenever the Raft group has a leader or lacks a majority.
     terms: u32,
 }
 
-/// Starts elections for the local replicas, and transfers their leadership.
+/// Starts elections for the replicas on this node, and transfers leadership from those replicas to others.
 pub(crate) struct Elections {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
@@ -136,13 +138,15 @@ impl Elections {
     fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<ElectionReason> {
         let own = self.context.node_id();
         let Some((leader, epoch)) = partition.leader() else { return Some(ElectionReason::Leaderless) };
-        // A leader that was removed from the Raft group may no longer be in the assignment.
+        // The leader's node can be unknown: if the leader was removed from the Raft group, the replica assignment may
+        // no longer list it.
         let Some(node) = self.context.node_of_replica(partition, leader) else {
             return Some(ElectionReason::Leaderless);
         };
         if node == own {
-            // A restarted replica is no longer leader even if its stored vote says so. A newly elected one needs no
-            // election: it serves once its first entry is committed.
+            // The vote names the local replica as leader. If the vote dates from before a restart, the replica no
+            // longer leads, so an election is needed. If the replica was just elected, no election is needed: it starts
+            // serving once its first entry is committed.
             return (!partition.is_elected()).then_some(ElectionReason::Leaderless);
         }
         if self.membership.is_gone(node, nodes) {
@@ -183,8 +187,8 @@ impl Elections {
         (2 * live.len() > nodes.len()).then_some(place as u32)
     }
 
-    /// Controlled shutdown: transfers leadership of all partitions and of the metadata to in-sync replicas where
-    /// possible. Peers do not transfer any back.
+    /// For a controlled shutdown, transfers this node's partition and metadata leaderships to in-sync replicas, where
+    /// possible. Peers then do not transfer leadership back to this node.
     pub(crate) async fn resign_leadership(&self) {
         if self.context.peer_transport.is_none() {
             return;
@@ -199,8 +203,8 @@ impl Elections {
             .filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            // Right after startup, no heartbeat has confirmed that peers can reach this node. Rather than wait, fall
-            // back to in-sync replicas whose nodes may not reach it.
+            // Prefer a successor that is known to be able to reach this node. Right after startup, no heartbeat has
+            // confirmed that for any peer. Rather than wait, fall back to an in-sync replica without that confirmation.
             let to = self
                 .any_successors(&partition, topic)
                 .chain(self.willing_successors(&partition, topic))
@@ -235,8 +239,8 @@ impl Elections {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
-    /// Transfer targets for a leader that must step down: `Self::successors`, then replicas on nodes that are normally
-    /// avoided because they stalled recently.
+    /// Candidates for a leadership transfer when the leader must step down. Yields the result of `Self::successors`
+    /// first. Then yields the in-sync voters on recently stalled nodes, which are normally avoided.
     pub(crate) fn any_successors<'a>(
         &'a self,
         partition: &Partition,
@@ -257,7 +261,7 @@ impl Elections {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.is_willing_to_lead(*node))
     }
 
-    /// The other voters of a partition that are in sync, on nodes that are not in maintenance.
+    /// The partition's in-sync voters, except for this node's replica and replicas on nodes in maintenance.
     fn in_sync_voters<'a>(
         &'a self,
         partition: &Partition,
@@ -279,8 +283,8 @@ impl Elections {
             .map(|(_, placed)| placed)
     }
 
-    /// If this node is the controller: the most up-to-date live metadata voter, as (node, replica). Prefers nodes that
-    /// are not about to stop.
+    /// Chooses the next controller, as (node, replica): the most up-to-date of the other live metadata voters. Prefers
+    /// nodes that are not about to stop. Returns `None` if this node is not the controller.
     fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
         let (progress, _) = self.context.metadata.progress().filter(|_| self.context.is_metadata_leader())?;
         let (image, voters) = (self.context.metadata(), self.context.metadata.voters());
@@ -306,7 +310,8 @@ impl Elections {
         (node, replica): (i32, ReplicaId),
     ) {
         let Some(raft_handle) = partition.raft_handle() else { return };
-        // Let running metadata changes finish. Later ones wait and are then forwarded to the new controller.
+        // If the controller role is being transferred, first let the metadata changes in progress finish. New changes
+        // wait during the transfer, and are then forwarded to the new controller.
         let _no_decisions = match partition.replica() == self.context.metadata.replica() {
             true => tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok(),
             false => None,
@@ -340,7 +345,8 @@ impl Elections {
             if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
                 // After a transfer attempt, openraft rejects writes until the next election.
                 match is_unreachable {
-                    // The transfer target may have won but be unable to reach this node, so do not campaign against it.
+                    // The transfer target is unreachable, so it may have won the election without this node knowing. Do
+                    // not campaign against it.
                     true => partition.step_down().await,
                     false => partition.step_down_and_campaign().await,
                 }
@@ -399,8 +405,8 @@ struct ElectionQueue {
 }
 
 impl ElectionQueue {
-    /// Waits for an election permit, then campaigns unless the replica's vote has changed or its leader is back.
-    /// Returns the partition if it campaigned.
+    /// Waits for an election permit, then campaigns. Skips the campaign if the replica's vote changed or its leader
+    /// came back in the meantime. Returns the partition only if the replica campaigned.
     async fn start_election(
         &self,
         elections: &Elections,
@@ -411,8 +417,8 @@ impl ElectionQueue {
         let _turn = self.turns.acquire().await;
         lock(&self.waiting).remove(&partition.replica());
         let is_needed = || {
-            // Do not campaign against a live leader while the local disk is still flushing its entries: the delay is
-            // then this node's fault.
+            // While this replica is still flushing the leader's entries, the local disk is to blame for the delay. In
+            // that case, campaign only if the leader is gone.
             let is_due = |need| need == ElectionReason::Gone || !partition.is_flushing();
             partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };
@@ -435,7 +441,7 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
     });
     loop {
-        // Scan less often while many elections are queued: scanning thousands of Raft groups slows them down.
+        // Scanning thousands of Raft groups slows down elections, so scan less often while many elections are queued.
         let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS;
         tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
@@ -448,7 +454,8 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         let mut start_election = Vec::new();
         let before = std::mem::take(&mut needs);
         for partition in elections.context.replicas.partitions() {
-            // Fast path: most Raft groups have a leader, and looking up their voters would dominate the scan.
+            // Fast path: most Raft groups have a leader, so skip those before looking up voters. The lookups would
+            // otherwise take most of the scan's time.
             let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());
             let placed =
                 topic.and_then(|topic| topic.partitions.get(usize::try_from(partition.index()).ok()?));
@@ -461,7 +468,8 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
             let nodes: Vec<i32> = members.iter().map(|(node, _)| *node).collect();
             let Some(need) = elections.needs_election(&partition, &nodes) else { continue };
             let (vote, step) = (partition.vote(), partition.takeover().step());
-            // Restart the timer if another replica has campaigned or won, to give it time to take over.
+            // If another replica has campaigned or won, restart the election timer so that the other replica has time
+            // to take over.
             let is_same =
                 |last: Option<Vote>| vote == last || vote.is_some_and(|it| it.node == partition.replica().0);
             let last = before.get(&partition.replica());

@@ -15,8 +15,8 @@ use crate::{Partition, context::NodeContext, membership::Membership, metadata::T
 /// How often a leader recomputes the ISR.
 const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Once per this many ISR checks, every Raft group's membership is compared with its assignment, even without a
-/// reassignment.
+/// The number of ISR checks between full membership checks. A full check compares every Raft group's membership with
+/// its replica assignment, even if no reassignment is in progress.
 const MEMBERSHIP_CHECK_PERIOD: u64 = 20;
 
 /// Tracks the followers of the partitions that this node leads.
@@ -39,9 +39,9 @@ impl IsrTracker {
         })
     }
 
-    /// Resends the commit index if a live follower may have missed it. It is normally sent only once, and a follower
-    /// that missed it would hide the last records from consumers until the next append. `since` is when the index was
-    /// committed. Returns whether a resend was needed.
+    /// Resends the commit index if a live follower may have missed it. The leader normally sends each commit index only
+    /// once. A follower that misses the update would hide the last records from consumers until the next append.
+    /// `since` is the time at which the index was committed. Returns whether a resend was needed.
     fn resend_commit_index(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
@@ -63,8 +63,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     let mut caught_up_groups: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
     let mut seen = None;
     let mut led = Vec::new();
-    // The flusher's counters at the last check, if all Raft groups were caught up then. Unchanged counters mean that no
-    // log has grown.
+    // The flusher's counters at the last check. `None` unless all Raft groups were caught up at that check. If the
+    // counters have not changed since, no log has grown.
     let mut idle_stats = None;
     let mut starts = None;
     for round in 0_u64.. {
@@ -73,7 +73,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
         let image = isr.context.metadata();
         let started = isr.membership.peer_starts();
         if std::mem::replace(&mut starts, started) != started {
-            // A follower keeps its commit index only in checkpoints, so a restart may set it back. `resend_commit_index` sends the index again.
+            // A peer has started since the last check. A follower persists its commit index only in checkpoints, so it
+            // may restart with an older one. Make `resend_commit_index` send the current index again.
             committed.values_mut().for_each(|(_, since)| *since = Instant::now());
             seen = None;
         }
@@ -109,9 +110,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
             let moves = topic.is_moving(partition.index());
             let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
-            // Compare the Raft membership with the assignment periodically, even if no reassignment is in progress:
-            // cancelling a reassignment just as it completes can leave a Raft membership that differs from the
-            // metadata.
+            // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
+            // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
             let is_compared = moves || !has_one && round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD);
             if has_one && !moves || partition.offsets().is_err() {
                 continue;
@@ -135,7 +135,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             {
                 caught_up_groups.insert(partition.replica(), end);
             }
-            // While reassignments are paused, only finish a voter change that is already in joint consensus.
+            // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
+            // still completed.
             if is_compared && !(image.moves_are_paused() && partition.voter_sets().len() == 1) {
                 let wanted = topic.wanted(partition.index());
                 let voters = isr.reconfiguration.reconfigure_partition(
@@ -153,8 +154,9 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             };
             let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
                 let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-                // A replica that a reassignment is adding is left out of the reported ISR. Set its in-sync bit once it
-                // has caught up anyway, so that no node sees it out of sync when the reassignment completes.
+                // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
+                // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
+                // reassignment completes.
                 let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
                 **replica == partition.replica()
                     || has >= expected.unwrap_or(unknown) && isr.membership.is_alive(**it)
@@ -180,7 +182,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
 struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
 
 impl IsrChanges {
-    /// `in_sync` has a bit for each of the partition's `nodes`.
+    /// Counts the changes from the partition's current ISR to `in_sync`. Bit `i` of `in_sync` is set if `nodes[i]` is
+    /// in sync.
     fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
         let changed = in_sync ^ partition.in_sync();
         for (place, node) in nodes.iter().enumerate().filter(|(place, _)| changed >> place & 1 == 1) {

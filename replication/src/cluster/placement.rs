@@ -11,8 +11,8 @@
 //! The controller commits which replicas join and leave (`Plan`), and partition leaders reconfigure their Raft groups to match. The
 //! number of concurrent moves is limited. `replica.moves.enable=false` stops automatic moves; `replica.moves.paused` pauses all moves.
 //!
-//! Two replicas are less available than one, because losing either stops the Raft group. Topics therefore gain replicas
-//! only once there are three nodes.
+//! A Raft group with two replicas stops if either is lost, so it is less available than a group with one replica.
+//! Topics therefore gain replicas only once there are three nodes.
 
 mod meter;
 mod plan;
@@ -59,7 +59,8 @@ pub struct Move {
 pub enum Pinning {
     /// Pin the assignment, so that the balancer leaves it alone.
     Pin,
-    /// Leave the pin state unchanged. Used when a tool chose the nodes.
+    /// Leave the assignment pinned or unpinned, as it was before. Used when a tool, rather than the user, chose the
+    /// nodes.
     Keep,
     /// Unpin the assignment without moving anything.
     Release,
@@ -107,11 +108,11 @@ enum PlanOutcome {
     Done,
     /// More moves may be possible soon.
     Busy,
-    /// Replicas would move, but the disks of these nodes are too full.
+    /// Some replicas should move but cannot, because the disks of these nodes are too full.
     DisksFull(BTreeSet<i32>),
 }
 
-/// The names of the partitions whose assignment `records` change.
+/// The names of the partitions that would get different replicas if `records` were applied to `image`.
 fn moved(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<String> {
     let topics = records.iter().filter_map(|record| match record {
         MetadataRecord::Topic(topic) => Some(topic),
@@ -199,7 +200,8 @@ impl Placement {
             return Ok(PlanOutcome::Done);
         }
         let has_emptied = !self.emptied(&image).is_empty();
-        // Plan without statistics first, and query the other nodes only if something would move.
+        // Getting replica statistics requires querying the other nodes. Plan without statistics first, and fetch them
+        // only if that plan would move something.
         if plan(&image, &Survey::default(), meter).1.is_none() && !has_emptied {
             let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
             return Ok(if leaves { PlanOutcome::Busy } else { PlanOutcome::Done });
@@ -228,7 +230,8 @@ impl Placement {
         Ok(PlanOutcome::Busy)
     }
 
-    /// Builds the metadata records that remove decommissioning nodes with no replicas left.
+    /// Finds the nodes that are being decommissioned and have no replicas left. Returns the metadata records that
+    /// remove those nodes from the cluster.
     fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let leaves = image.brokers.values().filter(|it| image.node_state(it.id) == NodeState::Leaves);
         let voters = self.context.metadata.voters();
@@ -248,10 +251,10 @@ impl Placement {
 
 /// Plans replica moves until the node is dropped.
 pub(crate) async fn place(placement: Weak<Placement>) {
-    // The metadata and node liveness at the last pass that found nothing to do.
+    // The metadata and node liveness as they were the last time that this loop found no move to plan.
     let mut done: Option<(Arc<MetadataImage>, Presence)> = None;
     let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
-    // The nodes whose full disks last blocked moves, and when.
+    // The last time that full disks blocked replica moves, as (nodes with full disks, time).
     let mut blocked_by_full_disks: Option<(BTreeSet<i32>, Instant)> = None;
     let Some(mut meter) =
         placement.upgrade().map(|placement| Meter::new(placement.context.options.internal_topics))

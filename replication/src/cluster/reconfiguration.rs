@@ -9,7 +9,8 @@
 //! A leader that is being removed transfers leadership first. Each step is derived from the current and the target membership, so a
 //! new leader can resume where the previous one stopped, even in the middle of a change.
 //!
-//! `safety` protects the last intact replica, and `voters` chooses the metadata quorum.
+//! The `safety` submodule checks that a change does not remove a partition's last intact replica. The `voters`
+//! submodule chooses the members of the metadata quorum.
 
 mod safety;
 mod voters;
@@ -42,7 +43,8 @@ use crate::{
 /// Maximum concurrent membership changes per node.
 const MAX_CONCURRENT_CHANGES: usize = 16;
 
-/// Timeout after which a membership change yields its slot to another Raft group. It is retried later.
+/// If a membership change takes longer than this, it gives up its slot so that another Raft group can proceed. The
+/// change is retried later.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Raft group's current membership, as seen by its leader.
@@ -56,7 +58,8 @@ struct Members {
     own: u64,
     /// Replicas that have everything that was committed at the previous check.
     up_to_date: BTreeSet<u64>,
-    /// Replicas on nodes that are down. On an idle partition they also remain in `up_to_date`.
+    /// Replicas on nodes that are down. If the partition is idle, such a replica misses no entries, so it also remains
+    /// in `up_to_date`.
     offline: BTreeSet<u64>,
     /// Replicas on nodes that should not be given leadership.
     unfit: BTreeSet<u64>,
@@ -107,8 +110,8 @@ impl Members {
         }
         let is_ready = |it: &u64| self.is_ready(it);
         let mut new = wanted.voters.difference(&self.voters).copied();
-        // Without a majority of the target voters, a joint configuration cannot commit anything, not even its own
-        // rollback.
+        // Wait until all new voters, and a majority of the target voters, are ready. Without that majority, the joint
+        // configuration could not commit anything, not even its own rollback.
         if !new.clone().all(|it| is_ready(&it)) || !is_majority(&wanted.voters, is_ready) {
             return Step::Wait;
         }
@@ -153,8 +156,8 @@ pub struct QuorumReplica {
 /// A completed reassignment: (topic ID, partition, voters).
 pub(crate) type Settled = (Uuid, i32, BTreeSet<u64>);
 
-/// Encodes completed reassignments. `as_of` is the next offset of the metadata image that they were checked against. It
-/// is sent as an entry with a nil topic ID, which older versions ignore.
+/// Encodes completed reassignments. They were checked against a metadata image, and `as_of` is that image's next
+/// offset. `as_of` is encoded as an extra entry with a nil topic ID. Older versions ignore that entry.
 pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
     settled.push((Uuid::nil(), -1, BTreeSet::from([as_of.unsigned_abs()])));
     put_settled(&settled)
@@ -182,8 +185,8 @@ fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
 }
 
 impl MetadataImage {
-    /// Builds a topic record that completes the reassignment of each reported partition whose voters match the current
-    /// target.
+    /// Builds a topic record that marks reassignments as complete. `groups` holds the Raft voters reported for each
+    /// partition. A partition's reassignment is complete if those voters match its current target replicas.
     fn settled(&self, topic: Uuid, groups: &[&Settled]) -> Option<MetadataRecord> {
         let topic = self.topics_by_id.get(&topic)?;
         let mut settled = (**topic).clone();
@@ -205,8 +208,8 @@ impl MetadataImage {
             nodes.retain(|_| stays.next() == Some(&true));
             let mut stays = stay.iter();
             replicas.retain(|_| stays.next() == Some(&true));
-            // The Raft group now exists. Put all replicas in `added`, so that one created late waits for the leader
-            // instead of initializing a second group.
+            // The Raft group now exists, so a replica that is created late must not initialize a second group. Replicas
+            // in `added` wait for the leader instead, so put all replicas there.
             moves.added.extend(&*replicas);
             replicas.iter().for_each(|it| _ = moves.joining.remove(it));
         }
@@ -249,7 +252,7 @@ impl Reconfiguration {
         })
     }
 
-    /// Sets the nodes that have been down for too long to stay in the metadata quorum.
+    /// Records which nodes have been down for so long that they should leave the metadata quorum.
     pub(crate) fn set_lost_nodes(&self, nodes: BTreeSet<i32>) {
         *lock(&self.lost) = nodes;
     }
@@ -263,7 +266,7 @@ impl Reconfiguration {
         wanted: impl FnOnce(&Members) -> TargetMembers,
     ) -> Option<BTreeSet<u64>> {
         let replica = partition.replica();
-        // a change that is under way may not be in the group's log yet
+        // Skip a Raft group that has a membership change under way, because the change may not be in its log yet.
         if lock(&self.groups).contains(&replica) {
             return None;
         }
@@ -299,7 +302,8 @@ impl Reconfiguration {
         let wanted = wanted(&members);
         let step = members.step(&wanted);
         let change = match step {
-            // Until the membership is committed, the removed replicas may still be needed for an election.
+            // Until the new membership is committed, an election may still need the removed replicas. Report completion
+            // only after that commit.
             Step::Done => return is_committed.then_some(members.voters),
             Step::Wait => return None,
             Step::TransferLeadership(to) => Err(ReplicaId(to)),
@@ -307,7 +311,8 @@ impl Reconfiguration {
         };
         {
             let mut changing = lock(&self.groups);
-            // The metadata group is exempt from the limit, because all other groups depend on new nodes joining it.
+            // A new node must join the metadata group before the other Raft groups can use it. The metadata group is
+            // therefore exempt from the limit on concurrent changes.
             let has_room =
                 changing.len() < MAX_CONCURRENT_CHANGES || replica == self.context.metadata.replica();
             if !has_room || !changing.insert(replica) {
@@ -339,11 +344,12 @@ impl Reconfiguration {
                     );
                 }
                 Ok(change) => {
-                    // A partition's replaced voters are removed immediately. In all other cases, former voters remain
-                    // as learners.
+                    // When a topic partition's voters are replaced, the former voters leave the Raft group immediately.
+                    // After any other change, and always in the metadata Raft group, former voters remain as learners.
                     let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
                         || replica == reconfiguration.context.metadata.replica();
-                    // Without a majority the change would hang and occupy a slot that other Raft groups need.
+                    // If no majority responds, the membership change hangs and occupies a slot that other Raft groups
+                    // need. The timeout prevents that.
                     let changed = tokio::time::timeout(CHANGE_TIMEOUT, raft_handle.change_membership(change, retain)).await;
                     let reason = match changed {
                         Ok(Ok(_)) => None,
@@ -371,7 +377,8 @@ impl Reconfiguration {
         self.reconfigure_group(partition, committed, |_| TargetMembers { voters, learners: BTreeSet::new() })
     }
 
-    /// [`Reconfiguration::reconfigure_group`] for the metadata: each node has a replica, and up to five of them vote.
+    /// Calls [`Reconfiguration::reconfigure_group`] for the metadata Raft group. Each node has a metadata replica, and
+    /// up to five of these replicas are voters.
     pub(crate) fn reconfigure_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
         self.reconfigure_group(&self.context.metadata, committed, |members| {
             let gone = |replica: u64| image.gone.values().find(|gone| gone.replica.0 == replica);
@@ -422,8 +429,8 @@ impl Reconfiguration {
         Some(Quorum { epoch: offsets.epoch, high_watermark: offsets.high_watermark, replicas })
     }
 
-    /// Reports completed reassignments to the controller. `as_of` is the next offset of the metadata image that they
-    /// were checked against.
+    /// Reports completed reassignments to the controller. `as_of` identifies the metadata image that the reassignments
+    /// were checked against: it is that image's next offset.
     pub(crate) async fn report_reassigned(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
         // Confirm leadership first: a deposed leader may have a stale voter set.
         let confirmed = settled.into_iter().map(|(partition, voters)| async move {
@@ -444,9 +451,10 @@ impl Reconfiguration {
         }
     }
 
-    /// On the controller: marks reassignments complete. Ignores a report if its topic has changed since: the partition
-    /// may have been moved away and be on its way back, and a stale report would then remove its only voters. Leaders
-    /// report again at their next check.
+    /// On the controller: marks reassignments complete, as reported by the partition leaders. A report is ignored if
+    /// the topic has changed since the report was made. The partition may have been moved away meanwhile and be moving
+    /// back, and the stale report would then remove the partition's only voters. Leaders report again at their next
+    /// check.
     pub(crate) async fn complete_reassignments(&self, settled: Bytes) -> Result<(), ReplicationError> {
         let mut settled =
             get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
@@ -533,7 +541,7 @@ mod tests {
             prop_assert!(members.learners.is_empty());
         }
 
-        /// Reports round-trip, and decoding arbitrary bytes does not panic.
+        /// A reassignment report is unchanged after encoding and decoding. Decoding arbitrary bytes does not panic.
         #[test]
         fn reassignment_reports_round_trip(
             settled in proptest::collection::vec((any::<u128>(), any::<i32>(), btree_set(any::<u64>(), 0..5)), 0..5),

@@ -1,5 +1,5 @@
-//! Registers a node with the controller at each start. `identity` decides who holds a node ID, and `rejoin` readmits a node
-//! that lost acknowledged writes.
+//! Registers a node with the controller at each start. The `identity` submodule decides which node holds a node ID. The
+//! `rejoin` submodule readmits a node that lost acknowledged writes.
 
 mod identity;
 mod rejoin;
@@ -23,8 +23,8 @@ use crate::{
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };
 
-/// Returns an error message if a new node's listeners conflict with another node's. A loopback address alone is no
-/// conflict: containers advertise loopback with distinct ports.
+/// Returns an error message if a new node's listeners conflict with another node's. Two nodes may advertise the same
+/// loopback host on different ports, as containers do.
 fn listener_conflict(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
     let names =
         |broker: &BrokerInfo| broker.endpoints.iter().map(|(name, ..)| name.clone()).collect::<BTreeSet<_>>();
@@ -119,8 +119,8 @@ impl Registration {
         Ok(())
     }
 
-    /// Asks the controller to register this node. After an address change the controller cannot contact this node to
-    /// make itself known, so the request also goes to the other nodes.
+    /// Asks the controller to register this node. If this node's address has changed, the controller cannot contact it,
+    /// so this node may not know who the controller is. A failed request is then sent to all other nodes too.
     async fn request_registration(
         &self,
         peer_transport: &PeerTransport,
@@ -131,8 +131,8 @@ impl Registration {
             .request_controller(peer_transport, NodeRequest::Register, registration.clone(), TIMEOUT)
             .await;
         let own = peer_transport.registry.own();
-        // A node that rejoined after losing data has discarded its metadata, so it does not know its registered
-        // address.
+        // A node that rejoined after losing data has discarded its metadata. It does not know which address it
+        // registered, so assume that its address may have changed.
         let may_have_moved = self
             .context
             .metadata()

@@ -96,9 +96,9 @@ impl Repair {
         self.repairs.load(Ordering::Relaxed)
     }
 
-    /// Whether a replica can be safely replaced: another replica is the leader, and the other in-sync replicas confirm
-    /// being online and form a majority both before and after any ongoing reassignment. At least one of them must be
-    /// intact.
+    /// Whether the replica `lost` can be safely replaced. Another replica must be the leader. The other in-sync
+    /// replicas that confirm being online must form a majority, both before and after any ongoing reassignment. At
+    /// least one of those replicas must be intact.
     pub(crate) fn can_replace_replica(
         &self,
         survey: &Survey,
@@ -119,15 +119,16 @@ impl Repair {
         });
         let voter_sets = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
         serves
-            // Do not replace a replica that a reassignment is removing: its replacement would not be removed.
+            // Skip a replica that a reassignment is removing. If it were replaced, the reassignment would leave the new
+            // replica behind.
             && !topic.moves.leaving.contains(&lost)
             && voter_sets.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
             && voter_sets[0].iter().any(|it| counts(it) && survey.is_intact(*it))
     }
 
-    /// On a full disk, replaced replicas occupy the space that their replacements need. Returns the partitions whose
-    /// old local files can be deleted early, because the leader and a majority are on other nodes and confirm being
-    /// intact.
+    /// On a full disk, the files of replaced replicas occupy the space that their replacements need. Returns the
+    /// partitions for which those files can be deleted early. For that, the leader and a majority of the replicas must
+    /// be on other nodes, and must confirm that they are intact.
     async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
         if self.context.space.admit().is_ok() {
             return HashSet::new();
@@ -190,15 +191,15 @@ impl Repair {
         }
     }
 
-    /// On the controller: assigns replacements for corrupt replicas whose partitions have enough other replicas in
-    /// sync.
+    /// Runs on the controller and assigns replacements for corrupt replicas. A replica is replaced only if enough other
+    /// replicas of its partition are in sync.
     pub(crate) async fn renew(&self, damaged: Bytes) -> Result<(), ReplicationError> {
         let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         if image.moves_are_paused() {
-            // While reassignments are paused, the corrupt replica would be removed but its replacement would never
-            // catch up.
+            // Do not replace replicas while reassignments are paused. The corrupt replica would be removed, but its
+            // replacement could not catch up.
             return Ok(());
         }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
@@ -210,7 +211,8 @@ impl Repair {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
             let Some(leader) = self.membership.leader(topic, partition) else { continue };
-            // The ISR is unreliable just after an election, so act only on the second request in the same leader epoch.
+            // The ISR is unreliable just after an election. So replace a replica only once its repair has been
+            // requested twice in the same leader epoch.
             let is_known = lock(&self.repair_requests).insert(replica, leader.epoch) == Some(leader.epoch);
             if is_known
                 && !topic.is_moving(partition)
@@ -247,7 +249,7 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
             repair.demote_corrupt().await;
         }
         let Some(repair) = repair.upgrade() else { return };
-        // Poll for crashed Raft tasks, since an idle partition has no requests that would detect them.
+        // An idle partition gets no requests that would reveal a crash of its Raft task, so poll for crashed tasks.
         for partition in repair.context.replicas.partitions().iter().chain([&repair.context.metadata]) {
             partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
         }

@@ -32,7 +32,7 @@ pub struct GroupStats {
     pub joint: u64,
     /// Hibernating followers, whose Raft tasks are stopped until needed.
     pub resting: u64,
-    /// Corrupt replicas that this node has replaced as controller since startup.
+    /// The number of corrupt replicas that this node has replaced while acting as controller, counted since startup.
     pub repaired: u64,
     /// Unclean elections that this node has held since its start, as the controller.
     pub unclean_elections: u64,

@@ -25,8 +25,8 @@ pub enum NodeFault {
     MetadataLags,
     /// The node cannot reach most of the cluster, or is itself unreachable.
     CutOff,
-    /// Split brain: the node reaches a peer with the same cluster ID that `alluvium recover` turned into a separate
-    /// cluster.
+    /// Split brain: `alluvium recover` has put this node and a reachable peer into separate clusters, but both still
+    /// use the same cluster ID.
     RecoveredApart,
 }
 
@@ -71,8 +71,9 @@ impl Assessment {
 }
 
 impl TopicInfo {
-    /// The ISR size below which a partition is under-replicated. After `alluvium recover`, the former replication
-    /// factor applies again once there are three `nodes`; with fewer, only enough replicas for `acks=all` are required.
+    /// The ISR size below which a partition is under-replicated. `alluvium recover` may have reduced the partition's
+    /// replicas. If so, the former replication factor (capped at `nodes`) applies again once the cluster has three
+    /// nodes. A smaller cluster needs only enough replicas for `acks=all`.
     pub fn full_replication(
         &self,
         partition: i32,

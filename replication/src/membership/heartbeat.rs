@@ -30,9 +30,10 @@ pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(700);
 const DECLINES_LEADERSHIP: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
 const DISK_IS_SLOW: i32 = -3;
-/// Heartbeat flag: the node declines leadership only because its disk or one of its leaders stalled recently.
+/// Heartbeat flag: the node's only reason to decline leadership is a recent stall of its disk or of a partition that it
+/// leads.
 const ONLY_ON_PROBATION: i32 = -4;
-/// The heartbeat flags of the faults that fail the cluster's health check.
+/// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
 const FAULTS: [(NodeFault, i32); 7] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
@@ -78,8 +79,8 @@ impl PeerStatus {
 }
 
 impl ClusterView {
-    /// Locks the peers' status. This is a mutex rather than an `RwLock`, so that accidental recursive locking deadlocks
-    /// in every test, not only when a writer happens to be waiting.
+    /// Locks the peers' status. The lock is deliberately a mutex: locking it recursively by accident then deadlocks in
+    /// every test. An `RwLock` would deadlock only if a writer happened to be waiting.
     fn peer_status(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
         crate::lock(&self.peer_status)
     }
@@ -93,7 +94,8 @@ impl ClusterView {
         self.peer_status().contains_key(&node)
     }
 
-    /// The addresses of directly reachable nodes that can reach the node at `address`.
+    /// Returns the addresses of the peers that could relay connections to `address`. This node must reach such a peer
+    /// directly, and the peer must reach the node at `address`.
     pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
         let Some(target) = self.peer_transport.registry.node_at(address) else { return Vec::new() };
         let peer_status = self.peer_status();
@@ -108,8 +110,8 @@ impl ClusterView {
 }
 
 impl Membership {
-    /// Encodes this node's heartbeat. While heartbeats are suspended because of a disk stall, returns an empty one, as
-    /// a starting node does; receivers ignore those.
+    /// Encodes this node's heartbeat. While a disk stall has suspended heartbeats, the heartbeat is empty, like that of
+    /// a node that is still starting. Peers ignore empty heartbeats.
     pub(crate) fn node_heartbeat(&self) -> Bytes {
         if self.has_withdrawn() {
             return Bytes::new();
@@ -136,7 +138,8 @@ impl Membership {
     /// it leads.
     pub(crate) fn leads(&self) -> Bytes {
         let mut out = BytesMut::new();
-        // Read the counter first, so that a concurrent leadership change makes the peer fetch the list again.
+        // Read the counter before building the list. If leadership changes meanwhile, the peer later sees a newer
+        // counter and fetches the list again.
         out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
         for partition in
             self.context.replicas.partitions().into_iter().chain([Arc::clone(&self.context.metadata)])
@@ -152,7 +155,7 @@ impl Membership {
         out.freeze()
     }
 
-    /// Requests a node's heartbeat, and its list of led partitions if that has changed.
+    /// Requests a node's heartbeat. Also fetches the list of partitions that the node leads, if that list has changed.
     async fn poll_heartbeat(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
         let requested = Instant::now();
         let response = cluster
@@ -173,8 +176,8 @@ impl Membership {
         }
         let mut node_heartbeat = response?;
         if requested.elapsed() > LIVENESS_TIMEOUT {
-            // The response took longer than the request's timeout, so this process must have been paused. Discard the
-            // stale response.
+            // The request would normally have timed out by now, so this process must have been paused. The response is
+            // stale; discard it.
             return Ok(());
         }
         // A starting node sends an empty heartbeat.
@@ -217,8 +220,8 @@ impl Membership {
             }
             version
         };
-        // Mark a returning node alive only after fetching the partitions that it leads: it may have replaced local
-        // leaders.
+        // A returning node may have taken over partitions that this node led. So fetch the list of partitions that the
+        // returning node leads before marking it alive.
         let is_known =
             cluster.peer_status().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
         if is_known && peer_status(cluster, None) == version {
@@ -245,8 +248,8 @@ impl Membership {
         Some(self.cluster.as_ref()?.peer_status().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
     }
 
-    /// Whether this node reaches neither a majority of nodes nor a majority of metadata voters, so the cluster may be
-    /// making progress without it.
+    /// Whether this node is isolated: it can reach neither a majority of all nodes nor a majority of the metadata
+    /// voters. If so, the rest of the cluster may be making progress without this node.
     pub(crate) fn is_cut_off(&self) -> bool {
         let image = self.context.metadata();
         let (peer_status, all) = self.count_alive(image.brokers.keys().copied());
@@ -260,8 +263,9 @@ impl Membership {
         self.cluster.is_some() && 2 * peer_status <= all && !reaches_quorum()
     }
 
-    /// Whether a local leader may have been deposed: a majority of its Raft group is unreachable, another node reports
-    /// leading in a later epoch, or this node has suspended its heartbeats.
+    /// Whether this node may have been deposed as the partition's leader. Returns true if a majority of the Raft group
+    /// is unreachable, if another node reports that it leads in a later epoch, or if this node has suspended its
+    /// heartbeats.
     pub(crate) fn may_be_replaced(&self, partition: &Partition) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !partition.is_alone()) else { return false };
         let image = self.context.metadata();
@@ -297,7 +301,7 @@ impl Membership {
         self.peer_reports(node, |reaches| !reaches.contains(&DECLINES_LEADERSHIP))
     }
 
-    /// Whether another node declines leadership only because it stalled recently.
+    /// Whether a peer declines leadership, and its only reason is that it stalled recently.
     pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
         self.peer_reports(node, |reaches| {
             reaches.contains(&ONLY_ON_PROBATION) && reaches.contains(&self.context.node_id())
@@ -311,15 +315,16 @@ impl Membership {
         reported.map(|(fault, _)| *fault).collect()
     }
 
-    /// Whether another node is alive and the node IDs and flags in its last heartbeat satisfy the predicate.
+    /// Whether the peer `node` is alive and its last heartbeat satisfies `holds`. The predicate receives the IDs of the
+    /// nodes that the peer reaches, followed by the peer's heartbeat flags.
     fn peer_reports(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         cluster.peer_status().get(&node).is_some_and(|it| it.is_alive() && holds(&it.reaches))
     }
 
-    /// Whether this node reaches a majority of a partition's nodes, counting itself, over uncongested links. Congestion
-    /// is no reason to change leaders: a new leader would have no more bandwidth, and would truncate records
-    /// acknowledged with `acks=1`.
+    /// Whether this node reaches a majority of a partition's nodes over uncongested links. The node counts itself.
+    /// Congested links are excluded because congestion must not cause a leader change. A new leader would have no more
+    /// bandwidth, and would truncate records acknowledged with `acks=1`.
     pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
         let is_congested =
@@ -330,8 +335,8 @@ impl Membership {
         })
     }
 
-    /// Whether the other metadata voters could commit without this node: a majority is alive, with healthy disks and
-    /// uncongested links.
+    /// Whether the other metadata voters could commit without this node. That requires a majority of all voters to be
+    /// live peers with healthy disks and uncongested links.
     pub(crate) fn other_voters_work(&self) -> bool {
         let (Some(cluster), voters) = (&self.cluster, self.context.metadata.voters()) else { return false };
         let nodes = voters
@@ -352,8 +357,9 @@ impl Membership {
         })
     }
 
-    /// Whether this node reaches at least two peers, and all of them reach other nodes but not this one. A peer that
-    /// reaches no node proves nothing: it may be starting.
+    /// Whether the peers cannot reach this node, although this node reaches at least two of them. Each live peer must
+    /// report that it reaches some other node but not this node. A peer that reaches no node at all may just be
+    /// starting, so its report proves nothing.
     pub(crate) fn is_unreachable(&self) -> bool {
         let (own, others) = (self.context.node_id(), self.live_peers());
         let reaches_only_others =
@@ -361,7 +367,7 @@ impl Membership {
         others.len() >= 2 && others.iter().all(|it| self.peer_reports(*it, reaches_only_others))
     }
 
-    /// Whether at least two peers, and a majority of live peers, report healthy disks.
+    /// Whether more than half of the live peers report healthy disks. At least two peers must do so.
     pub(crate) fn other_disks_work(&self) -> bool {
         let others = self.live_peers();
         let working = others
@@ -371,8 +377,8 @@ impl Membership {
         working >= 2 && 2 * working > others.len()
     }
 
-    /// Whether a partition needs reserved disk space to commit, because it lacks a majority of live replicas with free
-    /// space.
+    /// Whether a partition must use the reserved disk space in order to commit. That is the case when the live replicas
+    /// with free space are not a majority.
     pub(crate) fn needs_reserve(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
@@ -384,7 +390,8 @@ impl Membership {
         2 * nodes().filter(has_space).count() <= nodes().count()
     }
 
-    /// Whether a leader has to reject records because a follower with a full disk would have to store them.
+    /// Whether the leader must reject new records because of full disks on its followers. That is the case if the
+    /// records cannot commit without a follower whose disk is full.
     pub(crate) fn followers_are_full(&self, partition: &Partition) -> bool {
         if partition.is_internal()
             || !self.cluster.as_ref().is_some_and(|it| it.has_full_peers.load(Ordering::Relaxed))
@@ -418,7 +425,8 @@ impl Membership {
         ahead[(ahead.len() - 1) / 2]
     }
 
-    /// Maps each live peer to the nodes that it can reach. Changes whenever the result of `Self::is_gone` may change.
+    /// Maps each live peer to the nodes that the peer can reach. The results of `Self::is_gone` cannot change unless
+    /// this map changes.
     pub(crate) fn views(&self) -> BTreeMap<i32, Vec<i32>> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let peer_status = cluster.peer_status();
@@ -426,7 +434,8 @@ impl Membership {
         live.map(|(node, it)| (*node, it.reaches.clone())).collect()
     }
 
-    /// Whether `node` is not reachable from a majority of `nodes`. Only reports from live peers count.
+    /// Whether at most half of `nodes` can reach `node`. A peer's report that it reaches `node` counts only while that
+    /// peer is alive.
     pub(crate) fn is_gone(&self, node: i32, nodes: &[i32]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let own = self.context.node_id();
@@ -455,8 +464,8 @@ impl Membership {
         self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(reported)
     }
 
-    /// The leader of a partition. A failed leader is still returned for the duration of an election, so that clients
-    /// retry.
+    /// Returns the leader of a partition. After a leader fails, this still returns that leader for the time that an
+    /// election takes, so that clients retry.
     pub(crate) fn leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let leader = self.last_leader(topic, partition)?;
         let down = self.down_nodes();
@@ -468,7 +477,7 @@ impl Membership {
     fn last_leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let here = self.context.replicas.partition(topic.id, partition);
         let nodes = topic.partitions.get(usize::try_from(partition).ok()?)?;
-        // Exclude joining replicas: the leader's last ISR check may predate their addition.
+        // A joining replica may have been added after the leader last checked the ISR, so do not report it as in sync.
         let votes = |node: i32| {
             topic.is_settled()
                 || topic.replica(partition, node).is_none_or(|it| !topic.moves.joining.contains(&it))
@@ -527,13 +536,14 @@ impl Membership {
             .collect()
     }
 
-    /// Waits, up to the timeout, until each topic has a ready leader for every partition or is deleted.
+    /// Waits until every partition of `topics` has a leader that is ready to serve, or until `timeout` expires. Deleted
+    /// topics are skipped.
     pub(crate) async fn led(&self, topics: &[Arc<TopicInfo>], timeout: Duration) {
         let all = async {
             for topic in topics {
                 for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
-                    // A local follower learns of a new leader before that leader has committed its first entry and can
-                    // serve.
+                    // A new leader can serve only after it has committed its first entry, but the local follower learns
+                    // of that leader earlier. So wait until the leader's own node reports the leadership.
                     let serves = |Leader { node, epoch, .. }| {
                         node == self.context.node_id()
                             || topic

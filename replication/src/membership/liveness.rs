@@ -18,7 +18,8 @@ use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT};
 use crate::{NodeFault, lock};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// After this long, a silent node is reported as down, and a partition that needs an election as leaderless.
+/// A node that has been silent for this long is reported as down. A partition that has needed an election for this long
+/// is reported as leaderless.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
 /// A live node is lagging if it lacks metadata that was committed this long ago.
 const METADATA_LAG: Duration = Duration::from_secs(5);
@@ -26,7 +27,8 @@ const METADATA_LAG: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Liveness {
     down: ArcSwap<BTreeSet<i32>>,
-    /// Nodes that this node gets no heartbeats from, whether they are down or still reachable from other nodes.
+    /// The nodes from which this node receives no heartbeats. Such a node may be down, or other nodes may still be able
+    /// to reach it.
     silent: Mutex<BTreeSet<i32>>,
     /// When each local replica began to need an election.
     leaderless: Mutex<HashMap<ReplicaId, Instant>>,
@@ -105,9 +107,11 @@ struct Watch {
     /// When each node went silent, and whether that was logged.
     silent: BTreeMap<i32, (Instant, bool)>,
     controller: Option<Option<i32>>,
-    /// This node's counter of leadership and ISR changes at the last check for offline replicas.
+    /// This node counts leadership and ISR changes. This field holds the count as of the last check for offline
+    /// replicas.
     changes: Option<u64>,
-    /// On the controller: a committed index that some node lacks, and when that was first seen.
+    /// Used only on the controller. Holds a committed Raft index that some node has not reached, and the time at which
+    /// this lag was first seen.
     awaited: Option<(u64, Instant)>,
 }
 
@@ -146,7 +150,8 @@ impl Watch {
         let controller = membership.active_controller();
         cluster.peer_transport.registry.set_has_controller(controller.is_some());
         let down = membership.down_nodes();
-        // Do not log an ordinary election, which ends before any node counts as down.
+        // Log a missing controller only if some node counts as down. An ordinary election ends before that happens, so
+        // it is not logged.
         if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
         {
             return;

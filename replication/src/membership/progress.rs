@@ -8,10 +8,10 @@
 //! | no other node has reached this one for 1.5 s, although it reaches them | transfers its leaders, and campaigns last in elections | new leaders |
 //! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, has a corrupt log, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
-//! A leader never just steps down, so it keeps serving if no replica can replace it. After either of the first two
-//! symptoms the node is on *probation*: it declines leadership for a while. After the second it also transfers its
-//! other leaderships. Durations are counted in check intervals, so that a process pause is not mistaken for a disk
-//! stall.
+//! A leader never steps down without a successor, so it keeps serving if no replica can replace it. After either of the
+//! first two symptoms in the table, the node is on *probation*: it declines leadership for a while. After the second
+//! symptom, the node also transfers the other partitions that it leads. Durations are counted in check intervals, so
+//! that a process pause is not mistaken for a disk stall.
 
 use std::{
     collections::HashMap,
@@ -38,8 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STALLED_CHECKS: u32 = 4;
 /// A leader is stuck after this many watchdog checks without a commit.
 const STUCK_CHECKS: u32 = 5;
-/// Leadership is transferred away after this many checks in which no peer could reach this node. Its leaders would
-/// otherwise never be replaced, since they still replicate over outbound connections.
+/// If no peer can reach this node for this many checks, the node transfers its leaderships to other nodes. Its
+/// partition leaders can still replicate over outbound connections, so no election would ever replace them.
 const UNREACHABLE_CHECKS: u32 = 3;
 /// A node counts as cut off after this many checks without reaching a majority.
 const CUT_OFF_CHECKS: u32 = 2;
@@ -52,13 +52,14 @@ pub(crate) struct NodeProgress {
     /// Consecutive watchdog checks at which WAL writes were queued and none had completed.
     disk_checks: AtomicU32,
     has_withdrawn: AtomicBool,
-    /// Consecutive checks at which this node reached no majority or was unreachable.
+    /// The number of consecutive watchdog checks at which this node could not reach a majority, or was itself
+    /// unreachable.
     cut_off_checks: AtomicU32,
     /// Consecutive checks at which no peer could reach this node.
     unreachable_checks: AtomicU32,
     has_stuck_leaders: AtomicBool,
-    /// Whether a local leader was deposed for failing to commit, and this node's other leaderships have not been
-    /// transferred yet.
+    /// Set when a leader on this node is deposed for failing to commit. Stays set until the node's other leaderships
+    /// have been transferred.
     was_replaced: AtomicBool,
     probation_ends: Mutex<Option<Instant>>,
 }
@@ -87,7 +88,7 @@ impl NodeProgress {
             || lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)
     }
 
-    /// Whether a local leader was deposed for failing to commit since the last call.
+    /// Returns and clears the flag that is set when a leader on this node is deposed for failing to commit.
     pub(crate) fn take_was_replaced(&self) -> bool {
         self.was_replaced.swap(false, Ordering::Relaxed)
     }
@@ -105,9 +106,9 @@ struct Uncommitted {
     checks: u32,
 }
 
-/// Counts the watchdog checks at which a leader could have committed but did not. If it could not have, the count is
-/// not reset, because a bad link may flap. It is capped below `STUCK_CHECKS` instead: a leader counts as stuck only
-/// while other replicas can take over.
+/// Updates the number of watchdog checks at which a leader could have committed but did not. `could_commit` is false
+/// while the leader cannot reach a majority. A bad link may flap, so that case does not reset the count. It does cap
+/// the count below `STUCK_CHECKS`, because a leader counts as stuck only while other replicas can take over.
 fn count(checks: u32, could_commit: bool) -> u32 {
     if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
 }
@@ -117,7 +118,7 @@ fn count_consecutive(checks: &AtomicU32, holds: bool) {
 }
 
 impl Membership {
-    /// For how long the disk has completed no write, if it is stalled.
+    /// If the disk is stalled, returns how long it has gone without completing a write.
     pub(crate) fn disk_stall(&self) -> Option<Duration> {
         let progress = self.context.replicas.progress();
         progress.is_disk_stalled().then(|| CHECK_INTERVAL * progress.disk_checks.load(Ordering::Relaxed))
@@ -129,7 +130,8 @@ impl Membership {
         self.context.replicas.progress().has_withdrawn()
     }
 
-    /// Whether this node has been cut off for a while or has suspended its heartbeats, so its metadata may be stale.
+    /// Whether this node's metadata may be stale. This is the case if the node has suspended its heartbeats, or has
+    /// been cut off from the cluster for a while.
     pub(crate) fn has_stale_view(&self) -> bool {
         self.has_withdrawn()
             || self.context.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
@@ -144,7 +146,8 @@ impl Membership {
         } else if checks == 0 && before >= STALLED_CHECKS {
             tracing::info!("the disk works again after {:?}", CHECK_INTERVAL * before);
         }
-        // If most disks are slow, as under overload or on shared storage, elections would not help.
+        // Give up leadership only if the other nodes' disks work. Most disks can be slow at once, for example under
+        // overload or on shared storage, and then elections would not help.
         let withdraws = progress.is_disk_stalled() && (progress.has_withdrawn() || self.other_disks_work());
         if withdraws {
             progress.begin_probation();
@@ -154,7 +157,8 @@ impl Membership {
         }
     }
 
-    /// Updates each leader's commit status. Returns the leaders that have uncommitted entries.
+    /// Updates the `Commits` status (timely, late or stuck) of each partition that this node leads. Returns the
+    /// partitions that have uncommitted entries.
     fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
         let progress = self.context.replicas.progress();
         let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
@@ -194,9 +198,10 @@ impl Membership {
         now
     }
 
-    /// Transfers metadata leadership if this node holds it but cannot act as controller. openraft lets a leader that
-    /// was demoted to learner send heartbeats forever. A transfer stops those heartbeats, so the voters hold an
-    /// election even if the transfer's target does not exist.
+    /// If this node leads the metadata log but cannot act as controller, transfers that leadership. One such case is a
+    /// leader that was demoted to learner: openraft lets it send heartbeats forever, which prevents an election.
+    /// Starting a transfer stops the heartbeats. The voters then hold an election, even if the transfer's target does
+    /// not exist.
     fn check_controller(&self, is_stalled: bool) {
         let (own, raft_handle) = (self.context.metadata.replica(), self.context.metadata.raft_handle());
         let is_intact = |replica| {
@@ -227,8 +232,9 @@ impl Membership {
         if let Some((best, index)) = candidates
             .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
         {
-            // If the best target lacks entries, transfer to a nonexistent replica to force an election. A lagging
-            // target would wait for the entries, and reject other candidates meanwhile.
+            // A lagging transfer target would wait for its missing entries, and would reject other candidates
+            // meanwhile. So if even the best target lags, transfer leadership to a nonexistent replica, which forces an
+            // election.
             let is_caught_up =
                 self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
@@ -240,10 +246,11 @@ impl Membership {
 
 /// Runs the progress checks until the node is dropped. Never blocks on a disk, a peer or a Raft task.
 pub(crate) async fn watch_progress(membership: Weak<Membership>) {
-    // The number of completed group commits at the last check, and whether work was queued.
+    // The WAL's state at the last check: (number of completed group commits, whether writes were queued).
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
-    // If the controller has uncommitted entries: its last applied entry, and the number of checks without progress.
+    // Tracks the controller's progress while it has uncommitted entries, as (last applied entry, number of checks
+    // without progress).
     let mut undecided = (None, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

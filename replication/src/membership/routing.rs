@@ -1,8 +1,8 @@
-//! Routes the connections to a node through a third one while the direct link is broken.
+//! Routes connections to a peer through a third node while the direct link to the peer is broken.
 //!
-//! If A and B reach each other, and B and C do, but A and C do not, every Raft group keeps its majority. But a
-//! transaction coordinator on A could not reach a leader on C, and A would miss the metadata of a controller on C. So A
-//! asks B to relay its connections.
+//! Suppose that the link between nodes A and C is broken, but both can reach B. Every Raft group keeps its majority.
+//! However, a transaction coordinator on A cannot reach a partition leader on C. If C is the controller, A also misses
+//! metadata updates. A therefore asks B to relay its connections to C.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::ClusterView;
 
-/// How long heartbeats from a node that other peers still reach must fail before the next route is tried.
+/// The next route to a node is tried after its heartbeats have failed for this long, provided that other peers still
+/// reach the node.
 const REROUTE_AFTER: Duration = Duration::from_secs(1);
 /// How often the direct link is probed while a relay is used.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,7 +19,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Chooses the route to one address.
 pub(super) struct Router {
     address: Arc<str>,
-    /// When the current route last worked, or had no alternative.
+    /// The last time at which the current route worked, or at which there was no other route to try.
     worked: Instant,
     probed: Instant,
 }

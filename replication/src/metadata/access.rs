@@ -1,7 +1,7 @@
 //! Users, ACLs and quotas as stored in the cluster metadata. The broker enforces them.
 //!
-//! Each `AccessChange` is one metadata record. The first change enables `FEATURE`, so it is rejected until every node
-//! runs a version that can read these records.
+//! Each `AccessChange` is one metadata record. A cluster's first change enables the `FEATURE` flag. That change is
+//! therefore rejected until every node runs a version that can read these records.
 
 pub mod acl;
 
@@ -78,7 +78,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A stored SCRAM credential (RFC 5802). It can verify a password, but cannot be used to authenticate.
+/// A stored SCRAM credential (RFC 5802). The broker can verify a password with it, but the credential alone is not
+/// enough to log in as the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     /// Distinguishes the user from a deleted user of the same name. Survives password changes.
@@ -176,8 +177,8 @@ impl Access {
         self.users.len() + self.acls.count() + self.quotas.len()
     }
 
-    /// The changes that rebuild this state. Deny ACLs come first, so that a node that has applied only a prefix never
-    /// allows more than the full set does.
+    /// Returns the changes that rebuild this state. A node may have applied only the first few of them. Deny ACLs come
+    /// first, so that such a node never allows more than the complete state does.
     pub(crate) fn to_changes(&self) -> Vec<AccessChange> {
         let mut acls: Vec<Acl> = self.acls.iter().cloned().collect();
         acls.sort_by_key(|acl| acl.permission);

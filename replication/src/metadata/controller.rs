@@ -43,7 +43,8 @@ impl Controller {
         })
     }
 
-    /// Waits for the requests that hold [`Self::controller_guard`], and blocks new ones until the guard is dropped.
+    /// Waits until no request holds [`Self::controller_guard`]. New requests are then blocked until the returned guard
+    /// is dropped.
     pub(crate) async fn pause_requests(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
         self.controller_guard.write().await
     }
@@ -134,7 +135,8 @@ impl Controller {
             id: self.new_topic_id(),
             replicas: planned.number(&new.partitions),
             moves: Moves {
-                // If there are enough nodes for more replicas, the low replication factor is deliberate.
+                // A replication factor below the standard one counts as deliberate if the cluster has enough nodes for
+                // the standard factor.
                 fixed: planned.brokers.len() >= STANDARD_REPLICATION_FACTOR
                     && new.partitions.iter().any(|replicas| replicas.len() < STANDARD_REPLICATION_FACTOR),
                 pinned: (0..).take(if new.is_pinned { new.partitions.len() } else { 0 }).collect(),
@@ -147,12 +149,12 @@ impl Controller {
         Ok(Arc::new(topic))
     }
 
-    /// Deletes topics with one metadata batch, after which fetch and produce requests fail. Returns once the names can
-    /// be reused; other metadata changes do not wait for that.
+    /// Deletes topics by committing one metadata batch. From then on, fetch and produce requests for those topics fail.
+    /// This method then waits until the topic names can be reused. The wait does not block other metadata changes.
     ///
     /// # Errors
-    /// For each topic: [`MetadataError::UnknownTopic`], or the error of a directory that could not be renamed; in that
-    /// case the topic is still deleted.
+    /// Each topic has its own result. An unknown topic gets [`MetadataError::UnknownTopic`]. If a topic's directory
+    /// cannot be renamed, that error is returned, but the topic is still deleted.
     pub(crate) async fn delete_topics(self: &Arc<Self>, topics: Vec<Uuid>) -> Vec<Result<(), MetadataError>> {
         let (controller, count) = (Arc::clone(self), topics.len());
         let deleted = self.run_to_completion(async move {
@@ -209,9 +211,9 @@ impl Controller {
         .await
     }
 
-    /// Alters the dynamic configs of one broker, or of all brokers if `broker` is `None`. `change` maps the current
-    /// configs to validated new ones. Partitions use them immediately unless their topic overrides them; the caller
-    /// must apply any other effects.
+    /// Alters the dynamic configs of one broker, or of all brokers if `broker` is `None`. `change` takes the current
+    /// configs and returns the new, validated configs. Partitions use the new values immediately, except where their
+    /// topic has an override. The caller must apply any other effects of the change.
     ///
     /// # Errors
     /// The error from `change`, in which case nothing is changed.
@@ -259,8 +261,9 @@ impl Controller {
         .await
     }
 
-    /// The feature record, if any, that must precede a topic record with these configs. Older versions would ignore all
-    /// of a topic's configs, including retention, if one of them is a queue (share group) config.
+    /// The feature record, if any, that must be written before a topic record with these configs. Queue (share group)
+    /// configs require a feature level. An older version that found such a config would ignore all of the topic's
+    /// configs, including retention.
     fn required_feature_record(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
         let is_queue =
             log_store::config::QUEUE_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));
@@ -271,9 +274,9 @@ impl Controller {
     /// `is_pinned` means that the user chose them. Succeeds once the new local replicas are online.
     ///
     /// # Errors
-    /// [`MetadataError::PartitionCount`] if `added` does not lead to `total` partitions;
-    /// [`MetadataError::UnknownTopic`]; the error of a partition that cannot be opened, in which case the change is
-    /// rolled back.
+    /// - [`MetadataError::PartitionCount`] if `added` is empty or does not bring the partition count to `total`.
+    /// - [`MetadataError::UnknownTopic`] if the topic does not exist.
+    /// - If a new partition cannot be opened, the change is rolled back and that partition's error is returned.
     pub(crate) async fn add_partitions(
         self: &Arc<Self>,
         topic: Uuid,
@@ -320,7 +323,8 @@ impl Controller {
         changed.unwrap_or_else(|_| Err(MetadataError::Replication(ReplicationError::Stopping).into()))
     }
 
-    /// Acquires the metadata change lock, then applies any changes that were reported as failed but did commit.
+    /// Acquires the metadata change lock. An earlier change may have committed even though it was reported as failed,
+    /// so any such change is applied before returning.
     pub(crate) async fn change_lock(&self) -> Result<ChangeGuard<'_>, ReplicationError> {
         let change_lock = self.context.store.change_lock().await;
         if *change_lock < 0 {
@@ -355,7 +359,7 @@ impl Controller {
                 .with_version(uuid::Version::Random)
                 .with_variant(uuid::Variant::RFC4122)
                 .into_uuid();
-            // in URL-safe base64 the first character is a dash if the upper six bits are 62
+            // Skip IDs whose URL-safe base64 form starts with a dash. That is the case if the top six bits equal 62.
             if id.as_bytes()[0] >> 2 != 62 {
                 return id;
             }
@@ -368,12 +372,12 @@ impl Controller {
         self.context.peer_transport.is_none() || self.context.is_metadata_leader()
     }
 
-    /// Like `Self::handles_metadata_changes`, but returns a guard that blocks a transfer of the controller role, so
-    /// that a transfer cannot fail a change in progress.
+    /// Like `Self::handles_metadata_changes`, but returns a guard. Transferring the controller role could make a
+    /// metadata change in progress fail, so transfers wait while the guard is held.
     pub(crate) async fn controller_guard(&self) -> Option<impl Drop + '_> {
         let kept = self.controller_guard.read().await;
-        // A controller without a quorum returns `None`, so the request waits for a quorum as it would on any other
-        // node.
+        // Return `None` if this node is the controller but has no quorum. The request then waits for a quorum, as it
+        // would on any other node.
         (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
 }

@@ -151,7 +151,8 @@ impl ControllerClient {
             return peer_transport.handle_locally(node_request, body).await;
         }
         let address = self.controller_address(peer_transport)?;
-        // A client request must not run twice, so wait for the client's full timeout unless the controller is replaced.
+        // A client request must not run twice. So wait for the client's full timeout, and give up earlier only if the
+        // controller is replaced.
         let timeout = if node_request == NodeRequest::Client { timeout } else { TIMEOUT };
         let leader = self.context.controller();
         let is_replaced = async {

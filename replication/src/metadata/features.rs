@@ -29,8 +29,8 @@ pub const GROUPS: &str = "group.version";
 /// Enables share groups.
 pub const QUEUES: &str = "share.version";
 
-/// The suffix of the `MetadataError::FeatureUnconfirmed` message. When an older controller reports that error, this
-/// text is the only way to recognize it.
+/// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
+/// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
 
 /// All supported features.
@@ -82,15 +82,16 @@ pub(crate) fn known() -> Levels {
 }
 
 impl FeatureLevels {
-    /// The first finalized level that exceeds a node's supported levels, `known`.
+    /// The name and finalized level of the first feature that a node cannot support. `known` holds the highest level
+    /// that the node supports for each feature.
     pub(crate) fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
         let knows = |name: &str, level: i16| known.get(name).is_some_and(|newest| *newest >= level);
         let mut levels = self.levels.iter().map(|(name, level)| (name.as_str(), *level));
         levels.find(|(name, level)| !knows(name, *level))
     }
 
-    /// Validates a change and returns the new levels. `nodes` maps each node to its supported levels, or to `None` if
-    /// there has been no handshake with it.
+    /// Validates a feature change and returns the new feature levels. `nodes` holds the levels that each node supports.
+    /// The value is `None` for a node with which there has been no handshake.
     fn changed(
         &self,
         change: &FeatureChange,
@@ -115,7 +116,7 @@ impl FeatureLevels {
         if *level > now && *lowers {
             return Err(invalid(format!("it has level {now}, which is lower")));
         }
-        // Node support is checked only when the level increases.
+        // Check that every node supports the new level, but only if the level increases.
         for (node, known) in nodes.iter().filter(|_| *level > now) {
             match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
                 None => {
@@ -170,7 +171,7 @@ impl Controller {
         Ok(self.plan_features(&image, &[raise])?.map(MetadataRecord::Features))
     }
 
-    /// The levels after these changes; `None` if they stay as they are.
+    /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.
     fn plan_features(
         &self,
         image: &MetadataImage,

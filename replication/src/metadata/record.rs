@@ -26,8 +26,8 @@
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
-//! In a topic's list of added replicas, a value with one of these top bytes is a tag rather than a replica ID. Older
-//! versions preserve and ignore tags.
+//! A topic record's list of added replicas can hold tags as well as replica IDs. A value is a tag if its most
+//! significant byte is one of those below. Older versions ignore tags but preserve them.
 //!
 //! ```text
 //!  0x80  a partition with an explicit assignment
@@ -77,7 +77,7 @@ pub(crate) enum MetadataRecord {
     Replicas { next: u64 },
     /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
     BrokerConfigs { broker: Option<i32>, configs: Configs },
-    /// A node was decommissioned. Its data directory may never rejoin.
+    /// A node was decommissioned. No node is allowed to rejoin the cluster with that node's data directory.
     BrokerGone { directory: Uuid, gone: Gone },
     /// The cluster's feature levels.
     Features(FeatureLevels),
@@ -356,8 +356,8 @@ fn get_uuid(bytes: &mut &[u8]) -> io::Result<Uuid> {
     Ok(Uuid::from_u128(bytes.try_get_u128()?))
 }
 
-/// Reads a list whose elements have at least `element` bytes each. A count that the remaining bytes cannot contain is
-/// rejected before any memory is allocated for it.
+/// Reads a list in which each element takes at least `element` bytes. If the remaining bytes are too few for the
+/// declared element count, fails before allocating any memory.
 fn get_list<T>(
     bytes: &mut &[u8],
     element: usize,

@@ -14,7 +14,8 @@ use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, REWRITE_B
 use crate::{Partition, ReplicationError, lock};
 
 /// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
-/// and IDs. Valid for one leader epoch only, since another controller may have made changes after that.
+/// and IDs. The guard is valid only in the leader epoch in which it was acquired. After that epoch, another controller
+/// may have changed the metadata.
 pub(crate) type ChangeGuard<'a> = tokio::sync::MutexGuard<'a, i32>;
 
 /// This node's metadata replica and the image built from its applied records. Only the active controller writes
@@ -74,7 +75,8 @@ impl MetadataStore {
 
     /// Whether the image lacks a committed record. This happens when a change was reported as failed but did commit.
     pub(super) fn is_behind(&self) -> bool {
-        // If the Raft group has stopped, the next change fails anyway and triggers its restart.
+        // Return `false` if the metadata Raft group has stopped. The next change then fails anyway, and that failure
+        // restarts the Raft group.
         self.metadata.offsets().is_ok_and(|offsets| offsets.high_watermark > self.image().next_offset)
     }
 
@@ -104,9 +106,11 @@ impl MetadataStore {
         Ok(image)
     }
 
-    /// Compacts a long metadata log by appending the whole image and deleting everything before it.
+    /// Compacts the metadata log if it is long. Appends the whole metadata image as new records, then deletes all
+    /// earlier records.
     async fn compact_metadata_log(&self, change_lock: &ChangeGuard<'_>) {
-        // Only log a failure: the metadata change that triggered this compaction is already committed.
+        // The metadata change that triggered this compaction is already committed, so log a compaction error instead of
+        // returning it.
         if let Err(error) = self.rewrite_if_long(**change_lock).await {
             tracing::warn!(%error, "failed to compact the metadata log; will retry after the next change");
         }
@@ -125,8 +129,9 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Allocates a new block of producer IDs and returns the first. Does not need the change lock: calls are
-    /// serialized, nothing else allocates IDs, and the append succeeds only in the epoch in which the next ID was read.
+    /// Allocates a new block of producer IDs and returns the block's first ID. This is safe without the metadata change
+    /// lock. Only this method allocates IDs, and only one call runs at a time. Also, the append fails if the leader
+    /// epoch has changed since the next free ID was read.
     pub(crate) async fn take_producer_ids(&self) -> Result<i64, ReplicationError> {
         let _one_at_a_time = self.taking_producer_ids.lock().await;
         let epoch = self.metadata.offsets()?.epoch;

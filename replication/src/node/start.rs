@@ -62,8 +62,8 @@ pub(crate) struct Unopened {
     peer_transport: Option<Arc<PeerTransport>>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
-    /// After `alluvium recover`: the local metadata replica, if another survivor's metadata supersedes it. Not included
-    /// in `groups`.
+    /// This node's metadata replica, if `alluvium recover` kept another surviving node's metadata instead. The replica
+    /// is then not included in `groups`.
     superseded: Option<RecoveredGroup>,
     /// The metadata in the log, committed or not.
     pub(crate) known: Arc<MetadataImage>,
@@ -93,8 +93,8 @@ impl Unopened {
         let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
         let is_superseded = options.cluster.is_some() && recover::is_superseded(&options);
         let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
-        // `alluvium recover --new-cluster` changes the directory's cluster ID before the one in the metadata log, so
-        // the two may differ during a recovery.
+        // `alluvium recover --new-cluster` first changes the cluster ID of the data directory, and only then the
+        // cluster ID in the metadata log. So the two IDs may differ during a recovery.
         let is_recovering = recover::is_interrupted(&options) || recover::is_superseded(&options);
         let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
         let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
@@ -221,11 +221,12 @@ impl Unopened {
         self.drop_superseded().await
     }
 
-    /// After `alluvium recover` chose another node's metadata: moves the old local metadata replica aside, once the
-    /// recovered cluster has assigned this node a new one.
+    /// If `alluvium recover` chose another node's metadata, this node's metadata replica is superseded. This method
+    /// moves the superseded replica aside, once the recovered cluster has assigned this node a new replica.
     async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
         match self.superseded.take() {
-            // The original cluster responded and still relies on this replica's votes, so keep it.
+            // The response came from the original cluster, not the recovered one. That cluster still relies on this
+            // replica's votes, so keep the replica.
             Some(held) if held.state.replica == self.own => {
                 self.groups.push(held);
                 self.joins = false;
@@ -279,7 +280,7 @@ impl Unopened {
         for opening in openings {
             let partition = Arc::clone(&opening.partition);
             if let Err(error) = opening.serves().await {
-                // Only this partition goes offline. If it is the metadata, startup fails below.
+                // Only this partition goes offline. If it is the metadata partition, startup fails below.
                 partition.fail(&error.to_string());
                 stop_raft_tasks(&[partition]).await;
             }
@@ -346,8 +347,8 @@ impl Node {
         Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await
     }
 
-    /// `Node::start` with test hooks: `faults` handles fatal errors instead of aborting, and `transport` is used unless
-    /// the options configure a cluster.
+    /// Like `Node::start`, but with test hooks. A fatal error goes to `faults` instead of aborting the process.
+    /// `transport` is used only if `options` does not configure a cluster.
     pub(crate) async fn start_with(
         options: NodeOptions,
         faults: Faults,
@@ -477,7 +478,8 @@ impl Node {
         if !records.is_empty() {
             self.context.store.commit(&change_lock, &records).await?;
         }
-        // a topic may be in the metadata although the node stopped before the topic's Raft groups were created
+        // The node may have stopped after adding a topic to the metadata but before creating the topic's Raft groups.
+        // Create any missing groups now.
         if let Err(error) = self.context.replicas.reconcile(&self.metadata()).await.serve().await {
             tracing::error!(%error, "failed to finish creating a topic; will retry at the next start unless it is deleted");
         }
@@ -560,7 +562,7 @@ fn known_metadata(
 ) -> Result<MetadataImage, ReplicationError> {
     let metadata = groups.iter().find(|group| METADATA_REPLICAS.contains(&group.state.replica.0));
     let Some(Ok(log)) = metadata.map(|group| &group.log) else { return Ok(MetadataImage::default()) };
-    // an unreadable log is reported when the group is opened
+    // If the metadata log is unreadable, ignore the error here. It is reported when the metadata Raft group is opened.
     let Ok(image) = MetadataImage::of(log) else { return Ok(MetadataImage::default()) };
     let (held, named) = (&image.cluster_id, &directory.meta().cluster_id);
     if is_recovering || held.is_empty() || named.is_empty() || held == named {

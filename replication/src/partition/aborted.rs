@@ -1,7 +1,7 @@
 //! Looks up aborted transactions for `read_committed` fetches.
 //!
-//! Transactions aborted in the active segment are kept in the producer state. Those aborted in a closed segment are in
-//! the `.snapshot` file at its end offset, which is loaded on first use.
+//! Transactions aborted in the active segment are kept in the producer state. Transactions aborted in a closed segment
+//! are stored in the `.snapshot` file for that segment's end offset. The file is loaded on first use.
 
 use std::{
     collections::BTreeMap,
@@ -38,8 +38,9 @@ impl Closed {
 pub(super) type ClosedSegments = Mutex<BTreeMap<i64, Closed>>;
 
 impl Partition {
-    /// The aborted transactions that overlap an applied offset range, as (producer ID, first offset), sorted by offset.
-    /// Returns `None` if that needs a disk read and `waiting` disallows it.
+    /// Returns the aborted transactions that overlap `range`, as (producer ID, first offset), sorted by offset. The
+    /// offsets in `range` must already be applied. Returns `None` if a disk read is needed and `waiting` does not allow
+    /// one.
     pub(super) fn aborted_in(
         &self,
         range: Range<i64>,
@@ -60,8 +61,8 @@ impl Partition {
             let here = ended.iter().filter(|it| it.last_offset >= range.start && it.first_offset < range.end);
             found.extend(here.copied());
         };
-        // Read the active segment's list before the high watermark: if the segment rolls in between, its transactions
-        // are found twice rather than missed.
+        // Read the active segment's aborted transactions first and the high watermark second. If the segment rolls
+        // between the two reads, its transactions are found twice. In the opposite order, they would be missed.
         add(lock(&self.producers).aborted());
         let applied = lock(&self.marks).high_watermark;
         let ends = self.log().segments().into_iter().map(|segment| segment.base_offset);

@@ -51,7 +51,7 @@ impl CompletionQueue {
     /// Adds the result of the append with `token`, and wakes the owner.
     pub fn push(&self, token: u64, result: AppendResult) {
         lock(&self.finished).push((token, result));
-        // Only the first result since the last poll finds a waker and wakes the owner.
+        // Waking consumes the registered waker, so only the first result after each poll wakes the owner.
         self.owner.wake();
     }
 
@@ -101,8 +101,8 @@ pub(crate) struct InFlightKey {
     pub(crate) base_sequence: i32,
 }
 
-/// Reports the result of an append. Dropping an unfinished ticket reports `ReplicationError::NotLeader`, which covers a
-/// Raft task that stops or rejects the entry.
+/// A handle that reports the result of an append. If the Raft task stops or rejects the entry, the ticket is dropped
+/// without a result. It then reports `ReplicationError::NotLeader`.
 pub(crate) struct Ticket {
     completion: Completion,
     acks: Acks,
@@ -151,7 +151,7 @@ impl Ticket {
         std::mem::replace(&mut self.completion, Completion::Discard).complete(Err(error.clone()));
     }
 
-    /// Reports openraft's result of a write that waited for its commit.
+    /// Completes a write that was waiting to be committed, using the result from openraft.
     pub(crate) fn finish_write(self, result: ClientWriteResult<TypeConfig>) {
         match result.map(|response| response.data) {
             Ok(Applied::Appended(appended)) => self.succeed(appended),

@@ -1,6 +1,6 @@
-//! Detects corruption that consumers run into. Fetches are served without a CRC check, and Kafka's protocol cannot
-//! report a bad CRC to the broker. However, a consumer stuck on a corrupt batch fetches it again, so repeated reads are
-//! verified.
+//! Detects corruption that consumers run into. The broker serves fetches without checking CRCs, and Kafka's protocol
+//! gives consumers no way to report a bad CRC. However, a consumer that is stuck on a corrupt batch fetches that batch
+//! again. The broker therefore checks the CRCs when a read is repeated.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,18 +9,20 @@ use tokio::time::Instant;
 use super::Partition;
 use crate::{lock, storage::background::Check};
 
-/// A read is verified if it is repeated after at least this long. Quicker repeats are normal when several consumers
-/// tail the log.
+/// If an offset is read again after at least this long, the CRCs of the second read are checked. Quicker repeats are
+/// normal when several consumers tail the log.
 const REPEATED_AFTER: Duration = Duration::from_secs(1);
 /// How long an offset stays tracked before a read at a higher offset replaces it.
 const TRACKING_WINDOW: Duration = Duration::from_secs(3);
 
-/// The lowest recently read offset, and when tracking it began.
+/// Detects repeated fetches of the same offset. Holds the lowest offset that was fetched recently, and the time since
+/// which that offset has been tracked.
 #[derive(Default)]
 pub(super) struct RepeatedReads(Option<(i64, Instant)>);
 
 impl RepeatedReads {
-    /// Records a fetch, and returns whether to verify its CRCs.
+    /// Records a fetch at `offset`. Returns `true` if that offset keeps being fetched, in which case the CRCs of the
+    /// fetched batches should be verified.
     fn note(&mut self, offset: i64, now: Instant) -> bool {
         match self.0 {
             Some((watched, since)) if offset == watched && now - since < REPEATED_AFTER => false,

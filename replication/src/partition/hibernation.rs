@@ -1,8 +1,8 @@
 //! Hibernation: an idle follower stops its Raft task, which accounts for most of its memory, and restarts it on demand.
 //!
-//! To openraft this is a restart. A new Raft task assumes that the whole log is durable, so the old task stops only
-//! when no request is using it, and the new one starts only after the old one's writes are durable. Leaders never
-//! hibernate, because a restart would need an election.
+//! To openraft, waking from hibernation is a restart, and the new Raft task assumes that the whole log is durable. The
+//! old task therefore stops only when no request is using it. The new task starts only after the old task's writes are
+//! durable. Leaders never hibernate, because a restart would need an election.
 
 use std::{
     ops::Deref,
@@ -76,7 +76,8 @@ impl Partition {
         Some(Awake { raft_handle: self.raft_handle()?, _user: user })
     }
 
-    /// Whether this is an awake follower that has been idle since the last call.
+    /// Whether this replica is a follower that is not hibernating and has been idle since the previous call of this
+    /// method.
     pub(crate) fn was_idle(&self) -> bool {
         self.rest.is_idle.swap(true, SeqCst) && self.raft_handle().is_some() && self.has_nothing_to_do()
     }
@@ -91,7 +92,8 @@ impl Partition {
             && [marks.durable, self.log().last_log_id()] == [marks.applied; 2]
     }
 
-    /// Hibernates, unless the Raft task was used since `Partition::was_idle`.
+    /// Hibernates this replica by stopping its Raft task. Does nothing if the task has been used since the last call to
+    /// `Partition::was_idle`.
     pub(crate) async fn rest(&self, setup: RaftSetup) {
         let mut next = self.rest.next.lock().await;
         let is_unused =
@@ -104,7 +106,7 @@ impl Partition {
         *next = written.await.ok().map(|()| setup);
     }
 
-    /// Stops the Raft task of a stopped replica, and prevents requests from waking it.
+    /// Shuts down the Raft task after the replica has been stopped. Later requests cannot restart the task.
     pub(crate) async fn stop_raft_task(&self) {
         let mut next = self.rest.next.lock().await;
         *next = None;

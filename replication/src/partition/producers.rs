@@ -8,17 +8,19 @@
 //!                        committed (five batches each)      dropped; the waiters get an error
 //! ```
 //!
-//! A new batch is checked against its producer's latest state, in flight or committed. A duplicate of an in-flight
-//! batch is not appended: it waits for the original and gets the same offset. Batches in flight are not committed, so
-//! losing them only causes a retry, and truncating the log never requires rebuilding this state.
+//! A new batch is checked against its producer's latest state, whether in flight or committed. A duplicate of an
+//! in-flight batch is not appended: it waits for the original and gets the same offset. If an in-flight batch is lost,
+//! its producer simply retries. Log truncation removes only uncommitted batches, so it never requires rebuilding the
+//! committed producer state.
 //!
-//! A transactional batch is accepted only if its transaction is open in this partition, or the coordinator has verified
-//! it since the last marker. Otherwise a delayed batch could open a hanging transaction (KIP-890).
+//! A delayed transactional batch could open a hanging transaction (KIP-890). A transactional batch is therefore
+//! accepted in only two cases: its transaction is already open in this partition, or the coordinator has verified the
+//! transaction since the last marker.
 //!
-//! An unknown producer may start at any sequence, since its state may have expired. But if its first batch is rejected
-//! and a pipelined later one accepted, the first can never be retried. The partition therefore remembers the rejection
-//! and rejects later batches until the first is resent. A newly elected leader may not know of earlier rejections, so
-//! it briefly accepts only sequence 0 from unknown producers.
+//! An unknown producer may start at any sequence number, since its state may have expired. Suppose that its first batch
+//! is rejected. If a later, pipelined batch were then accepted, the first batch could never be retried. The partition
+//! therefore remembers the rejection, and rejects later batches until the first batch is resent. A newly elected leader
+//! may not know of earlier rejections, so it briefly accepts only sequence 0 from unknown producers.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -34,14 +36,15 @@ use tokio::time::Instant;
 use super::completion::Completion;
 use crate::ReplicationError;
 
-/// How long a new leader accepts only sequence 0 from unknown producers. During this time, a batch may still arrive
-/// whose predecessor was rejected before the election.
+/// For this long after its election, a leader accepts only sequence 0 from unknown producers. A producer's first batch
+/// may have been rejected before the election. Its next batch may still be in flight, and must not be accepted out of
+/// order.
 const ELECTION_GRACE: Duration = Duration::from_secs(1);
 /// How long the partition waits for the retry of a producer's rejected first batch.
 const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
 const VERIFICATION_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of rejected first batches tracked per partition.
+/// A partition remembers the producers whose first batch it rejected. This is the maximum number that it remembers.
 const MAX_REJECTED_PRODUCERS: usize = 1024;
 
 /// The result of checking a batch.
@@ -75,16 +78,17 @@ struct InFlight {
 struct VerificationState {
     /// Producers with a commit or abort marker in flight. Their transactions accept no more batches.
     ending: HashSet<i64>,
-    /// The number of the pending `VerificationGuard` of each (producer ID, epoch) that has no open transaction.
+    /// Pending verifications, for producers that have no open transaction. Maps (producer ID, epoch) to the serial
+    /// number of its `VerificationGuard`.
     verifications: BTreeMap<(i64, i16), u64>,
-    /// The epoch of each producer whose open transaction began with a batch without sequence numbers, as written by
-    /// coordinators.
+    /// Coordinators write batches without sequence numbers. If a producer's open transaction began with such a batch,
+    /// this maps the producer's ID to its epoch.
     unsequenced: HashMap<i64, i16>,
     next: u64,
-    /// Verification guards numbered up to this value may have been invalidated by expiry or loss of leadership, rather
-    /// than by a transaction marker.
+    /// The highest verification guard number that may have been discarded on expiry or on loss of leadership. If a
+    /// guard up to this number is invalid, the cause need not be a transaction marker.
     forgotten: u64,
-    /// When verifications were last expired, and the value of `next` at that time.
+    /// The time of the last sweep for expired transaction verifications, and the value of `next` at that time.
     swept: Option<(Instant, u64)>,
 }
 
@@ -94,7 +98,8 @@ fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: 
         || in_flight.iter().any(|batch| batch.is_transactional && batch.epoch == epoch)
 }
 
-/// Whether an unknown producer's batch may be overtaking an earlier, rejected batch.
+/// For a batch from an unknown producer: whether an earlier batch of that producer may have been rejected. If so, this
+/// batch would overtake the earlier batch's retry.
 fn overtakes(
     rejected: &HashMap<(i64, i16), (i32, Instant)>,
     untracked_until: Option<Instant>,
@@ -122,8 +127,8 @@ impl VerificationState {
         let verified = verification
             .filter(|verification| self.verifications.get(&(producer, epoch)) == Some(&verification.number));
         let Some(verification) = verified.filter(|_| header.is_transactional()) else {
-            // INVALID_TXN_STATE is fatal to a producer. If the verification only expired or was lost in a leader
-            // change, return a retriable error instead, so that the retry is verified again.
+            // The verification may only have expired or been lost in a leader change. INVALID_TXN_STATE is fatal to a
+            // producer, so return a retriable error in those cases. The producer's retry is then verified again.
             return Err(
                 match verification.is_some_and(|verification| verification.number <= self.forgotten) {
                     true => ReplicationError::NotLeader,
@@ -141,8 +146,8 @@ impl VerificationState {
     }
 }
 
-/// A token obtained before asking the coordinator to verify a transaction, like Kafka's `VerificationGuard`. Valid
-/// until a marker ends the transactions of its epoch.
+/// A token obtained before asking the coordinator to verify a transaction, like Kafka's `VerificationGuard`. The token
+/// is valid until a transaction marker ends the producer's transactions in that producer epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerificationGuard {
     number: u64,
@@ -150,7 +155,7 @@ pub struct VerificationGuard {
 }
 
 impl VerificationGuard {
-    /// Additionally requires an unknown producer to start at sequence 0 (KIP-890).
+    /// Returns a guard that also requires an unknown producer to start at sequence 0 (KIP-890).
     pub fn for_new_producer(self) -> Self {
         Self { requires_zero_sequence: true, ..self }
     }
@@ -160,14 +165,16 @@ impl VerificationGuard {
 #[derive(Debug, Default)]
 pub(crate) struct Producers {
     committed: ProducerState,
-    /// Producers that have written here, but whose batches a marker with a new epoch has cleared from `committed`. They
-    /// do not count as marker-only. This set is not stored, so it is empty after a restart.
+    /// Producers that wrote to this partition before a transaction marker bumped their epoch. The bump clears their
+    /// batches from `committed`. This set distinguishes them from producers that are known only from a marker. It is
+    /// not persisted, so it is empty after a restart.
     bumped_writers: HashSet<i64>,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     entries: VerificationState,
-    /// The lowest rejected sequence of each unknown (producer ID, epoch), and when it was rejected.
+    /// Rejected batches from producers that this partition does not know. Maps (producer ID, epoch) to the lowest
+    /// rejected sequence number and the time of that rejection.
     rejected: HashMap<(i64, i16), (i32, Instant)>,
-    /// The latest time at which a batch may have been rejected without having an entry in `rejected`.
+    /// Batches that were rejected up to this time may be missing from `rejected`.
     untracked_until: Option<Instant>,
 }
 
@@ -179,8 +186,9 @@ impl Producers {
 
     /// Records that a batch was rejected with a retriable error.
     pub(crate) fn rejected(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
-        // Treat a producer that is known only from a transaction marker as unknown: its state may expire at any time,
-        // so it cannot be relied on to enforce the sequence.
+        // Track rejections only for unknown producers. If this partition has seen only a transaction marker for a
+        // producer, that producer counts as unknown too. Its state may expire at any time, so sequence checks cannot
+        // rely on that state.
         if producer < 0 || sequence < 0 || self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
         {
             return;
@@ -231,14 +239,15 @@ impl Producers {
         let unsequenced = self.entries.unsequenced.get(&producer).copied();
         let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unsequenced);
         if let Some(current) = epochs.chain(committed.map(|state| state.epoch)).max() {
-            // A retried marker must not end the producer's next transaction, which has the same epoch as the marker.
+            // A marker with a bumped epoch has the same epoch as the producer's next transaction. If the marker is
+            // retried, it must not end that next transaction.
             let has_begun_next = unsequenced == Some(epoch) || is_open(committed, in_flight, epoch);
             if epoch < current || bumped && has_begun_next {
                 return Err(ReplicationError::ProducerFenced { producer, epoch, current });
             }
         }
-        // The producer may have begun its next transaction already, under the marker's epoch. Keep the verification of
-        // that next transaction.
+        // If the marker bumped the epoch, the producer may already have begun its next transaction in the new epoch.
+        // Keep the verification of that next transaction.
         let last_ended = if bumped { epoch.saturating_sub(1) } else { epoch };
         let ended =
             self.entries.verifications.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
@@ -248,13 +257,13 @@ impl Producers {
         Ok(())
     }
 
-    /// Checks a batch with a producer id. If it duplicates a batch in flight, takes `completion` and leaves
-    /// [`Completion::Discard`] in its place.
+    /// Checks a batch that has a producer ID. If the batch duplicates one that is in flight, this method takes
+    /// ownership of `completion` and replaces it with [`Completion::Discard`].
     ///
     /// # Errors
-    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`],
-    /// [`ReplicationError::NotInTransaction`], [`ReplicationError::NotLeader`] for a batch that may have overtaken an
-    /// earlier one.
+    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`] or
+    /// [`ReplicationError::NotInTransaction`]. A batch that may have overtaken an earlier batch gets
+    /// [`ReplicationError::NotLeader`].
     ///
     /// Source: KIP-98; `ProducerAppendInfo.checkSequence` of Kafka.
     pub(crate) fn admit(
@@ -322,8 +331,8 @@ impl Producers {
             is_open(self.committed.get(header.producer_id), &VecDeque::new(), header.producer_epoch);
         self.entries.check(header, verification, true, is_open)?;
         if let Some(verification) = verification {
-            // Batches without sequence numbers are not tracked in flight, so keep the verification for the
-            // transaction's next batch.
+            // A batch without sequence numbers is not tracked while it is in flight, so it cannot show that the
+            // transaction is open. Keep the verification, which the transaction's next batch may still need.
             self.entries
                 .verifications
                 .insert((header.producer_id, header.producer_epoch), verification.number);
@@ -377,8 +386,9 @@ impl Producers {
         joined
     }
 
-    /// Removes the producer's in-flight batch that starts at `sequence` and will not be appended, along with all later
-    /// ones, which would be out of sequence. Returns the completions of duplicate appends that were waiting for them.
+    /// Called when the producer's in-flight batch that starts at `sequence` will not be appended. Removes that batch.
+    /// The producer's later batches would be out of sequence, so removes them too. Returns the completions of the
+    /// retried appends that were waiting for the removed batches.
     pub(crate) fn fail_from(&mut self, producer: i64, sequence: i32) -> Vec<Completion> {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
         let Some(at) = in_flight.iter().position(|batch| batch.first == sequence) else { return Vec::new() };
@@ -391,8 +401,8 @@ impl Producers {
         joined
     }
 
-    /// Removes all batches in flight, because leadership was lost. Returns the completions of duplicate appends that
-    /// were waiting for them.
+    /// Removes all in-flight batches after leadership is lost. Retried appends may be waiting for those batches, so
+    /// returns the completions of those appends.
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
         self.entries.ending.clear();
         self.entries.verifications.clear();

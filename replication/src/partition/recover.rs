@@ -1,4 +1,4 @@
-//! Creates a partition from the result of recovery, and restarts one after a full disk.
+//! Creates a partition from its recovered state. Also restarts a partition that a full disk has stopped.
 
 use std::{
     collections::BTreeSet,
@@ -123,9 +123,10 @@ fn recovered(
 ) -> Result<(Marks, Producers), ReplicationError> {
     let snapshot = SnapshotContents::decode(&state.snapshot).map_err(damaged)?;
     let floor = state.floor.map(|(floor, _)| floor);
-    // a snapshot is taken of applied entries, so what it covers is committed
+    // A snapshot covers only applied entries, so every entry that it covers is committed.
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.log_id);
-    // Clamp to the log end: if the applied entry were beyond it, openraft would purge the log (durability rule 4).
+    // The last applied entry must not be beyond the log end, or openraft would purge the log (durability rule 4). So
+    // clamp it to the log end.
     let applied = state.committed.max(covered).min(state.end.last).max(floor);
     let mut marks = Marks::new(state, applied);
     if let Some(snapshot) = &snapshot {
@@ -204,8 +205,8 @@ pub(super) fn producers_at(
     let applied = at.log_id;
     let (mut next, purged) = log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
     let mut producers = ProducerState::default();
-    // Skip a segment that starts before the purge point: the batches after its producer snapshot can no longer all be
-    // replayed.
+    // Skip segments that start before the purge point. Using a segment's producer snapshot requires replaying all later
+    // batches, and some of those have been purged.
     let segments = log.segments();
     let places = segments.iter().filter(|segment| segment.base_offset > purged).rev();
     let places =

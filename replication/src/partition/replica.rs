@@ -46,13 +46,14 @@ impl Partition {
     /// The log.
     ///
     /// # Panics
-    /// If the partition has been offline since startup. No Raft task exists in that case to call this.
+    /// If the partition has been offline since startup. Such a partition has no Raft task, so a call from the Raft task
+    /// never panics.
     pub(crate) fn log(&self) -> Arc<Log> {
         self.log.load_full().expect("a partition without a log has no Raft task and is offline")
     }
 
-    /// Runs `write`, which writes files derived from the log, unless the partition directory no longer belongs to this
-    /// replica.
+    /// Calls `write` only if the partition directory still belongs to this replica. `write` writes files that are
+    /// derived from the log.
     pub(crate) fn in_directory<T>(&self, write: impl FnOnce(&Log) -> T) -> Option<T> {
         let owns = lock(&self.owns_directory);
         owns.then(|| write(&self.log()))
@@ -127,7 +128,7 @@ impl Partition {
         lock(&self.marks).committed
     }
 
-    /// The last applied entry and the membership as of it.
+    /// The last applied entry, and the Raft membership in effect at that entry.
     pub(crate) fn applied(&self) -> (Option<LogId>, Members) {
         let marks = lock(&self.marks);
         (marks.applied, marks.membership.clone())
@@ -139,8 +140,8 @@ impl Partition {
         (marks.applied, marks.log_start)
     }
 
-    /// Called before a vote is saved. If the vote ends this replica's leadership, it stops serving before the vote is
-    /// durable.
+    /// Called before a vote is saved. If the vote ends this replica's leadership, the replica stops serving now,
+    /// without waiting for the vote to be durable.
     pub(crate) fn before_save_vote(&self, vote: Vote) -> Result<(), Violation> {
         let deposed = {
             let mut marks = lock(&self.marks);
@@ -163,9 +164,9 @@ impl Partition {
         }
     }
 
-    /// Called when a batch has been appended in memory. Checks invariants. The append's completion handle (`ticket`) is
-    /// completed now for `acks=0`, and otherwise queued until the batch is durable. If `starts_segment` is set,
-    /// applying the batch will write a producer snapshot.
+    /// Called after a batch has been appended in memory, and checks invariants. `ticket` is the handle that reports the
+    /// append's result. With `acks=0` the result is reported now. Otherwise the handle is queued until the batch is
+    /// durable. If `starts_segment` is set, a producer snapshot will be written when the batch is applied.
     pub(crate) fn appended(
         &self,
         log_id: LogId,
@@ -198,7 +199,8 @@ impl Partition {
         Ok(())
     }
 
-    /// The batches at the start of `indexes` that this leader still has in memory for its followers.
+    /// A leader caches batches in memory to send to its followers. Returns the cached batches for a prefix of
+    /// `indexes`.
     pub(crate) fn take_unsent(&self, indexes: Range<u64>, max_bytes: u64) -> Vec<(LogId, RecordBatch)> {
         let Some(term) = lock(&self.marks).leading else { return Vec::new() };
         lock(&self.unsent).take(term, indexes, max_bytes)
@@ -209,9 +211,9 @@ impl Partition {
         lock(&self.unsent).forget(upto);
     }
 
-    /// Completes an append once it is locally durable. Fails it immediately if the replica is no longer serving: the
-    /// Raft task may still append batches that it accepted earlier, but they never reach the disk and their indexes
-    /// will be reused.
+    /// Completes an append once it is locally durable, or fails it immediately if the replica is no longer serving. The
+    /// Raft task of such a replica may still append batches that it accepted earlier. Those batches never reach the
+    /// disk, and their log indexes will be reused.
     fn await_durable(&self, log_id: LogId, appended: Appended, ticket: Ticket) {
         let marks = lock(&self.marks);
         match marks.role.error() {
@@ -223,7 +225,8 @@ impl Partition {
         }
     }
 
-    /// Called before a membership entry is appended. It takes effect from then on, committed or not.
+    /// Called before a membership entry is appended. The new membership takes effect as soon as the entry is appended,
+    /// even if the entry is not committed.
     pub(crate) fn before_append_membership(&self, membership: &Membership<u64, EmptyNode>) {
         if membership.voter_ids().any(|voter| voter != self.replica.0) {
             lock(&self.marks).alone = false;
@@ -295,7 +298,8 @@ impl Partition {
                 results.push(match payload {
                     Payload::Blank => Applied::Nothing,
                     Payload::Membership(membership) => {
-                        // Evict cached batches, which may be waiting for a follower that was just removed.
+                        // Unsent batches may be cached for a follower that this membership change removed, so evict
+                        // those batches.
                         self.forget_unsent(log_id.index);
                         removed =
                             marks.leading.is_some() && !membership.voter_ids().any(|it| it == self.replica.0);
@@ -337,8 +341,9 @@ impl Partition {
         }
         self.set_commits(Commits::Timely);
         if removed {
-            // openraft lets a leader that was demoted to learner keep leading. Stop serving, so that the periodic check
-            // for leaderless partitions (or the metadata group's progress watchdog) gets another leader elected.
+            // openraft lets a leader keep leading after it is demoted to learner, so stop serving explicitly. The
+            // periodic check for leaderless partitions then starts an election. For the metadata group, the progress
+            // watchdog triggers the election instead.
             self.leave(Role::Waiting);
         } else if serves {
             tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
@@ -432,7 +437,8 @@ impl Partition {
         });
     }
 
-    /// Stops serving. All waiting appends fail with the role's error before any watermark moves.
+    /// Stops serving and switches to `role`. All pending appends fail with the error that corresponds to `role`. They
+    /// fail before any watermark moves.
     fn leave(&self, role: Role) {
         tracing::debug!(partition = ?self, replica = %self.replica, ?role, "stopped serving");
         *lock(&self.submit) = None;
@@ -466,7 +472,8 @@ impl Partition {
         self.leave(Role::Failed(reason.to_owned()));
     }
 
-    /// Takes the replica offline because its log contradicts the leader's or an invariant. Its files are never deleted automatically.
+    /// Takes the replica offline because its log contradicts the leader's log or violates an invariant. The replica's
+    /// files are never deleted automatically.
     pub(crate) fn diverge(&self, violation: &Violation) {
         self.has_diverged.store(true, Ordering::Release);
         self.fail(&violation.to_string());
@@ -476,8 +483,8 @@ impl Partition {
         self.has_diverged.load(Ordering::Acquire)
     }
 
-    /// Stops the partition because a segment is shorter than it should be: new batches would follow a hole. Unlike
-    /// after a full disk, the partition does not restart automatically.
+    /// Stops the partition because a segment is shorter than it should be, so appending would leave a hole in the file.
+    /// The partition does not restart automatically, although it would after a full disk.
     pub(crate) fn damaged(&self, reason: &str) {
         if self.stop_writing(Role::Failed(reason.to_owned())) {
             tracing::error!(partition = ?self, reason, "partition is offline: nothing more is written to it");
@@ -548,9 +555,10 @@ impl Partition {
         self.leave(Role::Stopping);
     }
 
-    /// Takes a Raft snapshot at the entry stored in `marks.boundary`, or returns `None` if none is stored. Concurrent
-    /// `Partition::release` calls each request a snapshot, and the first request consumes the boundary. The others must
-    /// not fall back to a later entry, because openraft would purge the log up to that entry.
+    /// Takes a Raft snapshot at the entry stored in `marks.boundary`, or returns `None` if no entry is stored.
+    /// Concurrent `Partition::release` calls each request a snapshot, but the first request clears the boundary. The
+    /// other requests must not take a snapshot at a later entry instead, because openraft would then purge the log up
+    /// to that later entry.
     pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {
         let mut marks = lock(&self.marks);
         let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
@@ -559,8 +567,7 @@ impl Partition {
     }
 
     /// Takes a snapshot at the last applied entry. openraft requests this when it starts with a purged log and no
-    /// snapshot. That happens only in its storage test suite, because in production every purge also persists its
-    /// snapshot.
+    /// snapshot. In production every purge also persists a snapshot, so only openraft's storage test suite gets here.
     pub(crate) fn take_snapshot_now(&self) -> SnapshotContents {
         let mut marks = lock(&self.marks);
         let (applied, high_watermark) = (marks.applied, marks.high_watermark);
@@ -568,8 +575,9 @@ impl Partition {
         marks.take_snapshot(applied, high_watermark, members)
     }
 
-    /// Persists the producer state as of a Raft snapshot's last entry, `at`, because the state cannot be rebuilt once
-    /// earlier batches are purged. Uses the state received with a leader's snapshot, if given.
+    /// Persists the producer state as of `at`, the last entry of a Raft snapshot. That state cannot be rebuilt once the
+    /// earlier batches are purged. If the snapshot came from the leader, `received_producers` holds the state to
+    /// persist.
     pub(super) async fn persist_producers(
         self: &Arc<Self>,
         at: Boundary,
@@ -670,8 +678,8 @@ impl Partition {
         marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
-        // The leader's log start offset may be past the snapshot's end. Clamp it for now; the `Trim` entry that
-        // advanced it is applied later.
+        // The leader's log start offset may be past the snapshot's end, so clamp it to that end for now. This replica
+        // later applies the `Trim` entry that advanced the leader's log start offset.
         let start = contents.log_start.max(self.log().log_start()).min(contents.next_offset);
         marks.log_start = marks.log_start.max(start);
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);

@@ -59,8 +59,8 @@ use crate::{
     },
 };
 
-/// The leadership change counter is initialized to the startup time in milliseconds times this factor, so that its
-/// values never repeat across restarts.
+/// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore
+/// the node's startup time, in milliseconds, multiplied by this factor.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 pub(crate) struct Replicas {
@@ -82,13 +82,14 @@ pub(crate) struct Replicas {
     image: Mutex<Arc<MetadataImage>>,
     /// Topics with a replica that could not be created.
     failed_topics: Mutex<BTreeSet<Uuid>>,
-    /// Recovered replicas, held until the first metadata image shows which are still assigned to this node.
+    /// The replicas that recovery found on disk. They wait here until the first metadata image shows which of them are
+    /// still assigned to this node.
     found: Mutex<Found>,
     partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
-    /// Each replica's last known committed entry from before the node restarted. Usually more recent than the one in
-    /// the checkpoint.
+    /// For each replica, the last entry that was known to be committed before the node restarted. This entry is usually
+    /// more recent than the one in the checkpoint.
     committed_before: HashMap<ReplicaId, LogId>,
 }
 
@@ -102,8 +103,9 @@ struct Found {
     may_be_newer: bool,
 }
 
-/// A replica that is being opened. A sole voter is ready once it serves as leader. Any other replica is ready once
-/// open, since its peers may be down or may lead.
+/// A replica that is being opened. If it is the only voter, it is ready once it serves as leader. Otherwise it may
+/// never lead, because its peers may be down or one of them may be the leader. Such a replica is ready as soon as it is
+/// open.
 pub(crate) struct Opening {
     pub(crate) partition: Arc<Partition>,
     serves: oneshot::Receiver<Result<(), ReplicationError>>,
@@ -195,8 +197,8 @@ impl Replicas {
             transport,
             throttle: Arc::default(),
             restart_requests,
-            // Seed from the clock, so that values never repeat across restarts and peers do not keep a stale list of
-            // leaders.
+            // Peers refetch this node's list of led partitions when this counter changes. If a value repeated after a
+            // restart, they could keep a stale list. So derive the initial value from the clock.
             changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
             image: Mutex::default(),
             failed_topics: Mutex::default(),
@@ -236,7 +238,7 @@ impl Replicas {
         self.flusher.partition(replica)
     }
 
-    /// The counter of leadership and ISR changes that heartbeats carry.
+    /// A counter of leadership and ISR changes. This node sends the counter's value in its heartbeats.
     pub(crate) fn changes(&self) -> &AtomicU64 {
         &self.changes
     }
@@ -246,12 +248,14 @@ impl Replicas {
         read(&self.partitions).values().cloned().collect()
     }
 
-    /// The last entry that a replica has known to be committed, including before the node restarted.
+    /// Returns the latest entry that this replica knows to be committed, or knew to be committed before the node
+    /// restarted.
     fn last_commit(&self, partition: &Partition) -> Option<LogId> {
         partition.committed().max(self.committed_before.get(&partition.replica()).copied())
     }
 
-    /// `Replicas::last_commit` of each replica that is not its Raft group's only voter.
+    /// The last committed entry of each replica (see `Replicas::last_commit`). Omits any replica that is the only voter
+    /// of its Raft group.
     pub(crate) fn last_commits(&self) -> LastCommits {
         let shared = self.flusher.partitions().into_iter().filter(|it| !it.is_alone());
         shared.filter_map(|it| Some((it.replica(), self.last_commit(&it)?))).collect()
@@ -262,9 +266,9 @@ impl Replicas {
         read(&self.partitions).len()
     }
 
-    /// Opens all recovered Raft groups concurrently, so that they share WAL group commits. A missing metadata replica
-    /// is created: it starts a new Raft group with `initial_voters`, or joins an existing one if that is `None`. The
-    /// first metadata image later determines which partitions are still needed.
+    /// Opens all recovered Raft groups concurrently, so that they share WAL group commits. Creates the metadata replica
+    /// if it is missing. If `initial_voters` is set, the new replica starts a Raft group with those voters. Otherwise
+    /// it joins an existing group. Which partitions are still needed is decided later, from the first metadata image.
     pub(crate) fn open_recovered(
         &self,
         groups: Vec<RecoveredGroup>,
@@ -298,7 +302,8 @@ impl Replicas {
                         "partition is offline: acknowledged data is damaged; nothing was removed: restore its \
                          directory from a backup or delete the topic"
                     );
-                    // Requests fail with `Storage(reason)`, so avoid nesting one storage error in another.
+                    // Requests to the offline partition will fail with `Storage(reason)`. If `error` is already a
+                    // storage error, unwrap it so that it is not wrapped twice.
                     let reason = match error {
                         ReplicationError::Storage(reason) => reason,
                         other => other.to_string(),
@@ -467,8 +472,9 @@ impl Replicas {
             drop(self.remove_replica(partition, disposition));
         }
         for replica in found.lost {
-            // If the metadata once allocated this ID, the replica was deleted and can be forgotten. A replica unknown
-            // to the metadata stays in checkpoints, which protects its files from removal.
+            // If the metadata has allocated this replica ID, the replica must have been deleted since, so forget it.
+            // Otherwise the metadata does not know the replica. Keep such a replica in the checkpoints, so that its
+            // files are not removed.
             if image.is_replica_id_allocated(replica) {
                 self.flusher.files().forget_damaged(replica);
             }
@@ -573,7 +579,7 @@ impl Replicas {
     pub(crate) async fn hibernate_idle(&self) -> usize {
         let mut idle = self.partitions();
         idle.retain(|partition| partition.was_idle());
-        // a few at a time, so that clients are served in between
+        // Hibernate a few partitions at a time, so that clients are served in between.
         for some in idle.chunks(32) {
             join_all(some.iter().map(|partition| partition.rest(self.raft_setup(partition)))).await;
         }
@@ -636,14 +642,14 @@ impl Replicas {
         self.leaving.remove_replica(partition, disposition)
     }
 
-    /// Deletes the files kept from replaced replicas, if `image` shows that they are no longer needed or their
-    /// partition is in `dispensable`.
+    /// When a replica is replaced, its old files are kept. This deletes those files in two cases: the metadata in
+    /// `image` shows that they are no longer needed, or `dispensable` lists their partition.
     pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         self.leaving.delete_replaced(image, dispensable).await;
     }
 
-    /// Whether the `unclaimed/` directory, which keeps the files of removed replicas, has any that need an operator's
-    /// attention.
+    /// Whether the `unclaimed/` directory has any files that need an operator's attention. That directory keeps the
+    /// files of removed replicas.
     pub(crate) async fn has_unclaimed(&self) -> bool {
         self.leaving.has_unclaimed().await
     }
@@ -674,8 +680,8 @@ impl Replicas {
 
     fn insert(&self, partition: Arc<Partition>) {
         write(&self.partitions).insert((partition.topic_id(), partition.index()), partition);
-        // Make peers fetch this node's leader list again. A sole voter may have become leader before it was added to
-        // `partitions`, and so be missing from the list that they have.
+        // A sole voter may have become leader before it was added to `partitions`. It would then be missing from the
+        // peers' copies of this node's leader list, so make the peers fetch the list again.
         self.changes.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -685,8 +691,8 @@ impl Replicas {
     }
 }
 
-/// A topic's effective log config. The settings were validated when set; if parsing fails anyway, returns the defaults
-/// rather than taking the partition offline.
+/// Returns a topic's effective log config. The settings were validated when they were set. If parsing fails anyway,
+/// returns the defaults, so that the partition stays online.
 pub(crate) fn log_config(topic: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     LogConfig::from_settings(&topic.configs, defaults).unwrap_or_else(|error| {
         tracing::warn!(topic = %topic.name, %error, "invalid topic settings; using the defaults");

@@ -72,7 +72,8 @@ impl Partition {
         }
     }
 
-    /// The error for a rejected append. Also requests an immediate restart if the partition needs one.
+    /// Returns the error with which to reject an append. If the partition is broken, also requests that it be restarted
+    /// immediately.
     pub(crate) fn reject(&self) -> ReplicationError {
         if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
             // The send fails only during shutdown.
@@ -87,13 +88,13 @@ impl Partition {
         self.is_broken() && !lock(&self.marks).role.is_final()
     }
 
-    /// Handles a restart's result. Schedules a retry on failure, because no client request would trigger one on a
-    /// leaderless partition.
+    /// Handles the result of a replica restart. After a failure, the partition is leaderless, so no client request
+    /// would trigger another restart. A retry is therefore scheduled here.
     pub(crate) fn restart_ended(&self, result: Result<(), ReplicationError>) {
         match result {
             Ok(()) => {
                 self.restart.failures.store(0, Ordering::Relaxed);
-                // Make the periodic check for leaderless partitions scan them again.
+                // Bump the change counter, so that the periodic check for leaderless partitions does a new scan.
                 self.changes.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(partition = ?self, "the partition is back online");
             }

@@ -1,5 +1,5 @@
-//! Saves the producer state with checkpoints, so that startup need not read every batch header in the active segment.
-//! With a cold page cache, that would be tens of thousands of disk reads.
+//! Saves the producer state along with checkpoints. Otherwise startup would have to read every batch header in the
+//! active segment, which takes tens of thousands of disk reads with a cold page cache.
 //!
 //! ```text
 //!  producers.raft   u64 replica | u64 term | u64 index | i64 next offset | a `.snapshot` | u32 CRC-32C of the preceding bytes
@@ -23,8 +23,8 @@ use crate::{
 };
 
 impl Partition {
-    /// Returns a job that saves the current producer state, if a save is due. `end` is the log end in the checkpoint
-    /// being written; run the job after that checkpoint.
+    /// Returns a job that saves the current producer state, or `None` if no save is due. `end` is the log end recorded
+    /// in the checkpoint that is being written. The caller must run the job after that checkpoint is complete.
     pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>, tuning: &Tuning) -> Option<Job> {
         test_hook! {
             if planted::has(Bug::ProducersNotKept) {
@@ -33,7 +33,8 @@ impl Partition {
         }
         let mut marks = lock(&self.marks);
         let applied = marks.applied.filter(|applied| Some(*applied) <= end)?;
-        // After a failure, the producer state may lack entries that are marked applied.
+        // After a failure, some entries may be marked as applied without being reflected in the producer state. Do not
+        // save such a state.
         let is_whole =
             matches!(marks.role, Role::Serving | Role::Waiting | Role::Stopping) && !self.is_broken();
         let saved = marks.producers_saved;
@@ -60,8 +61,8 @@ impl Partition {
     }
 }
 
-/// Reads the saved producer state and the log entry at which it was saved. Returns `None` unless that entry is in the
-/// log, after `purged` and at or before `applied`.
+/// Reads the saved producer state and the log entry at which it was saved. That entry must still be in the log, later
+/// than `purged`, and no later than `applied`. Otherwise returns `None`.
 pub(super) fn read(
     state: &GroupState,
     log: &Log,
@@ -93,8 +94,8 @@ mod tests {
         tests::{Clock, options_on, partition, sequenced},
     };
 
-    /// Startup uses the saved file if it is intact, and recovers the full producer state either way, including batches
-    /// appended after the save.
+    /// Startup loads the saved producer state if its file is intact. Whether or not the file is intact, the full
+    /// producer state is recovered, including batches appended after the save.
     #[tokio::test]
     async fn startup_resumes_from_saved_producer_state() {
         let dir = tempfile::tempdir().unwrap();

@@ -94,8 +94,9 @@ impl Partition {
         confirmed.is_ok_and(|confirmed| confirmed.is_ok()).then_some(()).ok_or(ReplicationError::NotLeader)
     }
 
-    /// The locally applied offset range. After a snapshot install, returns `None` until the `Trim` entry that set the
-    /// leader's log start is applied; until then the log may start partway through records that the leader has deleted.
+    /// The range of offsets that this replica has applied. After a snapshot is installed, the local log may start in
+    /// the middle of records that the leader has deleted. The result is then `None` until this replica applies the
+    /// `Trim` entry that set the leader's log start offset.
     ///
     /// # Errors
     /// The replica is offline, stopping or deleted.
@@ -109,7 +110,7 @@ impl Partition {
         Ok(is_whole.then_some(marks.log_start..marks.high_watermark))
     }
 
-    /// Reads whole batches from `offset` up to `end`, which must already be applied.
+    /// Reads whole batches from `offset` up to `end`. This replica must already have applied all batches below `end`.
     ///
     /// # Errors
     /// The records cannot be read.
@@ -139,8 +140,8 @@ impl Partition {
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
-    /// If this replica leads a group of several voters and has uncommitted entries (even just its initial no-op),
-    /// returns its last applied entry. Otherwise returns `None`.
+    /// Returns the last applied entry if this replica leads a group of several voters and has uncommitted entries. The
+    /// leader's initial no-op counts as an entry. Otherwise returns `None`.
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
         let leads = marks.leading.is_some() && !marks.alone;
@@ -167,7 +168,7 @@ impl Partition {
         self.commits.load(Ordering::Relaxed) == Commits::Stuck as u8
     }
 
-    /// For the leader: whether a commit may be waiting for this follower.
+    /// Whether `follower` may be holding up a commit. Meaningful only on the leader.
     pub(crate) fn waits_for(&self, follower: ReplicaId) -> bool {
         let is_late = self.commits.load(Ordering::Relaxed) != Commits::Timely as u8 || self.is_waiting();
         is_late && self.voters().contains(&follower.0)
@@ -178,8 +179,9 @@ impl Partition {
         self.open_log().is_some_and(|log| lock(&self.marks).durable < log.last_log_id())
     }
 
-    /// Checks the log IDs in a leader's request against a locally committed entry. A leader has every committed entry,
-    /// unless it or one of its voters silently lost acknowledged writes.
+    /// Checks that the log IDs in a leader's request do not contradict a locally committed entry. Raft guarantees that
+    /// a leader has every committed entry. A contradiction therefore means that the leader or one of its voters
+    /// silently lost acknowledged writes.
     pub(crate) fn check_leader(
         &self,
         leader: Vote,
@@ -200,8 +202,8 @@ impl Partition {
             cmp::Ordering::Equal => false,
             cmp::Ordering::Greater => entry.index <= committed.index,
             cmp::Ordering::Less if entry.index >= committed.index => true,
-            // Compare terms only if the local log has the committed entry. After a power cut, the log may instead end
-            // in stale entries that were about to be overwritten.
+            // After a power cut, the local log may lack the committed entry, and end in stale entries that were about
+            // to be overwritten. So compare terms only if the local log has the committed entry.
             cmp::Ordering::Less => {
                 self.term_at(committed.index) == Some(committed.term)
                     && self.term_at(entry.index).is_some_and(|own| own != entry.term)
@@ -283,8 +285,8 @@ impl Partition {
         silent.map(|(id, _)| ReplicaId(*id)).collect()
     }
 
-    /// On the leader: whether a follower has replicated an entry of the current epoch. Stricter than the ISR, which
-    /// initially includes all followers.
+    /// Whether `follower` has replicated an entry of the current leader epoch. Meaningful only on the leader. This is
+    /// stricter than ISR membership, because a new leader starts with all followers in the ISR.
     pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
         let Some(raft_handle) = self.raft_handle() else { return false };
         let metrics = raft_handle.metrics();

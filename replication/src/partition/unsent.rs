@@ -1,8 +1,8 @@
 //! Caches a leader's newest batches until they have been sent to every follower.
 //!
-//! The log evicts a batch from memory once it is in its segment, usually before followers have acknowledged the
-//! previous append. Without this cache, each follower would cost a file read, a checksum and a copy. Cache misses are
-//! read from the log.
+//! The log evicts a batch from memory as soon as the batch is written to its segment. At that point, the followers
+//! usually have not acknowledged the previous append yet. Without this cache, sending the batch would cost a file read,
+//! a checksum and a copy per follower. On a cache miss, the batch is read from the log.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -11,7 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The cache budget in bytes, shared by all partitions that use the same flush queue (`Lane`).
 pub(crate) const UNSENT_BYTES: usize = 32 << 20;
-/// The minimum size charged per batch, because a batch pins its whole receive buffer.
+/// A cached batch keeps its whole receive buffer in memory. Each batch therefore counts as at least this many bytes
+/// against the cache budget.
 const MIN_BYTES: usize = 16 << 10;
 
 /// The batches of one partition, in the order of the log.
@@ -28,8 +29,8 @@ struct Kept {
 }
 
 impl Unsent {
-    /// Caches a batch until it has been sent to the given number of followers. If the memory budget is exhausted,
-    /// evicts this partition's older batches; if that is not enough, the batch is not cached.
+    /// Caches a batch until it has been sent to the given number of followers. If the memory budget is exhausted, this
+    /// partition's older batches are evicted to make room. If there is still no room, the new batch is not cached.
     pub(crate) fn keep(
         &mut self,
         log_id: LogId,
@@ -37,8 +38,8 @@ impl Unsent {
         followers: usize,
         budget: &Arc<Semaphore>,
     ) {
-        // Clear the cache when the term changes: entries from this leader's earlier terms may have been overwritten
-        // since.
+        // Entries from this leader's earlier terms may have been overwritten in the meantime, so clear the cache when
+        // the term changes.
         if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
             self.0.clear();
         }
@@ -53,7 +54,8 @@ impl Unsent {
         }
     }
 
-    /// Returns consecutive cached batches of `term` for one follower, from the start of `indexes`, up to `max_bytes`.
+    /// Returns cached batches to send to one follower. The batches are consecutive, belong to `term`, and begin at the
+    /// start of `indexes`. They total at most `max_bytes`, unless the first batch alone is larger.
     pub(crate) fn take(
         &mut self,
         term: u64,

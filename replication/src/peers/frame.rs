@@ -39,7 +39,7 @@ const OLDEST: u16 = 1;
 pub(super) const APPEND: u8 = 1;
 /// Maximum size of a handshake message, which is untrusted input.
 const MAX_HELLO_BYTES: usize = 64 << 10;
-/// Maximum message size. Exceeds the largest batch, which is bounded by the WAL file size.
+/// Maximum message size. Any record batch fits, because a batch cannot be larger than a WAL file.
 const MAX_MESSAGE_BYTES: usize = (1 << 30) + (64 << 20);
 /// Extra buffer capacity beyond the current message, so that one read can return several messages.
 const READ_BYTES: usize = 256 << 10;
@@ -68,10 +68,10 @@ pub(crate) struct Hello {
     pub(crate) lost: u64,
     /// The highest supported level of each feature.
     pub(crate) features: Levels,
-    /// In a reply: the connecting node was decommissioned.
+    /// Set in a reply to tell the connecting node that it was decommissioned.
     pub(crate) is_gone: bool,
-    /// Whether the sender lost acknowledged writes and only wants to rejoin. `None` from versions that do not support
-    /// rejoining.
+    /// Whether the sender has lost acknowledged writes and connects only to rejoin the cluster. `None` if the sender's
+    /// version does not support rejoining.
     pub(crate) is_suspect: Option<bool>,
     /// The address to relay this connection to. The reply echoes it if the peer agrees to relay.
     pub(crate) relay_to: Option<String>,

@@ -1,5 +1,5 @@
-//! Persists a peer's finding that this node has lost records or votes. After a restart the node might reach only peers
-//! that are unaware of the loss, and it must not form a majority with them.
+//! When a peer reports that this node has lost records or votes, this module persists the report. After a restart, the
+//! node might reach only peers that are unaware of the loss. The node must not form a majority with those peers.
 //!
 //! ```text
 //!  <data>/rejoining   the node's metadata replica at the time, a space, and the reason, as text
@@ -14,7 +14,8 @@ use log_store::{
 
 use crate::NodeOptions;
 
-/// The stored reason why this node must rejoin, if there is one for metadata replica `own`.
+/// Reads the stored reason why this node must rejoin the cluster. Returns `None` if no reason is stored, or if it was
+/// stored for a metadata replica other than `own`.
 pub(crate) fn read(options: &NodeOptions, own: ReplicaId) -> Result<Option<String>, LogStoreError> {
     let path = options.data_dir.join(REJOINING);
     if !options.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
@@ -25,7 +26,8 @@ pub(crate) fn read(options: &NodeOptions, own: ReplicaId) -> Result<Option<Strin
     Ok(String::from_utf8_lossy(&bytes).strip_prefix(&format!("{} ", own.0)).map(str::to_owned))
 }
 
-/// Stores the reason. A failure is only logged: the node can still rejoin, and rejoining may free disk space.
+/// Persists the reason why this node must rejoin the cluster. A write error is only logged, because the node can rejoin
+/// without the file, and rejoining may free disk space.
 pub(crate) fn write(options: &NodeOptions, own: ReplicaId, reason: &str) {
     let path = options.data_dir.join(REJOINING);
     if let Err(error) = write_file_atomically(&*options.disk, &path, format!("{} {reason}", own.0).as_bytes())

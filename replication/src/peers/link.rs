@@ -1,8 +1,9 @@
 //! The client side of a peer connection.
 //!
-//! The connection is opened on demand. After a failure, requests fail immediately for `RECONNECT_BACKOFF`, and then it is retried.
-//! If a response is pending and the peer sends nothing for `READ_TIMEOUT` (`HEARTBEAT_READ_TIMEOUT` for a heartbeat), the
-//! connection is closed and all pending requests fail. Idle connections are pinged to detect dead ones early.
+//! The connection is opened on demand. After a connection failure, requests fail immediately until `RECONNECT_BACKOFF`
+//! has passed. Then connecting is tried again. If a response is pending and the peer sends nothing for `READ_TIMEOUT`,
+//! the connection is closed and all pending requests fail. For a heartbeat, that limit is `HEARTBEAT_READ_TIMEOUT`.
+//! Idle connections are pinged to detect dead ones early.
 
 use std::{
     collections::HashMap,
@@ -37,17 +38,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a peer may send nothing while a response is pending.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shorter read timeout for heartbeats, which the peer handles without blocking. Reconnecting may fix a stalled
-/// connection.
+/// The read timeout for heartbeats. A peer answers heartbeats without blocking, so this timeout is shorter than
+/// `READ_TIMEOUT`. If the connection has stalled, reconnecting may fix it.
 const HEARTBEAT_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A connection is pinged after receiving nothing for this long.
 const PING_AFTER: Duration = Duration::from_millis(500);
-/// A ping uses the heartbeat timeout if fewer than this many KiB of requests are ahead of it.
+/// A size in KiB. If the requests ahead of a ping total less than this, the ping uses the shorter
+/// `HEARTBEAT_READ_TIMEOUT`.
 const SMALL_BACKLOG: usize = 64;
 /// How often a silent connection is checked.
 const SILENCE_CHECK: Duration = Duration::from_millis(250);
-/// Receiving this many bytes between two checks counts as progress on a large response. Fewer may just be small
-/// responses piling up behind a corrupt length prefix.
+/// An incomplete response counts as making progress if at least this many bytes arrive between two checks. A smaller
+/// amount proves nothing: after a corrupt length prefix, later small responses would be buffered as if they were one
+/// large response.
 const RECEIVING_BYTES: usize = 16 << 10;
 /// Maximum KiB of in-flight requests. A single request may exceed it.
 const MAX_IN_FLIGHT_KIB: usize = 64 << 10;
@@ -104,8 +107,8 @@ struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Whether this request is a node heartbeat. Keepalive pings do not count: one may be stuck behind an undeliverable
-    /// request while real heartbeats still get through.
+    /// Whether this request is a node heartbeat. A keepalive ping may be stuck behind an undeliverable request while
+    /// heartbeats still get through, so pings do not count as heartbeats.
     fn is_heartbeat(&self) -> bool {
         self.silence == Some(HEARTBEAT_READ_TIMEOUT) && self.permits.is_some()
     }
@@ -121,8 +124,8 @@ impl PendingResponse {
 }
 
 impl Link {
-    /// Creates a link that connects through `relay`, if set. All links that share `silenced` reconnect when a heartbeat
-    /// times out.
+    /// Creates a link. If `relay` holds an address, the link connects through that address. When a heartbeat times out
+    /// on one link, all links with the same `silenced` notifier reconnect.
     pub(super) fn new(
         dialer: Dialer,
         relay: watch::Receiver<Option<Arc<str>>>,
@@ -157,7 +160,8 @@ impl Link {
         *self.down.borrow()
     }
 
-    /// Whether requests queue up although responses arrive: the link works, and is too slow for its load.
+    /// Whether the link works but is too slow for its load. That is the case when responses still arrive while requests
+    /// pile up.
     pub(super) fn is_congested(&self) -> bool {
         MAX_IN_FLIGHT_KIB - self.permits.available_permits() >= BACKLOG
             && lock(&self.last_response).is_some_and(|at| at.elapsed() < RECENT_RESPONSE)
@@ -257,8 +261,9 @@ impl Dialer {
                 )));
             }
             if self.registry.is_foreign(&other) {
-                // The peer belongs to another cluster. If it is a former member of this one, report it as unreachable:
-                // its rejection does not mean that this node's seed addresses are wrong.
+                // The peer belongs to another cluster. If the peer used to be a member of this node's cluster, its
+                // rejection does not mean that this node's seed addresses are wrong. In that case, report the peer as
+                // merely unreachable.
                 return Err(match self.registry.is_registered(&other) {
                     true => Failure::Unreachable(rejection),
                     false => Failure::Rejected(rejection),
@@ -269,7 +274,8 @@ impl Dialer {
                 return Err(Failure::Rejected(self.registry.note_split(&other)));
             }
             if other.is_gone {
-                // This node may have been decommissioned while offline, and has no other way to find out.
+                // The peer reports that this node has left the cluster. Accept that: a node that was decommissioned
+                // while offline has no other way to find out.
                 self.registry.leaves();
             }
             if other.lost > 0 {
@@ -278,7 +284,8 @@ impl Dialer {
             return Err(Failure::Rejected(rejection));
         }
         self.registry.check_pin(&other).map_err(Failure::Rejected)?;
-        // The peer accepted this node, so a failed check is the peer's fault. Treat the peer as unreachable.
+        // The peer has accepted this node. So if one of the following checks fails, the problem is with the peer, and
+        // the peer is treated as unreachable.
         self.registry.check(&other).map_err(Failure::Unreachable)?;
         self.registry.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
         let rejoins = (other.is_suspect == Some(true) || self.registry.is_claimant(&other))
@@ -375,8 +382,8 @@ impl Connection {
             loop {
                 let buffered = messages.buffered();
                 let Ok(message) = timeout(SILENCE_CHECK, messages.next(&mut from)).await else {
-                    // Count check intervals rather than elapsed time, so that a pause of this process is not blamed on
-                    // the peer.
+                    // Measure the peer's silence by counting timeouts instead of reading the clock. Otherwise a pause
+                    // of this process would count as silence from the peer.
                     let is_receiving = messages.buffered() >= buffered + RECEIVING_BYTES;
                     silent = if is_receiving { Duration::ZERO } else { silent + SILENCE_CHECK };
                     if silent == PING_AFTER {

@@ -1,8 +1,8 @@
 //! Detects nodes whose disks lost acknowledged writes.
 //!
-//! Raft relies on a node's votes and acknowledgements being durable in its WAL. If the disk loses the last group
-//! commits (numbered, and called *rounds* below), or an old copy of the data directory is restored, the node cannot
-//! detect that itself. Its peers can:
+//! Raft requires a node's votes and acknowledged entries to be durable in its WAL. The WAL is written in numbered group
+//! commits, called *rounds* below. The last rounds can vanish if the disk loses them, or if an old copy of the data
+//! directory is restored. The node cannot detect this loss itself, but its peers can:
 //!
 //! ```text
 //!  each Raft response    carries the node's last durable WAL round; so does each heartbeat request, because a node that
@@ -19,9 +19,10 @@
 //! ```
 //! Each checksum covers all bytes before it. Older versions neither read nor write the last one or two parts.
 //!
-//! The `promises` file is written once a second if it has changed, and never fsynced. After a cluster-wide power
-//! failure it may be stale or corrupt, so a loss may go undetected. A node that lost nothing is never rejected.
-//! Rejoining assigns a new metadata replica ID, which invalidates the group commit numbers recorded under the old ID.
+//! The `promises` file is written once a second if it has changed, and is never fsynced. After a cluster-wide power
+//! failure, the file may be stale or corrupt, so lost writes may go undetected. However, a node that lost nothing is
+//! never rejected. A node that rejoins gets a new metadata replica ID, which invalidates the group commit numbers
+//! recorded under its old ID.
 
 use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
@@ -53,8 +54,8 @@ pub(crate) struct Run {
     pub(crate) after: u64,
 }
 
-/// A synthetic directory ID that stands for a node as it was before rejoining, when its metadata replica was `replica`.
-/// Used as a key in `MetadataImage::gone`.
+/// Derives a synthetic directory ID for a node's identity before it rejoined the cluster. `replica` is the metadata
+/// replica ID that the node had then. The result is used as a key in `MetadataImage::gone`.
 pub(crate) fn former_incarnation(directory: Uuid, replica: ReplicaId) -> Uuid {
     Uuid::from_u128(directory.as_u128() ^ u128::from(replica.0))
 }
@@ -62,7 +63,7 @@ pub(crate) fn former_incarnation(directory: Uuid, replica: ReplicaId) -> Uuid {
 /// The last observed state of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
-    /// The ID of the peer's process incarnation, from the last handshake.
+    /// The ID of the peer's process at the last handshake. The ID changes when the peer restarts.
     run: u64,
     /// The number of the latest group commit that the peer reported as durable.
     round: u64,
@@ -76,7 +77,8 @@ impl Known {
     }
 }
 
-/// A peer's metadata replica ID, or 0 if it has not joined yet and may be claiming another node's replica ID.
+/// The ID of a peer's replica of the metadata log. Returns 0 if the peer has not joined the cluster yet, because the ID
+/// that it claims may then belong to another node.
 fn replica_of(node: &Hello) -> u64 {
     if node.cluster.is_empty() { 0 } else { node.replica.0 }
 }
@@ -86,7 +88,7 @@ type Rounds = BTreeMap<Uuid, Known>;
 /// The last committed entry of each replica on this node.
 pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
 
-/// Tracks each peer's last durable group commit (`round`), to detect lost writes.
+/// Detects peers that have lost writes, by tracking the number (`round`) of each peer's last durable WAL group commit.
 #[derive(Debug, Default)]
 pub(crate) struct LostWriteDetector {
     rounds: Mutex<Rounds>,
@@ -123,8 +125,8 @@ impl LostWriteDetector {
         }
     }
 
-    /// If a peer has lost writes, returns the number of the group commit that it reported as durable but did not
-    /// recover after restarting.
+    /// Checks whether a peer has lost writes: it reported a group commit as durable, but no longer had that group
+    /// commit after restarting. If so, returns the number of the group commit.
     pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
@@ -132,7 +134,8 @@ impl LostWriteDetector {
             .then_some(known.round)
     }
 
-    /// Whether a peer is the same process incarnation (`run`) as in the last handshake from its data directory.
+    /// Whether the peer has not restarted since the last handshake recorded for its data directory. Compares the `run`
+    /// IDs, which identify a process incarnation.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
         lock(&self.rounds).get(&node.directory).map(|known| known.run) == node.run.map(|run| run.id)
     }
@@ -146,8 +149,9 @@ impl LostWriteDetector {
         *known = Known { run: run.id, round, replica: replica_of(node) };
     }
 
-    /// Forgets the last durable group commit of a peer that has rejoined with metadata replica `replica`. Also forgets
-    /// a process incarnation ID (`run`) from before the rejoin, so that late messages from that process are ignored.
+    /// Called when a peer has rejoined with the metadata replica `replica`. Forgets the peer's last durable group
+    /// commit. If the stored ID of the peer's process (`run`) dates from before the rejoin, that ID is forgotten too.
+    /// Late messages from the old process are then ignored.
     pub(super) fn reset_after_rejoin(&self, directory: Uuid, replica: ReplicaId) {
         if let Some(known) = lock(&self.rounds).get_mut(&directory) {
             *known = if known.replica < replica.0 { Known::default() } else { Known { round: 0, ..*known } };
@@ -185,7 +189,7 @@ fn encode(rounds: &Rounds, commits: &LastCommits) -> Vec<u8> {
     bytes
 }
 
-/// Whether the bytes before a position are followed by their checksum.
+/// Whether the four bytes at `end` are the checksum of all bytes before `end`.
 fn is_intact(bytes: &[u8], end: usize) -> bool {
     bytes.get(end..end + 4).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
 }
@@ -281,8 +285,8 @@ mod tests {
         }
     }
 
-    /// A power cut reverts the `promises` file to its state from before a peer rejoined. That peer must not have to
-    /// rejoin again.
+    /// A peer rejoins. A power cut then reverts the `promises` file, which records what peers have acknowledged, to its
+    /// state before the rejoin. The peer must not have to rejoin again.
     #[test]
     fn an_old_file_makes_no_node_rejoin_twice() {
         let dir = tempfile::tempdir().unwrap();

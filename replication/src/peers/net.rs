@@ -20,7 +20,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// TLS between nodes. The broker, which has the certificates, provides it.
+/// TLS for connections between nodes. The broker implements this trait, because the broker has the certificates.
 pub trait PeerEncryption: fmt::Debug + Send + Sync {
     /// Performs the client side of the TLS handshake with the node at `address` (`host:port`).
     fn call<'a>(
@@ -32,7 +32,8 @@ pub trait PeerEncryption: fmt::Debug + Send + Sync {
     /// Performs the server side of the TLS handshake. Plaintext peers are accepted unless TLS is required.
     fn respond(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
-    /// False while a cluster migrates to TLS: a failed handshake then falls back to plaintext.
+    /// Whether peers must use TLS. This is `false` while a cluster migrates to TLS, so that a connection can fall back
+    /// to plaintext if its handshake fails.
     fn is_required(&self) -> bool;
 }
 
@@ -57,8 +58,8 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
 /// The TCP implementation of `Net`.
 #[derive(Debug)]
 pub(crate) struct Tcp {
-    /// The listener. `close` takes it out to release the port even while the node is still referenced, because an
-    /// in-process restart binds the same port again.
+    /// The listener, or `None` after `close`. An in-process restart binds the same port again, so `close` must release
+    /// the port even while references to the node remain.
     port: Mutex<Option<TcpListener>>,
     encryption: Option<Arc<dyn PeerEncryption>>,
     resolver: Resolver,

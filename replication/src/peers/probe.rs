@@ -1,4 +1,4 @@
-//! Asks the node at an address to identify itself, without that node recording the caller as a peer.
+//! Asks the node at an address to identify itself. The probed node does not record the caller as a peer.
 
 use std::{io, sync::Arc, time::Duration};
 

@@ -1,8 +1,9 @@
 //! The peer registry: node identities, addresses and admission checks.
 //!
-//! A node ID belongs to one data directory at one address. A node that connects with a different directory or address
-//! is a *claimant*: it may only ask the controller for the ID (see `Registration::check_claim`). While there is no
-//! controller, a new address is accepted immediately, because a majority of nodes may have moved.
+//! A node ID belongs to one data directory at one address. A node that uses the ID with a different directory or
+//! address is a *claimant*. All that a claimant may do is ask the controller to grant it the ID (see
+//! `Registration::check_claim`). If there is no controller, a majority of nodes may have changed address, so a new
+//! address is accepted immediately.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,7 +29,7 @@ use crate::{
     recover::UNKNOWN_DIRECTORIES,
 };
 
-/// How long a split brain is still reported after the last contact with a node on the other side of it.
+/// How long this node keeps reporting a split brain after its last contact with the other side of the split.
 const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
 
 /// This node's handshake message, and what it knows about its peers.
@@ -53,7 +54,8 @@ pub(crate) struct PeerRegistry {
 #[derive(Debug, Default)]
 struct PeerAddresses {
     nodes: HashMap<i32, Arc<str>>,
-    /// Addresses by metadata replica ID, which are needed before a metadata image exists.
+    /// Peer addresses by metadata replica ID. They are kept here because they are needed before a metadata image
+    /// exists.
     voters: HashMap<ReplicaId, Arc<str>>,
     /// Whether any contacted peer already belongs to a cluster.
     found_cluster: bool,
@@ -115,7 +117,7 @@ impl PeerRegistry {
         self.has_controller.store(has_controller, Ordering::Relaxed);
     }
 
-    /// Checks another node's cluster against `cluster.id`.
+    /// If `cluster.id` is configured, rejects a peer that belongs to a different cluster.
     pub(super) fn check_pin(&self, other: &Hello) -> Result<(), String> {
         match self.pinned_cluster.as_ref().filter(|id| !other.cluster.is_empty() && **id != other.cluster) {
             Some(id) => Err(format!(
@@ -165,8 +167,9 @@ impl PeerRegistry {
         if self.is_gone(other) {
             return Err(cannot_return(other.node));
         }
-        // If the peer's metadata replica ID is higher than the registered one, its data directory was replaced and the
-        // local metadata is stale, so accept the peer.
+        // Accept a peer with a different data directory if its metadata replica ID is higher than the registered one.
+        // The higher ID shows that the peer's directory was replaced, and that this node's metadata does not reflect
+        // that yet.
         let is_other =
             |known: &&PeerInfo| known.directory != other.directory && known.replica >= other.replica;
         if let Some(known) = image.peer(other.node).filter(is_other).filter(|_| !other.cluster.is_empty()) {
@@ -205,7 +208,8 @@ impl PeerRegistry {
             || image.gone.get(&UNKNOWN_DIRECTORIES).is_some_and(predates_recovery)
     }
 
-    /// Whether the local metadata has fenced a peer's directory or replaced its replicas.
+    /// Whether this node's metadata says that the peer's data directory was fenced, or that the peer's replicas were
+    /// replaced.
     pub(super) fn has_dropped(&self, other: &Hello) -> bool {
         let former = former_incarnation(other.directory, other.replica);
         self.is_gone(other) || !other.cluster.is_empty() && self.image.load().gone.contains_key(&former)
@@ -228,7 +232,7 @@ impl PeerRegistry {
         advice
     }
 
-    /// The last result of [`PeerRegistry::note_split`], if it is recent.
+    /// The latest split-brain advice from [`PeerRegistry::note_split`], if it is younger than `SPLIT_BRAIN_TTL`.
     pub(crate) fn split(&self) -> Option<String> {
         lock(&self.split).as_ref().filter(|(at, _)| at.elapsed() < SPLIT_BRAIN_TTL).map(|(_, it)| it.clone())
     }
@@ -242,7 +246,8 @@ impl PeerRegistry {
             && self.address_of_node(other.node).is_none_or(|at| *at != *other.address)
     }
 
-    /// Whether a peer claims a registered node ID with a new directory or address, and needs the controller's approval.
+    /// Whether a peer needs the controller's approval because it claims a registered node ID with a new directory or
+    /// address.
     pub(super) fn is_claimant(&self, other: &Hello) -> bool {
         let is_replacement = other.cluster.is_empty()
             && self.image.load().peer(other.node).is_some_and(|it| it.directory != other.directory);
@@ -258,8 +263,9 @@ impl PeerRegistry {
         })
     }
 
-    /// If neither this node's address nor any seed is in the metadata, the node may be a restored backup. Blocks
-    /// connections to the addresses in the metadata until a peer identifies itself with one of them.
+    /// If the metadata lists neither this node's address nor any of its seeds, the node may have been restored from a
+    /// backup. In that case, this method blocks connections to the addresses that the metadata does list. The block
+    /// lasts until a peer identifies itself with one of those addresses.
     pub(crate) fn block_former_addresses(&self, seeds: &[String]) {
         let (own, image) = (self.own(), self.image.load());
         let former = image.brokers.keys().filter_map(|node| Some(Arc::from(&*image.peer(*node)?.address)));
@@ -309,7 +315,7 @@ impl PeerRegistry {
     pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str, by: &Hello) {
         let own = lock(&self.own);
         if (own.replica, own.is_suspect) != (sent_hello.replica, sent_hello.is_suspect) {
-            // Ignore a stale response to a handshake from before the rejoin began.
+            // This node began to rejoin after it sent the handshake, so the peer's response is stale. Ignore it.
             return;
         }
         let node = own.node;
@@ -322,8 +328,9 @@ impl PeerRegistry {
         }));
     }
 
-    /// Checks that a connection to `address` reached the intended node; a stale DNS name or reused IP address can lead
-    /// to another member. An address that no node advertises, such as a seed alias, may lead to any peer.
+    /// Checks that a connection to `address` reached the intended node. With a stale DNS name or a reused IP address,
+    /// it may have reached another cluster member. If no node advertises `address` (a seed alias, for example), any
+    /// peer is accepted.
     pub(super) fn check_address(&self, address: &str, other: &Hello) -> Result<(), String> {
         let own = self.own();
         let are_initial_voters = [address, &other.address]
@@ -347,10 +354,10 @@ impl PeerRegistry {
     /// Records a peer's address and features after a handshake.
     pub(super) fn met(&self, other: Hello) {
         let address = &Arc::from(other.address.as_str());
-        // A joining node is assigned its metadata replica ID only on registration. Until then it assumes that it is an
-        // initial voter, and may claim another node's replica ID.
+        // A joining node gets its metadata replica ID only when it registers. Until then the node assumes that it is an
+        // initial voter, so the ID that it reports may belong to another node. Ignore that ID.
         let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
-        // Also ignore the replica ID of a node that stopped in the middle of a rejoin, because it is not valid.
+        // A node that stopped in the middle of a rejoin has no valid replica ID, so ignore the ID in that case too.
         let image = self.image.load();
         let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
         let has_replica = has_replica
@@ -379,7 +386,7 @@ impl PeerRegistry {
         lock(&self.places).features.get(&node).cloned()
     }
 
-    /// The error to stop with, if a peer has reported that this node lost acknowledged writes.
+    /// If a peer has reported that this node lost acknowledged writes, returns the error that this node must stop with.
     pub(crate) fn reported_loss(&self) -> Option<ReplicationError> {
         self.disowned.borrow().clone()
     }
@@ -414,7 +421,8 @@ impl PeerRegistry {
             return;
         }
         let mut places = lock(&self.places);
-        // Apply only changed registrations: an unchanged one may be older than the address from the last handshake.
+        // A handshake may have supplied a newer address than the one in a node's registration. Skip unchanged
+        // registrations, so that they do not overwrite such an address.
         let changed = image.brokers.values().filter(|broker| before.brokers.get(&broker.id) != Some(broker));
         for broker in changed {
             if let Some(peer) = &broker.peer {

@@ -15,7 +15,7 @@ use crate::lock;
 
 /// Bytes that are copied at a time in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How long the direct link has to stay up before it is used again.
+/// How long the direct link to a peer must stay up before traffic switches back to it from a relay.
 const STABLE: Duration = Duration::from_millis(500);
 
 impl PeerTransport {
@@ -24,7 +24,8 @@ impl PeerTransport {
         lock(&self.links).get(address)?.relay.borrow().clone()
     }
 
-    /// Connects to `address` through a relay from now on, or directly. If that changes the route, requests in flight fail.
+    /// Sets the route to `address`: through the node at `relay`, or direct if `relay` is `None`. If the route changes,
+    /// requests in flight fail.
     pub(crate) fn route(&self, address: &Arc<str>, relay: Option<Arc<str>>) {
         let Ok(links) = self.links(address) else { return };
         if links.relay.send_if_modified(|current| std::mem::replace(current, relay.clone()) != relay) {

@@ -1,8 +1,8 @@
 //! Resolves the names of other nodes.
 //!
-//! `getaddrinfo` cannot be cancelled, and waits for many seconds if a name server is down. So each name has at most one lookup, on a thread
-//! of its own, and a connection uses the last known addresses if that lookup is slow or fails. An outdated address does no harm: the
-//! handshake shows which node it leads to.
+//! `getaddrinfo` cannot be cancelled, and waits for many seconds if a name server is down. So at most one lookup per
+//! name runs at a time, on its own thread. If the lookup is slow or fails, a connection uses the last known addresses.
+//! An outdated address does no harm, because the handshake identifies the node that answers.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::lock;
 
-/// How long a connection waits for a lookup if addresses are known from an earlier one.
+/// How long a connection attempt waits for a DNS lookup if an earlier lookup has already provided addresses.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a connection waits for the first lookup. Shorter than the connect timeout, so that the error identifies DNS
 /// as the cause.

@@ -110,7 +110,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The result of applying an entry, for its proposer.
+/// The result of applying a Raft entry. It is returned to the caller that proposed the entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Applied {
     Nothing,
@@ -247,7 +247,8 @@ fn get_ids(bytes: &mut &[u8]) -> io::Result<BTreeSet<u64>> {
     Ok((0..count).map(|_| bytes.get_u64()).collect())
 }
 
-/// Reads a count, and checks that the remaining bytes can contain that many elements of at least `element` bytes.
+/// Reads an element count, and checks that this many elements can fit in the remaining bytes. `element` is the minimum
+/// size of one element in bytes.
 fn get_count(bytes: &mut &[u8], element: usize) -> io::Result<usize> {
     if bytes.remaining() < 4 {
         return Err(malformed("a count is missing"));

@@ -17,7 +17,7 @@ pub enum Violation {
     /// The committed entry moved backwards.
     #[error("the committed entry moved back from {from:?} to {to:?}")]
     CommitDecreased { from: LogId, to: Option<LogId> },
-    /// openraft counts an entry as committed that is not on the disks of a quorum.
+    /// openraft considers an entry committed although the entry is not durable on a quorum of replicas.
     #[error("entry {committed:?} is committed but durable only up to {durable:?}")]
     CommittedNotDurable {
         committed: LogId,
@@ -99,8 +99,8 @@ pub(crate) struct Invariants {
     applied: Option<LogId>,
     /// The last entry that was reported as durable.
     reported_durable: Option<LogId>,
-    /// (entry, checksum) of all entries that were appended and not applied yet, and of the entry applied last. No gaps,
-    /// oldest first.
+    /// The log ID and checksum of the last applied entry and of every entry appended after it. The list is in log order
+    /// and has no gaps.
     checksums: VecDeque<(LogId, u32)>,
     /// Relaxes the checks for openraft's storage test suite, which applies entries with gaps and entries that it never
     /// appended.
@@ -180,7 +180,8 @@ impl Invariants {
         Ok(())
     }
 
-    /// Checks the report that everything up to `last` is durable.
+    /// Records that all entries up to `last` were reported as durable. Fails if the previous report named a later
+    /// entry.
     pub(crate) fn reported_durable(&mut self, last: LogId) -> Result<(), Violation> {
         test_hook! {
             if self.gaps_allowed {
@@ -193,8 +194,8 @@ impl Invariants {
         }
     }
 
-    /// Checks that a replicated batch follows the local log, which ends at `last` and `next_offset`. Needed because the
-    /// batch CRC covers neither offset nor epoch.
+    /// Checks that a replicated batch continues the local log, which ends at `last` and `next_offset`. The batch CRC
+    /// covers neither the base offset nor the leader epoch, so they need this separate check.
     pub(crate) fn copied(
         log_id: LogId,
         header: &BatchHeader,

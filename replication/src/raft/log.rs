@@ -8,7 +8,8 @@
 //! | `purge` | advances the purge point in memory, queues `Snapshot` and `Purge`, and returns; files are unlinked once both are durable |
 //! | `save_committed` | in memory only; checkpoints store it, clamped to the durable end |
 //!
-//! Any `Err` terminates the Raft task, so only fatal errors are returned (durability rule 6).
+//! openraft terminates the Raft task on any `Err`, so these methods return an error only if it is fatal (durability
+//! rule 6).
 
 use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
@@ -39,14 +40,15 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: u64 = 1 << 20;
-/// The smaller read size for non-sequential reads. A new leader finds each follower's log end by binary search, sending
-/// entries that the follower probably has already.
+/// Replaces `REPLICATION_BYTES` for non-sequential reads. Such reads occur when a new leader finds a follower's log end
+/// by binary search. The follower probably already has the entries sent during that search, so the reads are kept
+/// small.
 const PROBE_BYTES: u64 = 16 << 10;
 /// Entries more than this many bytes from the log end may no longer be in the page cache.
 const OLD_BYTES: u64 = 8 << 20;
 /// Backoff after failing to read entries for a follower.
 const READ_BACKOFF: Duration = Duration::from_millis(200);
-/// Number of headers that one read for apply loads into memory.
+/// Number of batch headers loaded into memory at a time when reading entries to apply them.
 const APPLY_HEADS: u64 = 256;
 
 /// The storage of one group's log and vote.
@@ -104,7 +106,7 @@ impl RaftLog {
         match entry.payload {
             Payload::Batch { batch, ticket } => (Entry::Batch { log_id, batch }, ticket),
             Payload::Copy { batch, appended_ms } => (Entry::Copy { log_id, batch, appended_ms }, None),
-            // entries with only a header are read for apply, and never appended
+            // Header-only entries are read from the log to be applied. They are never appended.
             Payload::Head(header) => {
                 unreachable!("a header of {} bytes was appended as an entry", header.size())
             }
@@ -135,11 +137,12 @@ impl RaftLog {
         start..end.min(behind).max(start)
     }
 
-    /// Reads entries for a follower. Old entries are read on a blocking thread: a disk wait on this thread would stall
-    /// clients and could make peers consider the node down.
+    /// Reads entries for a follower. Waiting for the disk on the runtime's thread would stall clients, and could make
+    /// peers consider the node down. Old entries are therefore read on a blocking thread.
     async fn read(&self, range: std::ops::Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
         let log = self.partition.log();
-        // Read only committed entries off-thread, since others could be truncated meanwhile.
+        // Uncommitted entries could be truncated while the blocking thread reads them, so that thread reads only
+        // committed entries.
         let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
         if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
             let read = tokio::task::spawn_blocking(move || log.entries(range.start..end, max_bytes));
@@ -190,8 +193,9 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         Ok(self.partition.vote().map(vote_to_raft))
     }
 
-    /// Reads entries with their records for replication, up to a byte limit but at least one if the range is not empty.
-    /// If `start` is purged, returns no entries rather than later ones, and openraft sends a snapshot.
+    /// Reads entries for replication, including their records. Stops at a byte limit, but returns at least one entry if
+    /// the range is not empty. If the entry at `start` has been purged, returns nothing instead of skipping to later
+    /// entries. openraft then sends a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let log = self.partition.log();
         let is_purged = || log.floor().is_some_and(|floor| start <= floor.index);
@@ -344,7 +348,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // the completions of batches with acks=0 or acks=1, by position in this append
+        // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
         let mut tickets = Vec::new();
         let log = self.partition.log();
         let mut end = (log.last_log_id(), log.next_offset());
@@ -433,7 +437,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         let beyond = log.last_log_id().is_none_or(|last| upto.index > last.index);
         test_hook! {
             if beyond && self.blank_as_batch {
-                // openraft's test suite purges batches beyond the end, which is only allowed if a snapshot covers them
+                // openraft's test suite purges beyond the log end. That is allowed only if a snapshot covers the purged
+                // entries, so install an empty snapshot instead.
                 let next_offset = log.next_offset();
                 let replica = self.partition.replica();
                 let (sender, receiver) = oneshot::channel();
@@ -468,8 +473,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 }
 
 impl RaftLog {
-    /// Whether a purge beyond the log's end is allowed. It removes all entries, so a snapshot must cover them (durability
-    /// rule 4).
+    /// Whether the log may be purged up to `upto`, which is beyond the log's end. Such a purge removes all entries, so
+    /// a snapshot must cover everything up to `upto` (durability rule 4).
     fn may_purge_beyond_end(&self, upto: LogId) -> bool {
         self.partition.snapshot().is_some_and(|snapshot| snapshot.log_id >= Some(upto))
     }

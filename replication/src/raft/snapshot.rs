@@ -1,4 +1,5 @@
-//! A Raft snapshot: its end position, and the state that the remaining log cannot provide.
+//! A Raft snapshot. It records the last entry that it covers, and the state that cannot be rebuilt from the later
+//! entries.
 //!
 //! ```text
 //!  u16 version = 1
@@ -35,8 +36,8 @@ pub(crate) struct SnapshotContents {
     pub(crate) next_offset: i64,
     /// First readable offset.
     pub(crate) log_start: i64,
-    /// The producer state as of `log_id`, in `.snapshot` format. Set only when sending to another replica; on disk it
-    /// is a separate file.
+    /// The producer state as of `log_id`, in `.snapshot` format. This field is set only when the Raft snapshot is sent
+    /// to another replica. On disk, the producer state is stored in a separate file.
     pub(crate) producers: Bytes,
 }
 

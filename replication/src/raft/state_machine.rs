@@ -1,7 +1,8 @@
 //! The Raft state machine: advances the high watermark, updates producer state, acknowledges appends and wakes fetches.
 //!
-//! Only the header of a batch is applied; its records are not read. The state belongs to the partition, and the log itself
-//! is the data, so a snapshot is O(1): its end, the membership, and the offsets.
+//! Applying a batch reads only its header, never its records. The `Partition` holds the applied state, and the records
+//! stay in the log. A snapshot is therefore O(1): it holds only the position of its last entry, the membership, and the
+//! offsets.
 
 use std::{io, sync::Arc};
 
@@ -103,7 +104,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// A snapshot is complete when it is taken, so there is nothing to build.
+/// `SnapshotContents` already holds the complete snapshot, so the builder just returns a copy.
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotContents {
     type SnapshotData = Self;
 

@@ -132,9 +132,10 @@ impl Transport for NoPeers {
     }
 }
 
-/// A replica that lacks more than this many committed bytes is throttled, unless a commit is waiting for it.
+/// Replication to a replica is throttled if the replica is missing more than this many bytes of committed data. The
+/// throttle does not apply while a commit is waiting for that replica.
 pub(crate) const FAR_BEHIND: u64 = 4 << 20;
-/// How often a throttled request checks whether a commit waits for it.
+/// How often a throttled replication request checks whether it is holding up a commit.
 const URGENCY_CHECK: Duration = Duration::from_millis(100);
 
 /// Rate-limits replication to replicas that are far behind.
@@ -211,9 +212,9 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// In a two-voter group, allows the follower's match index to move back, which openraft otherwise forbids. Such a
-    /// follower's replica is not replaced after losing writes (see `Bootstrap::rejoin`), so the leader must resend
-    /// entries that were already acknowledged.
+    /// In a two-voter group, allows the follower's match index to move back, which openraft otherwise forbids. In such
+    /// a group, a follower that loses writes keeps its replica instead of getting a new one (see `Bootstrap::rejoin`).
+    /// The leader must therefore resend entries that the follower had already acknowledged.
     async fn allow_log_revert(&self) {
         let raft_handle =
             self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.raft_handle());
@@ -263,12 +264,13 @@ const RAFT_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// cannot purge entries that are waiting to be sent.
 const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);
 
-/// How long a commit-index-only request is delayed, in case it can piggyback on the next entries. Consumers that fetch
-/// from a follower see the last records of a burst this much later.
+/// How long to delay a request that only updates the commit index. If new entries follow in that time, their request
+/// carries the update instead. The delay also applies to consumers that fetch from a follower: they see the last
+/// records of a burst this much later.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 
-/// Drops a request without entries if another request follows soon. The first request is sent immediately, since it may
-/// be a heartbeat.
+/// Drops an empty AppendEntries request if another request follows within `COMMIT_UPDATE_DELAY`. The stream's very
+/// first request may be a heartbeat, so it is always sent immediately.
 fn coalesce_commit_updates(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
@@ -290,8 +292,8 @@ type Streamed<'a> =
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotContents;
 
-    /// Polling `input` reads from the log, so `input` is not polled while the peer is unreachable. Otherwise thousands
-    /// of Raft groups would each read and hold a MiB.
+    /// Does not poll `input` while the peer is unreachable. Polling reads entries from the log, so thousands of Raft
+    /// groups would otherwise each hold a MiB of entries that they cannot send.
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Streamed<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -318,16 +320,16 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = request.prev_log_id.map_or(0, |last| last.index);
-        // Requests that probe for the follower's log end bypass the throttle, because a new leader cannot serve until
-        // they finish.
+        // A new leader cannot serve until it has found the follower's log end. Requests that probe for the log end
+        // therefore bypass the throttle.
         let may_probe = std::mem::take(&mut self.is_first);
         if self.pause().is_some() {
             return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("moves are paused"))));
         }
         if let Some(own) = self.own.upgrade() {
-            // Never fail a stream's first request. After errors, openraft backs off for up to a second until a request
-            // succeeds. Retention may run twice in that time, so the follower would get one snapshot after another and
-            // never any entries.
+            // Never fail a stream's first request here. After errors, openraft waits up to a second between attempts,
+            // until a request succeeds. Retention may run twice during one wait and leave the follower behind the
+            // retained log again. The follower would then get one snapshot after another, and never any entries.
             if !may_probe && own.is_purge_blocked_by(last) {
                 let error =
                     AnyError::error(format!("replica {} is behind the retained log", self.target.replica));

@@ -34,18 +34,20 @@ use log_store::{
 use super::flusher::{Fatal, FatalOnPanic};
 use crate::{Partition, lock, wait, wait_for};
 
-/// A dirty segment is fsynced once the node has written this many more bytes. Each fsync of a grown file costs a file
-/// system journal commit, however little data is flushed: with 64 busy partitions, a third of this value caused three
-/// times as many journal commits.
+/// After a segment becomes dirty, the node writes this many bytes before it fsyncs the segment. The value is large
+/// because each fsync of a file that has grown costs a file system journal commit, however little data is flushed. With
+/// 64 busy partitions, a third of this value caused three times as many journal commits.
 const SYNC_AFTER: u64 = 96 << 20;
 
-/// A dirty segment is written back each time the node has written this many more bytes. Otherwise Linux writes back a
-/// file all at once after it has been dirty for 30 s: 77 MB in 12 segments delayed each WAL fsync by 170 ms.
+/// Writeback of a dirty segment starts each time the node has written this many more bytes. Without this, Linux writes
+/// back a whole file at once after the file has been dirty for 30 s. One such burst, 77 MB in 12 segments, delayed each
+/// WAL fsync by 170 ms.
 const WRITE_BACK_AFTER: u64 = 8 << 20;
 
-/// Minimum size of a throttled writeback chunk; smaller remainders are left to the segment's fsync. Throttling matters:
-/// without it, at 100,000 records/s, six segments each flushed 16 MiB at the same time, every nine seconds. On a 260
-/// MB/s disk, WAL fsyncs then took 10 ms each for half a second, and end-to-end p99 latency was 180 ms.
+/// Minimum size of a chunk in throttled writeback. A smaller remainder is left to the segment's fsync. Writeback is
+/// throttled because large flushes delay WAL fsyncs. An unthrottled run wrote 100,000 records/s to a 260 MB/s disk.
+/// Every nine seconds, six segments flushed 16 MiB each at the same time. For the next half second, each WAL fsync took
+/// 10 ms. End-to-end p99 latency was 180 ms.
 const MIN_CHUNK: u64 = 256 << 10;
 
 /// Maximum writeback chunk.
@@ -54,9 +56,10 @@ const MAX_CHUNK: u64 = 4 << 20;
 /// Bytes written back per byte that the node writes. Must exceed 1 for the backlog to shrink.
 const WRITE_BACK_RATIO: u64 = 2;
 
-/// Write rate, in bytes per second, above which early segment writeback is skipped. At this rate even the largest WAL
-/// needs a checkpoint within 30 s, before Linux starts its own writeback. Writing every byte to both the WAL and a
-/// segment halves the disk's useful bandwidth: on a 250 MB/s disk, 16 KiB batches reached 100 MB/s instead of 160.
+/// The write rate, in bytes per second, above which early segment writeback is skipped. At this rate, even the largest
+/// WAL needs a checkpoint within 30 s, so the segments are synced before Linux starts its own writeback. Early
+/// writeback also has a cost: writing every byte to both the WAL and a segment halves the disk's useful bandwidth. With
+/// 16 KiB batches on a 250 MB/s disk, throughput fell from 160 MB/s to 100 MB/s.
 const BUSY: u64 = 64 << 20;
 
 /// How often the write rate is compared with [`BUSY`].
@@ -68,8 +71,8 @@ const WRITE_BACK_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum pause between writeback chunks after a burst, so that the node is soon ready for the next burst.
 const SHORT_WRITE_BACK_PAUSE: Duration = Duration::from_millis(1);
 
-/// Pause between chunks when zero-filling a new WAL file. With a 1 ms pause, three nodes on one disk had a p99 latency
-/// of 37 ms at 1,000 records/s, against 7 ms while no file was being created.
+/// Pause between chunks when zero-filling a new WAL file. A pause of 1 ms was too short: p99 latency rose from 7 ms to
+/// 37 ms while a file was being created. This was measured at 1,000 records/s, with three nodes on one disk.
 const ZERO_FILL_PAUSE: Duration = Duration::from_millis(25);
 
 pub(crate) type DiskWork = Box<dyn FnOnce(&dyn Disk) + Send>;
@@ -95,11 +98,12 @@ pub(crate) enum Check {
     Read { offset: i64, bytes: usize },
 }
 
-/// Maximum number of queued CRC checks of fetched ranges. Dropping a check is safe: a consumer stuck on a corrupt batch
-/// triggers it again.
+/// Maximum number of fetched ranges that can wait for a CRC check. A consumer that is stuck on a corrupt batch triggers
+/// the check again, so dropping a check is safe.
 const QUEUED_READS: usize = 16;
 
-/// Pending CRC checks, with fetched ranges ahead of whole segments. The checker thread runs only while there are any.
+/// Pending CRC checks. Checks of fetched ranges run before checks of whole segments. The checker thread runs only while
+/// checks are pending.
 #[derive(Default)]
 struct Checks {
     queue: VecDeque<(Weak<Partition>, Check)>,
@@ -140,11 +144,12 @@ struct Syncing {
     written_before_load: u64,
     /// When the last write burst ended, and its size in bytes.
     load: Option<(Instant, u64)>,
-    /// A burst has ended and the idle callback has not run yet.
+    /// Whether a burst of writes has ended and the idle callback has not run since.
     burst_ended: bool,
     /// When to check next whether the node is idle.
     idle_check_at: Option<Instant>,
-    /// The remaining writeback budget in bytes, and the total bytes written when it was last refilled.
+    /// `allowance` is the remaining writeback budget in bytes. `written_at_refill` is the total number of bytes that
+    /// the node had written when the budget was last refilled.
     allowance: u64,
     written_at_refill: u64,
     /// Maximum pause between writeback chunks when the write rate is low.
@@ -203,7 +208,8 @@ impl Syncing {
         self.busy
     }
 
-    /// Whether the idle callback is due, because a burst ended or a scheduled check expired. Clears both triggers.
+    /// Whether the idle callback is due. It is due when a write burst has ended, or when the time of a scheduled check
+    /// has come. Clears both triggers.
     fn take_idle_check(&mut self) -> bool {
         let is_time = self.idle_check_at.take_if(|at| Instant::now() >= *at).is_some();
         std::mem::take(&mut self.burst_ended) || is_time
@@ -214,8 +220,8 @@ impl Syncing {
         self.dirty.front().map(|dirty| dirty.due)
     }
 
-    /// Resets the throttle's baseline, so that bytes written while there was nothing to write back do not build up a
-    /// large budget.
+    /// The writeback budget grows with the bytes that the node writes. This method discards the growth since the last
+    /// refill, so that a period with nothing to write back does not build up a large budget.
     fn reset_throttle(&mut self) {
         self.written_at_refill = self.written;
     }
@@ -267,8 +273,8 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Starts the threads. `damaged` lists the Raft groups whose state was unreadable during recovery; checkpoints
-    /// preserve their raw bytes until `Files::forget_damaged`.
+    /// Starts the background threads. `damaged` lists the Raft groups whose state was unreadable during recovery.
+    /// Checkpoints preserve the raw bytes of that state until `Files::forget_damaged` is called.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
@@ -360,7 +366,7 @@ impl Files {
         self.read(directory, &snapshot_name(base_offset))
     }
 
-    /// Queues writing the producer state snapshot for a segment's base offset.
+    /// Queues a job that writes a snapshot of the producer state as of a segment's base offset.
     pub(crate) fn write_producer_snapshot(&self, directory: &str, base_offset: i64, bytes: Vec<u8>) {
         self.add(Job::ProducerSnapshot(self.snapshot_path(directory, base_offset), bytes));
     }
@@ -382,8 +388,8 @@ impl Files {
         sync_directory(&*self.disk, &self.data_dir.join(directory))
     }
 
-    /// Opens a producer snapshot if it exists and is valid. Its content never changes, because it covers only the
-    /// committed batches before its offset.
+    /// Opens a producer snapshot if it exists and is valid. A snapshot covers only the committed batches before its
+    /// offset, so the snapshot for a given offset never changes.
     fn open_valid_snapshot(&self, path: &Path) -> Option<Arc<dyn DiskFile>> {
         let file = self.disk.open(path, Access::Existing).ok()?;
         ProducerState::from_snapshot(&file.read_all().ok()?, 0).ok()?;
@@ -411,7 +417,8 @@ impl Files {
     /// Installs the idle callback, which runs when a write burst ends and when scheduled by `Files::schedule_idle_check`. Call
     /// only once.
     pub(crate) fn set_idle_callback(&self, idle_callback: impl Fn() + Send + Sync + 'static) {
-        // Cannot be set already: the flusher is the only caller.
+        // `set` fails only if a callback is already installed. That cannot happen, because the flusher is the only
+        // caller.
         let _ = self.idle_callback.set(Box::new(idle_callback));
     }
 
@@ -420,7 +427,7 @@ impl Files {
         lock(&self.syncing).is_busy()
     }
 
-    /// Schedules the idle callback after `time`, unless it is already scheduled.
+    /// Schedules the idle callback to run once `time` has passed. Does nothing if the callback is already scheduled.
     pub(crate) fn schedule_idle_check(&self, time: Duration) {
         let mut syncing = lock(&self.syncing);
         if syncing.idle_check_at.is_none() {
@@ -440,16 +447,16 @@ impl Files {
             .map(|(_, bytes)| bytes)
     }
 
-    /// Turns throttling off while the flusher is blocked on a checkpoint or a new WAL file. The flusher must reset the
-    /// flag itself, because the work may finish just before it starts waiting.
+    /// Turns throttling off while the flusher waits for a checkpoint or a new WAL file. That background work may finish
+    /// just before the flusher starts waiting, so the flusher itself must turn throttling back on.
     pub(crate) fn set_unthrottled(&self, unthrottled: bool) {
         lock(&self.syncing).unthrottled = unthrottled;
         self.sync.notify_all();
     }
 
-    /// Queues a checkpoint, which first fsyncs the dirty segments. `done` is told whether the checkpoint was written;
-    /// on a full disk it is not, and the previous one stays valid. `soon` reduces writeback throttling, for use after a
-    /// write burst or a crash.
+    /// Queues a checkpoint, which first fsyncs the dirty segments. `done` is called with `true` if the checkpoint was
+    /// written. If the disk is full, `done` gets `false` and the previous checkpoint stays valid. Set `soon` after a
+    /// write burst or a crash, to reduce writeback throttling.
     pub(crate) fn checkpoint(
         &self,
         salt: u64,
@@ -467,8 +474,8 @@ impl Files {
         self.sync.notify_all();
     }
 
-    /// Creates the next WAL file on a separate thread. With `for_bursts` the file is not zero-filled; see
-    /// `Files::wants_zeros`.
+    /// Creates the next WAL file on a separate thread. If `for_bursts` is true, the file is not filled with zeros (see
+    /// `Files::wants_zeros`).
     ///
     /// # Errors
     /// The thread could not be started; `done` is not called then.
@@ -484,7 +491,7 @@ impl Files {
         })
     }
 
-    /// Queues a background CRC check of a segment or a read.
+    /// Queues a background CRC check, either of a whole segment or of the batches that one read covers.
     pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, check: Check) {
         let mut checks = lock(&self.checks);
         let place = match check {
@@ -508,7 +515,8 @@ impl Files {
         }
     }
 
-    /// Runs checks until the queue is empty. Throttling is safe because clients verify each batch's CRC themselves.
+    /// Runs CRC checks at a limited rate until the queue is empty. Clients verify each batch's CRC themselves, so
+    /// delaying a check is safe.
     fn run_checks(&self) {
         loop {
             let mut checks = lock(&self.checks);
@@ -623,9 +631,9 @@ impl Files {
         Ok(())
     }
 
-    /// Waits until the next chunk of a new WAL file may be zero-filled, or returns `false` to stop. Zero-filling speeds
-    /// up the first fsync of small group commits, but costs more than it saves for large ones. Zero-filling is skipped
-    /// when the node is busy or the flusher is waiting for the file.
+    /// Waits until the next chunk of a new WAL file may be zero-filled. Returns `false` if zero-filling should stop,
+    /// because the node is busy or the flusher is waiting for the file. When the file is first used, the zeros make
+    /// small group commits faster to fsync. For large group commits, zero-filling costs more than it saves.
     fn wants_zeros(&self) -> bool {
         let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZERO_FILL_PAUSE);
         while !syncing.is_unthrottled() && !syncing.is_busy() {
@@ -635,8 +643,8 @@ impl Files {
         false
     }
 
-    /// Waits for writeback budget and returns the next chunk size, at most `left`. Returns `None` if throttling is off
-    /// because the flusher is waiting.
+    /// Waits until the writeback throttle allows more bytes. Returns the size of the next chunk, which is at most
+    /// `left`. While the flusher is waiting, throttling is off and this returns `None`.
     pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
         let resume_at = Instant::now() + syncing.pause;

@@ -9,16 +9,17 @@
 //!                               apply the records to the shadow state, write and fsync the round, run callbacks in order
 //! ```
 //!
-//! Two threads alternate: while one syncs group commit k, the other gathers k+1 and then syncs it itself. A single
-//! batch on an idle node thus wakes only one thread, and a busy node needs no handoff between threads. Batches are
-//! written to their segments first, but only to the page cache; nothing is reported durable until the group commit is.
-//! If a group commit has many bytes for one segment, that segment is fsynced first and the WAL gets only pointers to
-//! those batches, so large batches on a busy node reach the disk only once (see `SegmentSyncer`). A group commit waits
-//! briefly for new batches from the producers that the previous one acknowledged (see `Queue`).
+//! Two threads alternate. While one syncs group commit k, the other gathers k+1. Each thread syncs the group commit
+//! that it gathered. A single batch on an idle node thus wakes only one thread, and a busy node needs no handoff
+//! between threads. Batches are first written to their segments, but only to the page cache. No batch is reported as
+//! durable until its group commit is durable. If a group commit has many bytes for one segment, that segment is fsynced
+//! first, and the WAL gets only pointers to those batches. Large batches on a busy node therefore reach the disk only
+//! once (see `SegmentSyncer`). After a group commit acknowledges some producers, the next group commit waits briefly
+//! for their new batches (see `Queue`).
 //!
 //! The *shadow* is an in-memory copy of every Raft group's durable state as of the last completed group commit. A
-//! checkpoint writes it to disk along with each running partition's commit index, clamped to the durable log end
-//! (durability rule 4).
+//! checkpoint writes the shadow to disk. The checkpoint also stores each running partition's commit index, but never an
+//! index beyond the durable log end (durability rule 4).
 //!
 //! Any failed fsync, WAL write or checkpoint write is fatal: the process aborts, and recovery determines what is
 //! durable at the next start (durability rule 6). A failed segment write stops only that Raft group.
@@ -79,13 +80,14 @@ struct Durable {
     checkpointing: bool,
     /// Set after a checkpoint failed because the disk was full: no new one is begun before this time.
     checkpoint_after: Option<Duration>,
-    /// Set after creating a WAL file failed: no retry before this time.
+    /// The earliest time to retry after a failed attempt to create a WAL file.
     grow_after: Option<Duration>,
     /// When the last checkpoint was begun.
     checkpoint_begun: Duration,
     /// A group commit is waiting for a new or reusable WAL file.
     waits_for_space: bool,
-    /// Total WAL bytes written at the last idle check, and whether the node was idle.
+    /// The total bytes written to the WAL as of the last check for whether the node is idle. `is_idle` holds the result
+    /// of that check.
     bytes_at_idle_check: u64,
     is_idle: bool,
 }
@@ -313,7 +315,7 @@ impl Flusher {
             self.files.stop();
             return;
         }
-        // finish a running checkpoint first, then write the last one
+        // Wait for any checkpoint in progress, then write a final checkpoint.
         let mut durable = lock(&self.durable);
         durable = self.checkpointed(durable);
         self.begin_checkpoint(&mut durable, false);

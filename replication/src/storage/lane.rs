@@ -1,15 +1,17 @@
 //! A lane is a flush queue that connects one runtime to the flusher.
 //!
-//! A partition's Raft task, its state machine and the connections waiting on it share one single-threaded runtime. That
-//! runtime's flush queue (`Lane`) batches their submissions to the flusher and the completions coming back, so a group
-//! commit costs one wakeup in each direction, regardless of the number of partitions and batches:
+//! A partition's Raft task, its state machine and the connections that wait for the partition all run on the same
+//! single-threaded runtime. Each runtime has a flush queue (`Lane`). The queue batches both the work sent to the
+//! flusher and the completions that come back. A group commit therefore costs one wakeup in each direction, regardless
+//! of the number of partitions and batches:
 //!
 //! ```text
 //!  Raft tasks ─ append ─> queued ─(one task, after a yield)─> Flusher ─ round ─> finished ─(one task)─> callbacks
 //! ```
 //!
-//! Yielding before submitting to the flusher lets all ready Raft tasks run first. With 64 busy partitions, a group
-//! commit then includes batches from all of them; without the yield it had only four batches.
+//! The task that submits work to the flusher yields first, so that all ready Raft tasks can queue their appends. With
+//! 64 busy partitions, a group commit then includes batches from all 64. Without the yield, a group commit had only
+//! four batches.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,10 +23,10 @@ use tokio::{
 use super::flusher::{Finished, Queue, Work};
 use crate::{lock, partition::unsent::UNSENT_BYTES, supervise};
 
-/// Once this many bytes are queued, they are submitted to the flusher without waiting for other ready Raft tasks, so
-/// that disk and CPU work overlap. If the value exceeds what producers have in flight, batches move in lockstep: all
-/// received, then all written, then all acknowledged. Six producers with eight 16 KiB batches each were 10% to 60%
-/// faster with this value than with 1 MiB.
+/// Once this many bytes are queued, they are submitted to the flusher without waiting for the other ready Raft tasks to
+/// run. This lets disk and CPU work overlap. If the threshold were above the bytes that producers have in flight,
+/// batches would move in lockstep: all received, then all written, then all acknowledged. Six producers, each with
+/// eight 16 KiB batches in flight, were 10% to 60% faster with this threshold than with 1 MiB.
 const SUBMIT_BYTES: usize = 128 << 10;
 
 /// One runtime's flush queue.
@@ -72,8 +74,8 @@ impl Lane {
         &self.runtime
     }
 
-    /// The remaining memory budget, in bytes, for entries that the partition leaders on this runtime cache for their
-    /// followers.
+    /// Partition leaders cache entries for their followers. This is the remaining memory budget for those entries, in
+    /// bytes, shared by all leaders on this runtime.
     pub(crate) fn unsent_budget(&self) -> &Arc<Semaphore> {
         &self.unsent_budget
     }

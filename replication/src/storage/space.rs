@@ -1,8 +1,9 @@
 //! Tracks free space on the data disk, and rejects appends while it is nearly full.
 //!
-//! A reserve of 9/8 of the WAL's full size is kept free: with less free space, produce requests are rejected. Reads,
-//! offset commits, checkpoints and replicated records needed for a commit may use the reserve. Produce resumes once
-//! free space exceeds the reserve by an eighth, to avoid flapping.
+//! The node reserves free space equal to 9/8 of the WAL's full size. When free space falls below this reserve, produce
+//! requests are rejected. The reserve remains available for reads, offset commits and checkpoints, and for replicating
+//! records that a commit depends on. To avoid flapping, produce requests are accepted again only when free space
+//! exceeds the reserve by an eighth.
 
 use std::{
     fmt, io,
@@ -19,7 +20,7 @@ use crate::ReplicationError;
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
-/// The WAL may grow beyond its minimum size if free space is at least this multiple of the reserved disk space.
+/// The WAL may grow beyond its minimum size if the free disk space is at least `AMPLE` times the reserved disk space.
 const AMPLE: u64 = 8;
 /// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
@@ -56,7 +57,7 @@ impl fmt::Debug for Space {
 }
 
 impl Space {
-    /// `ring_bytes`: size of all files of the write-ahead log together.
+    /// `ring_bytes` is the total size of all WAL files.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         dir: PathBuf,

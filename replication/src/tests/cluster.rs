@@ -12,8 +12,8 @@
 //! elections based on node heartbeats. In the rest, a simpler transport carries openraft's requests, and openraft's own
 //! timers start elections.
 //!
-//! These simulations heal every fault before checking the result. The `liveness` module tests faults that persist,
-//! using the wider set in `Fault`.
+//! These simulations heal every fault before checking the result. The `liveness` module tests faults that persist. It
+//! uses a wider set of faults, which `Fault` lists.
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
@@ -259,8 +259,8 @@ impl Cluster {
         let member = &self.members[at];
         let (begun, ahead_ms) = (self.begun, Arc::clone(&member.ahead_ms));
         let defaults = LogConfig { segment_bytes: 4000, ..LogConfig::default() };
-        // Seed each start differently: peers use a random per-start number to detect a node that lost acknowledged
-        // writes.
+        // Each node picks a random number at startup, which its peers use to detect that it has lost acknowledged
+        // writes. So use a different seed for each start.
         let own = Mutex::new(SeededRng::new(
             self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
         ));
@@ -438,7 +438,7 @@ impl Cluster {
         let topic = self.topics[self.chance.below(TOPICS.len() as u64) as usize].id;
         let to = (!self.chance.one_in(4)).then_some(nodes);
         tracing::info!(?to, %topic, "replicas are asked to move");
-        // Run in the background, because the node may crash before this completes.
+        // The node may crash before the reassignment request returns, so do not wait for the request.
         tokio::spawn(async move {
             node.reassign(vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }]).await
         });
@@ -469,8 +469,8 @@ impl Cluster {
         tokio::spawn(async move { leader.trim(to).await });
     }
 
-    /// Starts nodes concurrently. Startup waits for a quorum, so this does nothing if a majority would still be
-    /// missing.
+    /// Starts nodes concurrently. A node's startup waits for a quorum. So this does nothing unless a majority of the
+    /// nodes would be running afterwards.
     async fn start_nodes(&mut self, nodes: Vec<usize>) {
         if self.uses_peer_protocol && self.alive() + nodes.len() <= self.members.len() / 2 {
             return;
@@ -733,7 +733,8 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         trace += &format!("; {}: {records} records, term {}, index {}", topic.name, last.term, last.index);
     }
     for topic in &cluster.topics {
-        // Fill more segments. Deleting them below also removes older segments that a former leader failed to delete.
+        // A former leader may have failed to delete some old segments. Fill more segments, so that the `trim` call
+        // below triggers a new purge, which removes the old segments too.
         for sequence in 0..70 {
             send(&cluster.network, topic.id, 900, sequence).await;
         }
@@ -748,8 +749,8 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         tokio::time::sleep(Duration::from_secs(1)).await;
         send(&cluster.network, topic.id, 900, 70).await;
     }
-    // Wait for idle followers to stop their Raft tasks (hibernate). Retention can then delete the segments that a
-    // former leader failed to delete before losing leadership.
+    // A former leader may have lost leadership before it could delete some segments. Retention can delete those
+    // segments once idle followers have hibernated (stopped their Raft tasks), so wait for hibernation.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for member in &cluster.members {
         member.node.as_ref().unwrap().retention(1_700_000_100_000, i64::MAX).await;
@@ -791,9 +792,12 @@ fn a_cluster_loses_nothing() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn more_seeds_lose_nothing() {
-    // The explicit seeds are regressions: a leadership transfer that no replica took up, producer state lost after a
-    // power cut, learners that started elections, a follower that never learned the commit index, and a stale report of
-    // a Raft group's voters that completed a different reassignment.
+    // Each explicit seed is a regression test for a past bug:
+    // - No replica took up a leadership transfer.
+    // - Producer state was lost after a power cut.
+    // - Learners started elections.
+    // - A follower never learned the commit index.
+    // - A stale report of a Raft group's voters completed a different reassignment.
     let seeds = (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
     simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }

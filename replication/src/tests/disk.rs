@@ -58,8 +58,8 @@ struct Rules {
 struct Shared {
     rules: Mutex<Rules>,
     changed: Condvar,
-    /// This lock is held for reading during each disk modification, and for writing while a test takes a consistent
-    /// view of the disk. Acquire it before `rules`.
+    /// Each disk modification holds the read lock. A test holds the write lock to get a consistent view of the disk.
+    /// Acquire this lock before `rules`.
     changing: RwLock<()>,
 }
 
@@ -97,8 +97,8 @@ impl TestDisk {
         }
     }
 
-    /// Calls `look` with all disk changes paused, so that it sees what a power cut would leave. A blocked sync has not
-    /// taken effect yet.
+    /// Pauses all disk changes and calls `look`, which therefore sees what a power cut would leave. If a sync is
+    /// currently blocked, `look` does not see its effects.
     pub(crate) fn at_one_instant<R>(&self, look: impl FnOnce() -> R) -> R {
         let _nothing_changes = self.shared.changing.write().unwrap_or_else(PoisonError::into_inner);
         look()

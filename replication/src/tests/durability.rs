@@ -170,8 +170,8 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// A value size whose batch is always copied into the WAL. Larger batches may be written only to their segment, with a
-/// pointer in the WAL.
+/// A batch with a value of this size is always copied into the WAL. For a larger batch, the WAL may hold only a pointer
+/// into the segment.
 const INLINED_VALUE_BYTES: usize = 60 << 10;
 
 /// A record value that takes up most of a group commit's size limit.
@@ -260,8 +260,9 @@ async fn acks_are_ordered(mutation: Mutation) -> RuleResult {
     offline.map_or(Ok(()), Err)
 }
 
-/// Durability rule 1: a group commit is not written until the previous one is durable. Otherwise a power cut could keep
-/// only the later one, which recovery treats as corruption, and the node would not start.
+/// Durability rule 1: a group commit is not written until the previous one is durable. Otherwise the later commit could
+/// survive a power cut that loses the earlier one. Recovery would treat that gap as corruption, and the node would not
+/// start.
 async fn no_round_overtakes_another(mutation: Mutation) -> RuleResult {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
     let bench = Bench::with_power_cuts(mutation).await;
@@ -319,9 +320,9 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         partitions[topic].append(batch(&[&value]), Acks::All, completion);
         acknowledged.push((TOPICS[topic], value));
     }
-    // Wait until the flusher has dequeued the batches, or they could be split over two group commits when the blocked
-    // sync ends. Skip this for batches under 64 KiB: they may not wake a flusher thread, and they are copied into the
-    // WAL whether split or not.
+    // Wait until the flusher has dequeued the batches. Otherwise they could be split over two group commits when the
+    // blocked sync ends. Batches under 64 KiB might not wake a flusher thread, so do not wait for those. Splitting them
+    // is harmless, because they are copied into the WAL either way.
     let flusher = &bench.node.context.flusher;
     let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
     let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
@@ -340,8 +341,8 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
     (acknowledged, bench.node.context.flusher.stats().bytes - before)
 }
 
-/// Durability rule 1: if the WAL stores only a pointer to a batch, the batch is durable in its segment before the
-/// pointer is. Such a batch is written only once.
+/// Durability rule 1: if the WAL stores only a pointer to a batch, the batch must be durable in its segment before the
+/// pointer becomes durable. Also checks that the batch is not written to the WAL as well.
 async fn placed_batches_are_durable_first(mutation: Mutation) -> RuleResult {
     let disk = TestDisk::over(Arc::new(OverlayDisk::new(OverlayFaults::default())));
     let bench = Bench::on(disk, 4 << 20, LogConfig::default(), mutation).await;
@@ -381,8 +382,8 @@ async fn filled(bench: &Bench, count: u64) -> (Arc<Partition>, RaftLog) {
     (group, log)
 }
 
-/// Durability rule 3: the truncation's WAL record becomes durable, then the file is truncated, then `truncate_after`
-/// returns.
+/// Durability rule 3: a truncation's WAL record must be durable before the file is truncated. `truncate_after` returns
+/// only after both steps.
 async fn truncation_is_logged_before_the_file_is_truncated(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 3).await;
@@ -426,8 +427,8 @@ async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> RuleResult {
     }
 }
 
-/// Durability rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers it, and the node
-/// keeps running.
+/// Durability rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers the purged range.
+/// The node keeps running after the rejection.
 async fn a_purge_above_the_end_is_rejected(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
@@ -705,8 +706,8 @@ async fn rule_1_placed_batches_are_durable_first() {
     placed_batches_are_durable_first(Mutation::RoundBeforeItsSegments).await.unwrap_err();
 }
 
-/// Batches are copied into the WAL when one WAL sync is cheaper than syncing each segment: when there are few bytes per
-/// segment, or few in total.
+/// If a group commit has few bytes per segment, or few bytes in total, one WAL sync is cheaper than syncing each
+/// segment. The batches are then copied into the WAL.
 #[tokio::test]
 async fn small_rounds_inline_their_batches() {
     for (bytes, is_held) in [(40 << 10, true), (63 << 10, true), (80 << 10, false), (200 << 10, false)] {
@@ -895,8 +896,8 @@ async fn segments_are_written_back_in_chunks() {
         _ => None,
     });
     let pieces: Vec<_> = pieces.collect();
-    // The checkpoint starts at 16 MiB, or earlier if the machine is so slow that the node appears idle. One more batch
-    // may follow it.
+    // The checkpoint starts at 16 MiB. It starts earlier if the machine is so slow that the node appears idle. One more
+    // batch may be appended after the checkpoint starts.
     let (end, size) = (pieces.last().map_or(0, |last| last.end), orders.size());
     assert!(size > 3 << 20 && end + 2 * INLINED_VALUE_BYTES as u64 > size, "{size} bytes: {pieces:?}");
     assert!(pieces.iter().all(|piece| piece.end - piece.start <= 4 << 20), "{pieces:?}");
@@ -907,7 +908,7 @@ async fn segments_are_written_back_in_chunks() {
 /// Segment data is written back long before the sync. Otherwise the OS would flush it all in one burst.
 #[tokio::test]
 async fn segments_are_written_back_before_their_sync() {
-    // Use a large WAL file, so that creating another one does not take priority over the write-back.
+    // Creating a WAL file takes priority over write-back. Use a large WAL file, so that no new file is needed.
     let bench = Bench::on(TestDisk::default(), 16 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     let value = "v".repeat(INLINED_VALUE_BYTES);
@@ -1088,7 +1089,8 @@ async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     assert_eq!(attempts(&disk.take_events()), 1, "no second passed by the node's clock");
     assert!(!ring(2).exists() && !dir.path().join("wal/2.wal.tmp").exists());
     disk.fail_reservations(None);
-    // Block checkpoints, which would otherwise make the two WAL files reusable before a third is needed.
+    // Block checkpoints. A checkpoint would make the two existing WAL files reusable, and the node would not need a
+    // third.
     disk.hold_syncs("checkpoint.tmp");
     seconds.store(1, Ordering::SeqCst);
     let more = (10 << 20) / INLINED_VALUE_BYTES as i64;
@@ -1205,8 +1207,8 @@ async fn metadata_outlives_a_full_disk() {
     }
 }
 
-/// A metadata change succeeds even if it triggers a rewrite of the metadata log that fails on a full disk. Later
-/// changes do not reuse the replica IDs that the change allocated.
+/// A metadata change triggers a rewrite of the metadata log, and the rewrite fails on a full disk. The change still
+/// succeeds, and later changes do not reuse the replica IDs that it allocated.
 #[tokio::test]
 async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     let bench = Bench::new(Mutation::None).await;
@@ -1249,8 +1251,8 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     again.shutdown().await;
 }
 
-/// A metadata change that was reported as failed but did commit is visible to the next change, and its topic becomes
-/// available.
+/// A metadata change is reported as failed although it did commit. The next metadata change must see it, and the topic
+/// that it created must become available.
 #[tokio::test]
 async fn a_committed_change_applies_even_if_reported_as_failed() {
     let bench = Bench::new(Mutation::None).await;
@@ -1338,8 +1340,8 @@ async fn a_raft_task_that_crashes_is_restarted() {
     bench.node.abandon();
 }
 
-/// A failed replica restart is retried automatically: clients send nothing to a leaderless partition, so no append
-/// would trigger it.
+/// A failed replica restart is retried automatically. The retry cannot wait for the next append, because clients send
+/// nothing to a leaderless partition.
 #[tokio::test]
 async fn a_restart_that_fails_is_retried() {
     let bench = Bench::new(Mutation::None).await;

@@ -38,9 +38,10 @@ use crate::{
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// Raises the term by `raise`, then appends `entries`: each is a batch's record count, or 0 for a control entry.
+    /// Raises the term by `raise`, then appends one entry per number in `entries`. The number is the batch's record
+    /// count, and 0 stands for a control entry.
     Append { raise: u64, entries: Vec<u8>, wait: bool },
-    /// Truncates the log, keeping this fraction (out of 255) of the removable entries.
+    /// `Truncate(n)` truncates the log, and keeps n/255 of the entries that could be removed.
     Truncate(u8),
     /// Purges this fraction (out of 255) of the entries.
     Purge(u8),

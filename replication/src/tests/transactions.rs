@@ -110,8 +110,8 @@ async fn read_committed_fetches_list_aborted_transactions() {
     running.unwrap().0.abandon();
 }
 
-/// A transactional batch is accepted only if its transaction is open, or the coordinator verified it after the last
-/// marker.
+/// A partition accepts a transactional batch in only two cases. Either the transaction is already open in the
+/// partition, or the coordinator has verified the transaction since the last marker.
 ///
 /// Proves: T19, U4, U5, U7. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
@@ -162,7 +162,8 @@ async fn a_marker_cancels_only_the_transaction_that_it_ends() {
     assert_eq!(first.unwrap().base_offset, 2);
     assert!(matches!(repeated, Err(ReplicationError::ProducerFenced { .. })), "{repeated:?}");
     assert_eq!(orders.offsets().unwrap().last_stable, 2);
-    // a late batch of the ended transaction cannot use the verification of the next one
+    // A batch that arrives after its transaction has ended must not be accepted under the next transaction's
+    // verification.
     let (late, _next) = (orders.start_verification(8, 0), orders.start_verification(8, 1));
     let (ended, late) = tokio::join!(biased; end(&orders, (8, 1), false, true), append(&orders, in_transaction(8, 0, 0), late));
     ended.unwrap();
@@ -170,8 +171,8 @@ async fn a_marker_cancels_only_the_transaction_that_it_ends() {
     node.abandon();
 }
 
-/// Retention may run many times while a transaction verification is pending. If the verification is dropped without a
-/// marker, the producer gets a retriable error.
+/// A pending transaction verification survives repeated runs of producer expiry. If the verification is lost for a
+/// reason other than a transaction marker, the producer gets a retriable error.
 #[tokio::test(start_paused = true)]
 async fn a_lost_verification_is_not_fatal() {
     let admit = |producers: &mut Producers, producer, requested| {

@@ -55,7 +55,7 @@ const STEPS: &[&[Step]] = &[
     &[Commit(1), Commit(4), Commit(5), Abort(2), Abort(5)],
 ];
 
-/// Transaction states, each with the requests that reach it.
+/// Transaction states, each with the requests that put a transaction into that state.
 const STATES: &[(&str, &[Step])] = &[
     ("empty", &[]),
     ("open", &[AddPartition(3), Produce(9)]),

@@ -1,5 +1,5 @@
-//! Decodes records with bounded memory. A batch of a few kilobytes can decompress to gigabytes, so callers can stop
-//! early, and only the offset and timestamp of an oversized record are returned.
+//! Decodes records with bounded memory, because a batch of a few kilobytes can decompress to gigabytes. Callers can
+//! stop decoding early. For an oversized record, only the offset and timestamp are returned.
 
 use std::{ops::ControlFlow, sync::Arc};
 

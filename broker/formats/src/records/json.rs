@@ -458,7 +458,8 @@ fn parse_time(value: &Value, is_exported: bool) -> Option<Option<Instant>> {
     }
 }
 
-/// Parses a key or value. `as_text` serializes JSON values other than strings.
+/// Parses a record's key or value from JSON. `as_text` converts a JSON value that is not a string into the text to
+/// store.
 fn parse_bytes(
     field: &str,
     json: &RawValue,

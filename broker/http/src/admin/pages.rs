@@ -1,8 +1,8 @@
 //! Origin and Host checks that restrict which web pages can use an HTTP port.
 //!
-//! Any page that a user visits can make the browser send requests. Cross-origin requests are detected by `Origin`. DNS
-//! rebinding is visible only in `Host`, so a port with neither TLS nor authentication accepts browser requests only for
-//! known host names.
+//! Any web page that a user visits can make the browser send requests. The `Origin` header reveals cross-origin
+//! requests, but only the `Host` header reveals DNS rebinding. A port with neither TLS nor authentication therefore
+//! accepts a browser request only if `Host` is a known host name.
 
 use std::net::IpAddr;
 
@@ -18,9 +18,9 @@ pub fn text(headers: &HeaderMap, name: impl AsHeaderName) -> &str {
     headers.get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok()).unwrap_or_default()
 }
 
-/// Whether a request may come from a browser. A web page can change `User-Agent` and `Accept-Language`, but cannot
-/// remove them or set `Sec-Fetch-Mode`. Node.js is not counted as a browser: it is recognized by sending
-/// `Sec-Fetch-Mode` without `Sec-Fetch-Site`.
+/// Whether a request might have come from a browser. A web page can change the `User-Agent` and `Accept-Language`
+/// headers, but cannot remove them. It also cannot set `Sec-Fetch-Mode`. Node.js sends `Sec-Fetch-Mode` without
+/// `Sec-Fetch-Site`, so that combination does not count as a browser.
 pub fn is_browser_request(headers: &HeaderMap) -> bool {
     let (has, agent) = (|name: &str| headers.contains_key(name), text(headers, header::USER_AGENT));
     has("origin")

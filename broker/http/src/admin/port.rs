@@ -1,5 +1,5 @@
-//! Accepts connections on the admin port. At the connection limit, the oldest is closed, so that idle clients cannot
-//! block health probes.
+//! Accepts connections on the admin port. When the connection limit is reached, the oldest connection is closed, so
+//! that idle clients cannot block health probes.
 
 use std::{collections::VecDeque, sync::Arc};
 

@@ -99,8 +99,9 @@ impl Instance {
         (self.member.1, self.cursors, self.subscription, self.memory) = Default::default();
     }
 
-    /// Replaces the assigned partitions, without committing the offsets of delivered records. Background heartbeats
-    /// also call this method, and the client may have died before processing those records.
+    /// Replaces the assigned partitions. Background heartbeats also call this method, so it can run after the client
+    /// has died without processing the records delivered to it. The method therefore does not commit the offsets of
+    /// those records.
     pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), ServiceError> {
         self.cursors.retain(|id, cursor| {
             cursor.positions.retain(|index, _| wanted.remove(&(*id, *index)));

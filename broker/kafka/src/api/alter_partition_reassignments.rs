@@ -4,8 +4,8 @@
 //! progress. A null replica list cancels a reassignment (NO_REASSIGNMENT_IN_PROGRESS if there is none). If
 //! `allow_replication_factor_change` is false (v1), changing the replica count fails with INVALID_REPLICATION_FACTOR.
 //!
-//! The new assignment is pinned, so the balancer will not change it, unless the Alluvium-specific `pinning` field says
-//! otherwise.
+//! By default the new assignment is pinned, which means that the balancer will not change it. The Alluvium-specific
+//! `pinning` field can override this default.
 
 use std::sync::Arc;
 

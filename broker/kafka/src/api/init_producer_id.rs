@@ -7,8 +7,9 @@
 //! | 4 | PRODUCER_FENCED (KIP-588) |
 //!
 //! Producer IDs are never reused within a cluster. As in Kafka, a non-transactional producer always gets a new ID,
-//! whatever ID it sends, so that it cannot claim an unallocated one. For a transactional ID, the coordinator first ends
-//! the previous producer's transaction, returning CONCURRENT_TRANSACTIONS meanwhile, and then bumps the epoch.
+//! whatever ID it sends. This keeps the producer from claiming an unallocated ID. For a transactional ID, the
+//! coordinator first ends the previous producer's transaction and then bumps the epoch. Until that transaction has
+//! ended, the response is CONCURRENT_TRANSACTIONS.
 
 use std::sync::Arc;
 

@@ -303,8 +303,9 @@ pub fn is_lookup(frame: &[u8]) -> bool {
 #[cfg(debug_assertions)]
 pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";
 
-/// Whether the API's handler drops the request buffer before it waits, so that the request's memory reservation can be
-/// released early. A rebalance can take minutes and must not block other requests from being read.
+/// Whether the API's handler drops the request buffer before it starts waiting. If so, the request's memory reservation
+/// can be released early. This matters because a rebalance can take minutes, and a reservation held that long could
+/// keep other requests from being read.
 pub fn releases_frame_early(api: usize) -> bool {
     [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&APIS[api].key)
 }

@@ -114,8 +114,8 @@ pub struct PendingProduce {
 }
 
 impl PendingProduce {
-    /// Unpacks the token of a completed append into the request's sequence number on the connection and the append's
-    /// index within that request.
+    /// Splits the token of a completed append into two numbers. The first is the request's sequence number on the
+    /// connection. The second is the append's index within that request.
     pub fn split(token: u64) -> (u64, usize) {
         PendingAppend::split(token)
     }

@@ -1,7 +1,7 @@
 //! UnregisterBroker (64), version 0: decommissions a broker (KIP-631).
 //!
-//! The broker's replicas are first moved to other brokers. The response is sent when decommissioning starts, and the
-//! broker stays in the metadata until it finishes.
+//! The broker's replicas are first moved to other brokers. The response is sent as soon as decommissioning starts. The
+//! broker stays in the metadata until decommissioning finishes.
 
 use std::sync::Arc;
 

@@ -6,8 +6,8 @@ use super::{
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
-/// `pinning` value: pin the new assignments, so that the balancer does not change them. This is the default, so it
-/// applies to Kafka's tools.
+/// A value of the `pinning` field: pin the new assignments, so that the balancer does not change them. Kafka's tools do
+/// not send the field, so they get this default.
 pub const PIN: i8 = 0;
 /// `pinning` value: keep each partition pinned or unpinned, as it was before.
 pub const KEEP_PINNING: i8 = 1;

@@ -232,7 +232,8 @@ fn jar() -> Result<PathBuf, String> {
         .parse()
         .map_err(|error: toml::de::Error| error.to_string())?;
     let version = table["kafka"].as_str().ok_or("versions.toml has no kafka entry")?;
-    // Share the download directory of the client tests. The test executable is TARGET/PROFILE/deps/NAME.
+    // Use the same download directory as the client tests. Find Cargo's target directory from this executable's path,
+    // which is `TARGET/PROFILE/deps/NAME`.
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let home = own.ancestors().nth(3).ok_or("no target directory")?.join("tmp/clients");
     let jar = home.join(format!("kafka-{version}/libs/kafka-clients-{version}.jar"));

@@ -55,10 +55,11 @@ impl FixedUsers {
 /// Verifies PLAIN passwords one at a time, and caches the correct ones.
 pub(super) struct Passwords {
     key: String,
-    /// For each user, a keyed hash of the stored credential and the last password that matched it.
+    /// Caches each user's last correct password. The value is one keyed hash over both that password and the user's
+    /// stored credential.
     verified: Mutex<HashMap<Arc<str>, Vec<u8>>>,
-    /// Mutexes used as wait queues, for fairness between clients. Each client address hashes to one queue, and only the
-    /// head of each queue competes for the `turn` mutex, which permits one password verification at a time.
+    /// Mutexes used as wait queues, for fairness between clients. The `turn` mutex permits one password verification at
+    /// a time. Each client address hashes to one queue, and only the head of each queue competes for `turn`.
     lines: [tokio::sync::Mutex<()>; 256],
     line_of: RandomState,
     turn: Arc<tokio::sync::Mutex<()>>,

@@ -86,8 +86,8 @@ pub fn credential(scram: Scram, salted: &[u8], salt: &[u8], iterations: u32) -> 
     }
 }
 
-/// Returns the user's credential and whether the user exists. An unknown user gets a decoy that matches no password.
-/// Both cases do the same work.
+/// Returns the user's credential and whether the user exists. For an unknown user, returns a fake credential that
+/// matches no password. Both cases do the same work, so that timing does not reveal which users exist.
 pub(super) fn look_up(access: &Access, user: &Arc<str>, scram: Scram) -> (Credential, bool) {
     let key = Secret(vec![0; algorithms(scram).2.output_len()]);
     let decoy = Credential {

@@ -71,8 +71,8 @@ fn certified(
     let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
     let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
     let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
-    // If no certificate matches the private key and the first certificate cannot be parsed here, assume that the first
-    // is the leaf: clients may still accept it.
+    // Clients may accept a certificate that this parser cannot read. So if no certificate matches the private key and
+    // the first one cannot be parsed, assume that the first one is the leaf.
     let own = own
         .or(public(&rest[0]).is_none().then_some(0))
         .ok_or("none of the certificates belongs to the private key")?;
@@ -116,7 +116,8 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
     }
 }
 
-/// Whether this is a CA certificate. X.509 v1 has no CA flag, so a v1 certificate counts if it is self-issued.
+/// Whether this is a CA certificate. X.509 v1 has no CA flag, so a v1 certificate is treated as a CA certificate if it
+/// is self-issued.
 fn may_issue(certificate: &[u8]) -> bool {
     Certificate::from_der(certificate).is_ok_and(|Certificate { tbs_certificate: it, .. }| match it.version {
         Version::V3 => matches!(it.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))),

@@ -1,5 +1,5 @@
-//! Certificate verification. As in Java, a certificate that is itself in the truststore is trusted without an issuer,
-//! even if it is marked as a CA.
+//! Certificate verification. As in Java, if the presented certificate is itself in the truststore, it is trusted and
+//! needs no trusted issuer. This holds even if the certificate is marked as a CA.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ pub(super) struct Trust<V: ?Sized> {
 }
 
 impl<V: ?Sized> Trust<V> {
-    /// Fallback after chain verification failed with `error`: accepts the certificate if it is in the truststore and
-    /// within its validity period.
+    /// Called after certificate chain verification has failed with `error`. Accepts the certificate anyway if the
+    /// certificate itself is in the truststore and is within its validity period.
     fn check_listed(
         &self,
         certificate: &CertificateDer<'_>,

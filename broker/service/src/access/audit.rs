@@ -1,9 +1,9 @@
 //! The `audit` log target, which records authentications, denials and changes. Disable it with
 //! `log.level=info,audit=off`.
 //!
-//! Anyone can trigger authentication and denial events, so each kind is rate-limited, and the next line reports how
-//! many were suppressed. Allowed changes are rate-limited only after the first hundred in a request. Names are quoted
-//! and escaped, so a client cannot forge a line.
+//! Anyone can trigger authentication events and denials, so each kind of event is rate-limited. The next line that is
+//! logged reports how many events were suppressed. For authorized changes, the rate limit applies only after the first
+//! hundred changes in a request. Names are quoted and escaped, so a client cannot forge a log line.
 
 use std::fmt::Display;
 

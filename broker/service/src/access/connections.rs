@@ -105,7 +105,7 @@ pub fn per_user_limit(max: usize) -> usize {
     max - max / 10
 }
 
-/// Counts one connection of an authenticated user until it is dropped.
+/// A guard that counts as one connection of an authenticated user. Dropping the guard frees the slot.
 pub struct UserConnectionSlot {
     broker: Arc<Broker>,
     pub user: String,

@@ -24,7 +24,8 @@ const MAX_THROTTLE: Duration = Duration::from_millis(i32::MAX as u64);
 /// The token buckets of the clients that have a quota.
 #[derive(Debug)]
 pub struct Quotas {
-    /// The bucket capacity, as the time it takes to fill at the quota rate.
+    /// The capacity of each token bucket, expressed as a duration. The capacity in tokens is this duration times the
+    /// quota rate.
     burst: Duration,
     buckets: Mutex<Buckets>,
 }
@@ -33,7 +34,8 @@ pub struct Quotas {
 struct Buckets {
     /// When each bucket will be full again, and the rate used to compute that time. Full buckets need no entry.
     full_at: HashMap<(Entity, Quota), (Instant, f64)>,
-    /// When the map reaches this size, the entries of full buckets are removed.
+    /// When `full_at` reaches this many entries, the entries of token buckets that have refilled completely are
+    /// removed.
     sweep_at: usize,
 }
 
@@ -103,11 +105,11 @@ impl<'a> TokenBucket<'a> {
         self.take_within(amount, Duration::MAX).unwrap_or(MAX_THROTTLE)
     }
 
-    /// Consumes `amount` tokens and returns the throttle time, or fails if that time would exceed `timeout`. A full
-    /// bucket grants any amount, since waiting would not help.
+    /// Consumes `amount` tokens and returns the throttle time. Fails if the throttle time would exceed `timeout`. A
+    /// full bucket gains no tokens by waiting, so it grants any amount regardless of `timeout`.
     ///
     /// # Errors
-    /// Nothing was consumed. The error is how long the client should wait before retrying.
+    /// Returns how long the client should wait before retrying. No tokens are consumed in that case.
     pub(crate) fn take_within(&self, amount: f64, timeout: Duration) -> Result<Duration, Duration> {
         let now = Instant::now();
         let buckets = &mut *self.quotas.buckets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,9 +128,9 @@ impl<'a> TokenBucket<'a> {
     }
 }
 
-/// Charges the connection's processing time since its last request to the `request_percentage` quota, and sets the next
-/// response's throttle time. As in Kafka, the throttle time is capped at one second, so that a broker pause does not
-/// throttle a client for long.
+/// Charges the `request_percentage` quota for the processing time that the connection has used since its last request.
+/// Also sets the next response's throttle time. As in Kafka, the throttle time is capped at one second, so that a
+/// client is not throttled for long just because the broker was paused.
 pub fn charge_time(broker: &Broker, context: &mut Context) {
     let bucket = TokenBucket::of(broker, context, Quota::Request);
     let percent = 100.0 * context.worked.unwrap_or_default().as_secs_f64();

@@ -33,7 +33,7 @@ pub(super) struct Contents {
     pub(super) warnings: Vec<String>,
     /// Settings that this server cannot honour.
     pub(super) errors: Vec<ConfigError>,
-    /// Unsupported settings that are errors only if TLS, SASL or ACLs are enabled.
+    /// Errors for unsupported settings. They are raised only if TLS, SASL or ACLs are enabled.
     pub(super) errors_if_secured: Vec<ConfigError>,
 }
 

@@ -4,14 +4,15 @@ use log_store::config::closest;
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing_subscriber::EnvFilter;
 
-/// Parses `log.level` into a filter. openraft's logs are disabled unless the setting names it, because it reports clean
-/// shutdowns and slow peers as errors. The `replication` crate logs the real errors.
+/// Parses `log.level` into a filter. openraft reports clean shutdowns and slow peers as errors, so its logs are
+/// disabled unless `log.level` names openraft. The `replication` crate logs the real errors.
 ///
 /// # Errors
 /// Returns a message that explains why `level` is invalid.
 pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
-    // `EnvFilter` would treat a misspelled level as a module name and suppress all other logs.
+    // Reject a misspelled level here. `EnvFilter` would treat it as a module name and suppress the logs of all other
+    // modules.
     let is_level = |word: &str| LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
     let words = level.split(',').map(str::trim);
     if let Some(word) = words.into_iter().find(|word| !is_level(word) && !word.contains(['=', '['])) {

@@ -27,8 +27,8 @@ pub(super) fn canonical(name: &str) -> &str {
     ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, own)| own)
 }
 
-/// Suggests a setting for an unknown name. For a topic setting or one of its synonyms, this is the corresponding broker
-/// setting, if there is one. Otherwise it is the setting with the closest spelling.
+/// Suggests a setting for an unknown name. If the name is a topic setting or a synonym of one, suggests the
+/// corresponding broker setting, if any. For other names, suggests the setting with the closest spelling.
 pub(super) fn suggestion(name: &str) -> Option<&'static str> {
     let has_name = |topic: &&TopicSetting| {
         topic.name == name || topic.synonyms.iter().any(|(synonym, _)| *synonym == name)

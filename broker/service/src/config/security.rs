@@ -200,8 +200,8 @@ impl ListenerSecurity {
     ) -> Result<Self, ConfigError> {
         let own = listener_overrides.get(name).cloned().unwrap_or_default();
         let has_sasl = protocol.starts_with("SASL");
-        // As in Kafka (KIP-684), a SASL listener requests client certificates only if `ssl.client.auth` is set with its
-        // listener prefix.
+        // As in Kafka (KIP-684), a SASL listener ignores the broker-wide `ssl.client.auth`. It requests client
+        // certificates only if that setting is given with the listener's own prefix.
         let may_request_certificate = !has_sasl || own.contains_key("ssl.client.auth");
         let mut values = values.clone();
         values.extend(own);

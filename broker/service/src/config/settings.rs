@@ -61,7 +61,8 @@ const fn no_effect(name: &'static str, kind: Kind, default: &'static str, meanin
     Setting { name, kind, default, meaning, has_effect: false, topic: None }
 }
 
-/// Defines the broker-level default for a topic setting. `name` must be a synonym of that setting with the same unit.
+/// Defines a broker setting that supplies the default for a topic setting. `name` must be one of the topic setting's
+/// synonyms, and both settings must use the same unit.
 const fn topic_default(name: &'static str) -> Setting {
     let mut at = 0;
     while at < TOPIC_SETTINGS.len() {

@@ -423,8 +423,8 @@ fn kafka_aliases_are_accepted() {
     assert_eq!(Config::with(&both).unwrap().data_dir, Path::new("/b"), "the later one");
 }
 
-/// For a topic setting's name, the suggestion is the equivalent broker setting, never one that is merely spelled
-/// similarly.
+/// If a topic setting's name is given as a broker setting, the error suggests the equivalent broker setting. It never
+/// suggests a setting that is merely spelled similarly.
 #[test]
 fn suggestions_do_not_change_the_meaning() {
     for topic in TOPIC_SETTINGS {

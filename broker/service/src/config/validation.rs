@@ -11,7 +11,7 @@ use super::{
 
 /// Checks a value and stores it.
 pub(super) fn put(values: &mut Values, name: &str, value: &str, origin: Origin) -> Result<(), ConfigError> {
-    // Trim once, here: the value that is used must be the value that was checked.
+    // Trim the value only here, so that validation and later use see the same value.
     let value = value.trim();
     let Some(setting) = find(canonical(name)) else {
         return Err(ConfigError::Unknown { origin, name: name.to_owned(), suggestion: suggestion(name) });

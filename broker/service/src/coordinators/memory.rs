@@ -1,8 +1,8 @@
 //! Limits the memory used by group and transaction coordinator state. This state outlives the requests that create it,
 //! so it is not part of the request memory budget.
 //!
-//! Once usage reaches 3/4 of the limit, each user may add only 1/32 of the limit. Requests that add no state are always
-//! allowed, as is loading a coordinator after a failover.
+//! Once usage reaches 3/4 of the limit, each user may add only 1/32 of the limit. A request that adds no state is
+//! always allowed. The limit also never prevents a coordinator from loading after a failover.
 
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
@@ -15,8 +15,8 @@ use crate::{
     lock,
 };
 
-/// How often the state size is measured. In between, the estimates of admitted requests are added to the last
-/// measurement.
+/// How often the size of the coordinator state is measured. Between measurements, each admitted request adds its
+/// estimated size to the last result.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateMemory {
@@ -29,13 +29,15 @@ struct Usage {
     bytes: usize,
     /// The time and result of the last measurement.
     counted: Option<(Instant, usize)>,
-    /// Bytes each user has added since usage passed 3/4 of the limit: (before the last measurement, after it).
+    /// The bytes that each user has added since usage passed 3/4 of the limit. The pair is (bytes added before the last
+    /// measurement, bytes added after it).
     added: HashMap<String, (usize, usize)>,
 }
 
 impl Usage {
-    /// Records a new measurement of the state size. What each user was charged since the previous measurement is capped
-    /// at the actual growth, because rebalances and transactions are charged repeatedly but leave no lasting state.
+    /// Records a new measurement of the state size. Rebalances and transactions are charged repeatedly but leave no
+    /// lasting state, so the charges can be too high. Each user's charges since the previous measurement are therefore
+    /// capped at the state's actual growth.
     fn recount(&mut self, bytes: usize) {
         let grown = bytes.saturating_sub(self.counted.map_or(0, |(_, before)| before));
         for (earlier, recent) in self.added.values_mut() {
@@ -54,7 +56,8 @@ impl StateMemory {
         self.limit
     }
 
-    /// Admits `bytes` of new state if the limits allow. `count` measures the current total.
+    /// Accounts for `bytes` of new state if the limits allow it, and returns whether they do. `count` is called
+    /// periodically to measure the current total in bytes.
     pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
         if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT_INTERVAL) {

@@ -1,5 +1,5 @@
-//! Per-group configuration. If the broker has a setting `group.NAME`, it is the default for the group setting `NAME`,
-//! and the matching min and max settings limit its range.
+//! Per-group configuration. The group setting `NAME` defaults to the broker setting `group.NAME`, if there is one. The
+//! broker's corresponding min and max settings limit the values that a group may use.
 
 use std::sync::{Arc, Weak};
 
@@ -201,7 +201,8 @@ impl Reset {
         match text.to_ascii_lowercase().as_str() {
             "earliest" => Some(Self::Earliest),
             "latest" => Some(Self::Latest),
-            // An ISO 8601 duration. An M before the T would mean months, which are not supported.
+            // Parse an ISO 8601 duration. In that format, `M` means minutes after the `T` separator, but months before
+            // it. Months are not supported.
             other => {
                 let duration = other.strip_prefix("by_duration:p")?;
                 let (days, time) = duration.split_once('t').unwrap_or((duration, ""));

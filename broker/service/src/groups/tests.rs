@@ -279,15 +279,15 @@ fn a_coordinator_that_panics_is_loaded_again() {
         host.panics.store(true, Ordering::SeqCst);
         host.change(|_, _| Outcome::default());
         until("the second panic", async || !host.panics.load(Ordering::SeqCst)).await;
-        // A commit can only complete if the serving task was restarted.
+        // An offset commit can now complete only if the coordinator's task was restarted after the panic.
         let served = until("a commit after it", async || commit(broker, 7).await == 0);
         tokio::time::timeout(Duration::from_secs(60), served).await.expect("a coordinator that serves");
         assert_eq!(fetch(broker).await, (0, Some(7)));
     });
 }
 
-/// When an append fails, all waiting requests fail with NOT_COORDINATOR, including those of earlier appends. Only the
-/// state in the log survives.
+/// When an append fails, all waiting requests fail with NOT_COORDINATOR, even requests that wait for an earlier append.
+/// Only the state that is in the log survives.
 #[test]
 fn a_failed_append_discards_the_state() {
     with_broker(Duration::ZERO, async |broker| {

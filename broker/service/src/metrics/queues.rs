@@ -18,7 +18,8 @@ pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
         groups.iter().map(|group| timeout(TIMEOUT, offsets::describe(broker, group, None, true))).collect();
     for (group, topics) in groups.iter().zip(join_all(requests).await) {
         for topic in topics.into_iter().flatten().flatten() {
-            // Skip topics with missing partition counts, because a partial sum would be misleading.
+            // Skip a topic if the record counts of any of its partitions are missing, because a partial sum would be
+            // misleading.
             let counted: Option<Vec<_>> = topic.partitions.iter().map(|it| it.counted).collect();
             let Some(counted) = counted else { continue };
             let sum =

@@ -1,7 +1,7 @@
 //! Administration of brokers, replicas, leaders and feature levels.
 //!
-//! Where an operation returns nested `Result`s, the outer `ErrorCode` rejects the whole request, and the inner
-//! `ServiceError` reports a failure after authorization.
+//! Some operations return nested `Result`s. The outer error, an `ErrorCode`, rejects the whole request. The inner
+//! error, a `ServiceError`, reports a failure that happened after authorization.
 
 mod elections;
 mod features;

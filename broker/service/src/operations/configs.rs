@@ -1,7 +1,7 @@
 //! The settings of topics, brokers and groups.
 //!
-//! An operation on several resources lists the unauthorized resources last in its results. Their errors have an empty
-//! message.
+//! When an operation covers several resources, those that the client is not authorized for come last in the results.
+//! Authorization errors have an empty message.
 
 mod alter;
 mod changes;

@@ -50,7 +50,8 @@ pub use crate::{
 /// Per-partition items, grouped by topic name. A name may occur more than once.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;
 
-/// Separates authorization errors from the others, because a denied client gets nothing but the error code.
+/// An error from a group operation. Authorization errors have their own variant, because an unauthorized client
+/// receives only the error code.
 #[derive(Clone, Debug)]
 pub enum OperationError<E = ServiceError> {
     Denied(ErrorCode),

@@ -1,7 +1,7 @@
 //! Receives and acknowledges the records of share groups. Both require READ on the group and on the topic.
 //!
-//! A consumer either keeps a share session with each partition leader (`session`), or has no share session, like an
-//! HTTP worker, and sends its requests to any node (`receive`, `acknowledge`).
+//! There are two kinds of consumer. One keeps a share session with each partition leader (see `session`). The other,
+//! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
 mod receive;

@@ -1,7 +1,7 @@
 //! Reads records and looks up offsets.
 //!
-//! `fetch`, `list_offsets` and `epoch_end_offsets` serve this node's replicas. `Cursor`, `locate` and `Caller::offsets`
-//! build on them, and reach the leaders on any node.
+//! `fetch`, `list_offsets` and `epoch_end_offsets` read only this node's replicas. `Cursor`, `locate` and
+//! `Caller::offsets` build on those functions, and can reach a partition leader on any node.
 
 mod cursor;
 mod fetch;

@@ -1,8 +1,8 @@
 //! Administration of ACLs, SCRAM credentials and client quotas.
 //!
-//! Where an operation returns nested `Result`s, the outer `ErrorCode` rejects the whole request, and the inner
-//! `ServiceError` reports a failure after authorization. Arguments hold unvalidated names and numeric codes, because
-//! authorization errors take precedence over validation errors.
+//! Some operations return nested `Result`s. The outer `ErrorCode` rejects the whole request, and the inner
+//! `ServiceError` reports a failure after authorization. Authorization errors take precedence over validation errors,
+//! so callers pass names and numeric codes without validating them.
 
 mod acls;
 mod credentials;

@@ -1,5 +1,5 @@
-//! Inter-node RPCs for queues. They are only accepted on the peer port, and are not authorized there:
-//! `operations` checks permissions on the sending node.
+//! Inter-node RPCs for queues, which are accepted only on the peer port. The `operations` module checks permissions on
+//! the sending node, so the receiving node does not check them.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
 //! encoded with `postcard`. To support mixed-version clusters, only add variants at the end. A node sends an empty
@@ -46,10 +46,10 @@ pub(crate) enum Call {
     Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
     /// Asks the group coordinator to persist a change to a queue's progress.
     Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
-    /// Asks a node to check with the coordinator that it still holds the lease on (owns) each of this group's queues,
-    /// and to unload those whose lease was revoked.
+    /// Asks a node to confirm that it still owns its queues of this group. The node checks each queue's lease with the
+    /// group coordinator, and unloads the queue if the lease was revoked.
     Confirm { group: String },
-    /// Long-polls the partitions' leader until one of them has records available.
+    /// Long-polls the leader of these partitions until one of the partitions has records available.
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
     /// Acquires records from the partitions' leader. Returns (partition, `AcquiredBatches`) for each partition that had
     /// records.
@@ -66,7 +66,8 @@ pub(crate) enum Call {
     Count { group: String, partitions: Vec<PartitionId> },
     /// Notifies the group coordinator that the group has an HTTP consumer.
     Consumes { group: String },
-    /// Asks the group coordinator for the leader epoch in which the queue's progress was stored, if any.
+    /// Asks the group coordinator which leader epoch the queue's stored delivery state belongs to. There may be no such
+    /// epoch.
     LeaderEpoch { group: String, partition: PartitionId },
     /// Asks the group coordinator to rewind a queue to `end`, the end offset of `epoch`. Returns whether the queue was
     /// past that offset.

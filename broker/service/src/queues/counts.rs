@@ -13,8 +13,8 @@ use crate::{broker::Broker, caller::by_leader};
 
 /// How long a request for record counts waits for queues to load and scan their new records.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a request for record counts may spend scanning the part of the backlog that the queue has not read ahead
-/// into memory.
+/// Backlog records that the queue has not read ahead into memory must be scanned to be counted. A request for record
+/// counts may spend this long on that scan.
 const SCAN_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The record counts for one partition of a queue.
@@ -67,8 +67,8 @@ pub(super) async fn local(
     counted
 }
 
-/// Scans the next chunk of the backlog that the queue has not read ahead into memory, to count its records. Returns
-/// `None` if nothing more can be scanned now.
+/// Counts the records in the next chunk of the backlog, which is the part of the log that the queue has not yet read
+/// into memory. Returns `None` if nothing more can be scanned now.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
         let offsets =
@@ -88,8 +88,8 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
     let guard = Arc::clone(&broker.queues.counting).lock_owned().await;
     let scan = next()?;
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
-    // If the caller times out, this task still holds the `counting` mutex until it finishes, and its result is still
-    // applied.
+    // This task keeps running if the caller times out. It holds the `counting` mutex until the scan finishes, and
+    // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_guard, before) = (guard, scan.settings.clone());
         let (range, records) = scan.run(&hosted.partition).ok()?;

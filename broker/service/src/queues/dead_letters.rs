@@ -1,5 +1,5 @@
-//! Writes records that a share group failed to process to its dead-letter topic, with the KIP-1191 headers, and
-//! converts them back when they are redriven (resent to their source topic).
+//! Writes the records that a share group failed to process to the group's dead-letter topic, adding the KIP-1191
+//! headers. Also converts dead-letter records back for a redrive, which resends them to their source topic.
 
 use std::sync::Arc;
 
@@ -39,8 +39,8 @@ pub(super) struct Dead {
     pub(super) reason: Option<Arc<str>>,
 }
 
-/// Writes dead-letter records for a prefix of `dead` and returns how many. Returns `None` if the group has no
-/// dead-letter topic for them.
+/// Writes dead-letter records for the first entries of `dead`, and returns the number of entries handled. Returns
+/// `None` if the group has no dead-letter topic for these records.
 pub(super) async fn write(
     broker: &Arc<Broker>,
     queue: &HostedQueue,
@@ -57,7 +57,7 @@ pub(super) async fn write(
         ErrorCode::InvalidConfig,
         "the topic is missing, is compacted, or lacks errors.deadletterqueue.group.enable=true",
     ))?;
-    // A group that consumes its own dead-letter topic would otherwise loop forever.
+    // Write no dead-letter records if the group is consuming its own dead-letter topic. The records would loop forever.
     if topic.info.id == queue.id().0 {
         return Ok(None);
     }
@@ -130,27 +130,28 @@ fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> Produ
     ProducedRecord { key, value, headers, ..ProducedRecord::default() }
 }
 
-/// The name of the consumer group whose committed offsets track which of a share group's dead-letter records have been
-/// redriven (resent to their source topic).
+/// The name of the consumer group that tracks redrives for a share group. To redrive a dead-letter record is to resend
+/// it to its source topic. The consumer group's committed offsets show which records have been redriven.
 pub fn redrive_group(group: &str) -> String {
     format!("{group}.redrive")
 }
 
 /// What a redrive does with one dead-letter record.
 pub(crate) enum RedriveAction {
-    /// Produce the record to this topic, marked so that other share groups skip it.
+    /// Produce the record to the given topic. The record carries a mark that makes other share groups skip it.
     To(String, ProducedRecord),
-    /// Skip it: the original record's contents were not stored.
+    /// Skip the dead-letter record, because it holds no copy of the original record's contents.
     Omitted,
     /// Skip it: the source topic is compacted, not consumed by the group, or not visible to the user.
     Rejected,
-    /// Skip it: the record does not belong to this group.
+    /// Skip the dead-letter record, because it does not belong to this group.
     Foreign,
 }
 
-/// Decides how to redrive a dead-letter record. The predicate `takes` must accept only non-compacted topics that the
-/// group consumes. Otherwise a user could write to other topics by forging dead-letter records, or an old record could
-/// replace newer values for its key.
+/// Decides how to redrive a dead-letter record (resend it to its source topic). The predicate `takes` selects the
+/// allowed topics. It must reject topics that the group does not consume, or a user could write to them by forging
+/// dead-letter records. It must also reject compacted topics, where an old record could replace newer values for its
+/// key.
 pub(crate) fn redrive_action(
     group: &str,
     dead_letter: ConsumedRecord,

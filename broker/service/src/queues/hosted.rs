@@ -1,8 +1,9 @@
-//! A loaded queue, and the task that loads it, feeds it from the log, persists its progress and writes its dead-letter
-//! records.
+//! A queue in memory, and its background task. The task loads the queue, feeds it records from the log, persists the
+//! queue's progress and writes dead-letter records.
 //!
-//! While the group coordinator is unavailable, the queue keeps its record locks and unpersisted changes, and retries.
-//! The queue stops if the coordinator rejects its lease, the token that lets this node store the queue's progress.
+//! While the group coordinator is unavailable, the queue retries, and keeps its record locks and unpersisted changes.
+//! To store the queue's progress, this node needs a token called a lease. If the coordinator rejects the lease, the
+//! queue stops.
 
 use std::{
     convert::Infallible,
@@ -43,10 +44,11 @@ use crate::{
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, Reset},
 };
 
-/// The delay before persisting changes that no consumer is waiting for. Also the backoff after an error.
+/// If no consumer is waiting for a change to be persisted, the write is delayed by this long. This is also the backoff
+/// after an error.
 const STORE_DELAY: Duration = Duration::from_secs(1);
-/// How often a queue with no changes to persist checks with the group coordinator that this node still owns it (holds
-/// its lease).
+/// How often a queue asks the group coordinator whether this node still owns the queue (holds its lease). Applies while
+/// the queue has no changes to persist.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A queue is unloaded after this long without a consumer request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,7 +109,7 @@ struct State {
     settings: Settings,
     /// The metadata version that `settings` was derived from.
     version: i64,
-    /// The total correction for clock jumps that has already been applied to the record lock deadlines.
+    /// When the clock jumps, the deadlines of record locks are corrected. This is the total correction applied so far.
     correction_ms: i64,
     /// The error from the last log read, if it failed.
     unreadable: Option<ServiceError>,
@@ -127,8 +129,8 @@ pub(super) struct HostedQueue {
     held: Mutex<usize>,
     /// Wakes waiting consumers.
     pub(super) readers: Notify,
-    /// `feeding`, `storing` and `dead_lettering` wake the queue's background loops that read the log, persist progress
-    /// and write dead-letter records, respectively.
+    /// These three fields wake the queue's background loops. The `feeding` loop reads the log, the `storing` loop
+    /// persists progress, and the `dead_lettering` loop writes dead-letter records.
     feeding: Arc<FetchWaiter>,
     storing: Notify,
     dead_lettering: Notify,
@@ -260,7 +262,7 @@ impl HostedQueue {
         limit: &mut FetchLimit,
         memory: &mut Share,
     ) -> Result<Option<AcquiredBatches>, ServiceError> {
-        // Return an error if loading is slow, so that the queue does not appear empty.
+        // A queue that is still loading looks empty to consumers. If loading takes too long, return an error instead.
         if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP_TIMEOUT)
         {
             return Err(stopped_error());

@@ -1,5 +1,5 @@
-//! Limits the memory used by loaded queues to half the size of the request memory budget. Queue memory is accounted
-//! separately from that budget, because queues stay loaded for minutes.
+//! Limits the memory used by loaded queues. The limit is half the size of the request memory budget. Queue memory is
+//! not charged to that budget, because queues stay loaded for minutes.
 //!
 //! | usage | restriction |
 //! | --- | --- |
@@ -43,13 +43,13 @@ impl Memory {
         self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
     }
 
-    /// Whether there is enough memory to scan queue backlogs just to count their records. The threshold is low, to
-    /// leave memory for reading ahead the records to deliver.
+    /// Whether memory usage is low enough for scans that only count the records in a queue's backlog. The usage
+    /// threshold is low, so that memory remains for prefetching the records to deliver.
     pub(super) fn is_usage_low(&self, broker: &Broker) -> bool {
         self.is_below(broker, 1)
     }
 
-    /// Counts one queue against `user` until the returned `Arc` is dropped.
+    /// Adds one to the number of queues that `user` holds. Dropping the returned `Arc` subtracts it again.
     pub(super) fn ticket(&self, user: &Principal) -> Arc<()> {
         let mut tickets = lock(&self.tickets);
         tickets.get(user.as_str()).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -60,7 +60,8 @@ impl Memory {
         })
     }
 
-    /// Whether the user has reached its limit, so that the remaining memory is reserved for other users.
+    /// Whether `user` has reached the per-user limit on queue memory. The memory beyond that limit is reserved for
+    /// other users.
     fn is_at_user_limit(&self, broker: &Broker, user: &Principal) -> bool {
         let max = broker.budget.total() / 2;
         let queues = || lock(&self.tickets).get(user.as_str()).map_or(0, Weak::strong_count);
@@ -88,8 +89,8 @@ impl Memory {
         self.used.fetch_sub(std::mem::replace(held, bytes), Ordering::Relaxed);
     }
 
-    /// Returns the part of the `wanted` offsets that memory allows the queue to scan, and updates its memory charge to
-    /// include them.
+    /// Returns the part of the offset range `wanted` that the queue may scan, given the available memory. Updates the
+    /// queue's memory charge, `held`, to include the records that the scan is expected to add.
     pub(super) fn allow(
         &self,
         broker: &Broker,

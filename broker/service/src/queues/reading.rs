@@ -71,8 +71,8 @@ pub(super) fn read(
 /// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
     pub(super) range: Range<i64>,
-    /// When rescanning, the offsets in `range` whose records are not yet finished. All of them are read, unless the
-    /// scan stops early at an open transaction.
+    /// Set only when `range` is scanned again. Lists the offsets in `range` whose delivery is not complete. The scan
+    /// reads all of these offsets, unless it stops early at an open transaction.
     pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,
@@ -112,8 +112,8 @@ impl Scan {
         Ok((start..end, seen))
     }
 
-    /// Extracts a record's delivery metadata, or returns `None` if it targets another group. Malformed headers are
-    /// ignored, as are all headers of a record that is too large to load.
+    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group. Malformed
+    /// headers are ignored. If the record is too large to load, all its headers are ignored.
     fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
@@ -129,7 +129,8 @@ impl Scan {
                 _ => {}
             }
         }
-        // Without a delay the record is due immediately, even if the producer's clock is ahead.
+        // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
+        // producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
         Some(RecordMeta {
             offset,

@@ -15,13 +15,15 @@ use super::dead_letters::{RedriveAction, redrive_action};
 /// The default of `offset.metadata.max.bytes`.
 const METADATA_BYTES: usize = 4096;
 
-/// How a redrive reaches the cluster: through the service in a broker, or through a Kafka client on the command line.
+/// The cluster access needed for a redrive, which sends dead-letter records back to their source topics. A broker
+/// implements this trait with its service layer, and the CLI implements it with a Kafka client.
 pub trait Transport {
     type Error;
 
     fn invalid(&self, reason: String) -> Self::Error;
 
-    /// Whether the group consumes this topic and it is not compacted.
+    /// Whether records may be redriven to `topic`. The group must consume the topic, and the topic must not be
+    /// compacted.
     fn accepts(&self, topic: &str) -> bool;
 
     /// Prepares to redrive one partition of the dead-letter topic, and returns the offsets already redriven from it.
@@ -48,14 +50,14 @@ pub trait Transport {
 #[derive(Default)]
 pub struct Totals {
     pub sent: usize,
-    /// Skipped because they do not contain the original record.
+    /// The number of dead-letter records that were skipped because they do not contain the original record.
     pub omitted: usize,
     /// Skipped because their source topic does not accept them.
     pub rejected: usize,
 }
 
-/// Redrives the selected records below `ends`, the end offsets of the dead-letter topic. Progress is committed only
-/// after records are appended, so an interruption loses none.
+/// Sends the selected dead-letter records back to their source topics. Stops at `ends`, the end offsets of the
+/// dead-letter topic. Progress is committed only after the records are appended, so an interruption loses no records.
 pub async fn run<T: Transport>(
     mut transport: T,
     group: &str,
@@ -132,7 +134,8 @@ impl Selection {
         }
     }
 
-    /// Narrows `unsent`, the offsets not yet redriven, to the range that must be read for this selection.
+    /// Returns the part of `unsent` that must be read to find the selected dead-letter records. `unsent` is the range
+    /// of offsets that have not been redriven yet.
     fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.dead_letters.is_empty() {
             return unsent;
@@ -160,7 +163,7 @@ impl Selection {
 pub struct Sent {
     /// Everything below this offset has been redriven.
     pub below: i64,
-    /// Later offset ranges that have been redriven, in order.
+    /// The redriven offset ranges that come after the offset `below`, in order.
     runs: Vec<Range<i64>>,
 }
 
@@ -177,11 +180,11 @@ impl Sent {
         Self { below, runs }
     }
 
-    /// Retains the records that are selected and not yet redriven, and marks them as redriven. `next` is the offset up
-    /// to which the log was read.
+    /// Keeps only the `dead_letters` that match `selection` and have not been redriven yet, and marks those records as
+    /// redriven. The log was read up to offset `next`.
     ///
     /// # Errors
-    /// The redriven ranges no longer fit in the commit metadata.
+    /// The list of offset ranges already redriven has grown too long for the committed offset's metadata.
     fn choose(
         &mut self,
         selection: &Selection,

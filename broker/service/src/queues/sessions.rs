@@ -22,8 +22,8 @@ pub(crate) const INITIAL_EPOCH: i32 = 0;
 pub(crate) const FINAL_EPOCH: i32 = -1;
 /// Maximum number of partitions in a session.
 const MAX_PARTITIONS: usize = 20_000;
-/// Partition limits as (per session, total). A session may exceed the per-session limit only while all sessions
-/// together stay within the total.
+/// Two limits on partition counts. A session may have more partitions than the first limit only while the total over
+/// all sessions stays within the second.
 const LARGE_SESSIONS: (usize, usize) = (250, 500_000);
 
 struct Session {

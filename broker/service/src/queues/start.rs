@@ -1,4 +1,5 @@
-//! Loads a queue's progress. On first use, initializes the start offsets of all the topic's partitions together.
+//! Loads a queue's stored delivery state (`Progress`). When a share group first uses a topic, the start offsets of all
+//! the topic's partitions are initialized together.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,8 +15,8 @@ use crate::{
     groups::settings::{GroupSettings, RESET, Reset},
 };
 
-/// Loads a queue's progress from the coordinator. `unset` is the start position for a new queue whose group configures
-/// none. If `unset` is `None`, only an initialized queue can be loaded.
+/// Loads a queue's progress from the group coordinator. If the queue is new and its group configures no start position,
+/// the queue starts at `unset`. If `unset` is `None`, the queue must already be initialized.
 pub(super) async fn load(
     broker: &Arc<Broker>,
     group: &str,
@@ -54,8 +55,8 @@ pub(super) async fn load(
     }
 }
 
-/// Rewinds a queue to the offset at which an unclean election truncated the log, as consumers do under KIP-320.
-/// Otherwise it would skip the new records at those offsets.
+/// If an unclean election truncated the log, rewinds the queue to the truncation offset, as consumers do under KIP-320.
+/// New records reuse the truncated offsets, so the queue would otherwise skip those records.
 async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), ServiceError> {
     let (partition, coordinator) = ((replica.topic_id(), replica.index()), RouteTarget::Coordinator(group));
     let epoch: Option<i32> = Call::LeaderEpoch { group: group.to_owned(), partition }
@@ -70,8 +71,9 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     Ok(())
 }
 
-/// Resolves a new queue's start offset in each partition. A coordinator that runs an older version (`is_older`) needs
-/// the offset only for `replica`'s partition, but needs it even if the queue is already initialized.
+/// Resolves a new queue's start offset in each partition. `is_older` means that the coordinator runs an older version.
+/// Such a coordinator needs only the offset for `replica`'s partition. It needs that offset even if the queue is
+/// already initialized.
 async fn starts(
     broker: &Arc<Broker>,
     group: &str,
@@ -104,7 +106,8 @@ async fn starts(
             Reset::Earliest => offsets(START).await,
             Reset::Latest => offsets(END).await,
             Reset::Back(ms) => {
-                // Fetch the end offsets first, so that records appended between the two lookups are not skipped.
+                // If the timestamp lookup finds no record, the queue starts at the end offset. Fetch the end offsets
+                // first, so that records appended between the two lookups are not skipped.
                 let ends = offsets(END).await;
                 let found = offsets(broker.clock.now_ms().saturating_sub(ms).max(0)).await.into_iter();
                 found
@@ -112,7 +115,8 @@ async fn starts(
                     .collect()
             }
         };
-        // With `Earliest`, a partial result is enough: omitted partitions start at their first record.
+        // A partition that is missing from `starts` begins at its first record. That is what `Earliest` asks for, so a
+        // partial result is enough in that case.
         if starts.len() == all.len() || reset == Reset::Earliest && !starts.is_empty() {
             return Ok(starts);
         }

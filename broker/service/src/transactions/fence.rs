@@ -1,4 +1,4 @@
-//! Keeps a delayed marker from ending its producer's next transaction.
+//! Prevents a delayed transaction marker from committing or aborting the producer's next transaction.
 //!
 //! A coordinator resends a marker if it gets no response, but the first request may still arrive much later. Before
 //! transaction protocol version 2, all of a producer's transactions share one epoch, so the late marker would commit or
@@ -6,9 +6,9 @@
 //! number and sends the leader epoch that the marker is meant for. A leader accepts only markers for its own epoch, and
 //! tracks the last committed sequence number for each producer.
 //!
-//! The leader records only retried markers. If the coordinator gets a response to its first attempt, it sends no
-//! duplicate; otherwise the transaction ends only after a retry has been committed and recorded. So `Fence` grows with
-//! the number of retries, not of transactions.
+//! The leader records only retried markers, which is enough. If the coordinator's first attempt gets a response, no
+//! duplicate is ever sent. If it gets none, the transaction ends only after a retry has been committed and recorded.
+//! `Fence` therefore grows with the number of retries, not with the number of transactions.
 
 use std::{
     collections::HashMap,
@@ -30,17 +30,19 @@ use super::{lock, markers::End};
 /// stops retransmitting a closed connection's data much sooner.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Orders commit and abort decisions: (coordinator epoch, sequence number).
+/// The sort key of a commit or abort decision: (coordinator epoch, sequence number).
 type Order = (i32, i64);
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     decisions: AtomicI64,
-    /// The last committed marker and its commit time, by partition and producer ID.
+    /// For each partition and producer ID: the `Order` of the last transaction marker committed to the log, and when
+    /// that marker was committed.
     committed: Mutex<HashMap<(PartitionId, i64), (Order, Instant)>>,
 }
 
-/// Returns a marker's key in `Fence::committed` and its `Order`, or `None` if the marker has no sequence number.
+/// Returns (key, order) for a transaction marker. The key is for lookups in `Fence::committed`. Returns `None` if the
+/// marker has no sequence number.
 fn entry(partition: &Partition, end: End) -> Option<((PartitionId, i64), Order)> {
     let key = ((partition.topic_id(), partition.index()), end.producer.0);
     (end.number > 0).then_some((key, (end.marker.coordinator_epoch, end.number)))
@@ -52,7 +54,8 @@ impl Fence {
         self.decisions.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Rejects a stale or duplicate marker. On success, the caller must append it before any other request is handled.
+    /// Fails if the transaction marker is stale or a duplicate. If the check passes, the caller must append the marker
+    /// before any other request is handled.
     pub(super) fn check(&self, partition: &Partition, end: End, leader_epoch: i32) -> Result<(), ErrorCode> {
         let Some((key, order)) = entry(partition, end) else { return Ok(()) };
         if !partition.offsets().is_ok_and(|offsets| offsets.epoch == leader_epoch) {

@@ -95,9 +95,9 @@ pub(crate) async fn write_all(
     }
 }
 
-/// Removes deleted partitions from `left`, the partitions that still need a marker. Local metadata may be stale, so the
-/// controller must confirm each deletion: if a commit marker were wrongly skipped, the producer's next abort would
-/// abort this transaction too.
+/// Removes deleted partitions from `left`, the partitions that still need a marker. If a commit marker were skipped by
+/// mistake, the producer's next abort would abort this transaction too. Local metadata may be stale, so the controller
+/// must confirm each deletion.
 async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
     // The topic may have been recreated with fewer partitions.
     let exists = |image: &MetadataImage, name: &str, index: i32| {

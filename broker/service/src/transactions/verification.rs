@@ -19,7 +19,8 @@ use tokio::time::Instant;
 
 use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node, topics::TRANSACTION_STATE};
 
-/// How long a leader retries on CONCURRENT_TRANSACTIONS, while the producer's previous transaction completes.
+/// How long a partition leader keeps retrying after CONCURRENT_TRANSACTIONS. That error means that the producer's
+/// previous transaction is still completing.
 const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The backoff between retries on CONCURRENT_TRANSACTIONS.
 const RETRY_BACKOFF: Duration = Duration::from_millis(5);

@@ -113,8 +113,8 @@ async fn describe(
     Ok(described)
 }
 
-/// Rejects a config key that none of the brokers in `described` knows. A key known to only one broker is accepted,
-/// because broker versions differ during a rolling upgrade.
+/// Rejects a config key that none of the brokers in `described` knows. Broker versions differ during a rolling upgrade,
+/// so it is enough that one broker knows the key.
 fn check_keys<'a>(
     mut keys: impl Iterator<Item = &'a str>,
     described: &[(i32, Result<Vec<Setting>, Failure>)],
@@ -168,8 +168,8 @@ async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> R
     report.print(&context.terminal)
 }
 
-/// The setting's effective value once its override at the config level `source` is set to `value`, or removed if
-/// `value` is `None`.
+/// Predicts a setting's effective value after a change. The change sets the override at config level `source` to
+/// `value`. If `value` is `None`, the change removes that override.
 fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> Option<&'a str> {
     let others = setting.synonyms.iter().filter(|it| it.name == setting.name && it.source != source);
     let values =

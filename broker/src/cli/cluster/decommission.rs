@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     client.set_on_broker(Some(broker), STATE, state).await?;
     let begun = Instant::now();
     let mut first = None;
-    // (Partitions remaining, time of the last progress or stall report.)
+    // The number of partitions left on the broker, and the last time that progress was made or a stall was reported.
     let mut last_progress = (0, begun);
     let (left, bytes) = loop {
         let response = client.metadata(None).await?;

@@ -117,8 +117,8 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             "acknowledged records may be lost; afterwards run 'alluvium transaction abort-hanging', and check the groups' offsets",
         );
     }
-    // It is an error if none of the named partitions needs recovery. With `--all`, that just means the cluster is
-    // healthy.
+    // If partitions were named and none of them needs recovery, report an error. With `--all`, finding nothing to
+    // recover only means that the cluster is healthy.
     let is_rejected = results.is_empty();
     for (topic, it) in results.into_iter().chain(others) {
         let (partition, item) = (it.partition_id, format!("{topic}-{}", it.partition_id));

@@ -36,7 +36,8 @@ use crate::cli::{
     output::OutputMode,
 };
 
-/// Total fetch wait per poll, divided among the brokers, which are polled in turn.
+/// The total time that the fetches of one poll may wait. The brokers are polled one after another, so this time is
+/// divided among them.
 const WAIT: Duration = Duration::from_millis(300);
 const MAX_RECORDS: u64 = 500;
 
@@ -251,7 +252,8 @@ impl Member<'_> {
             .request_with_wait(&request, 10 * WAIT)
             .await
             .map_err(ConnectionError::into_failure)?;
-        // A response this slow means that the broker is still scanning past delayed records, so more may follow.
+        // More records may follow if the response was throttled or slow. A response that takes `CATCH_UP_TIMEOUT` means
+        // that the broker is still scanning past delayed records.
         self.may_have_more |= response.throttle_time_ms > 0 || sent_at.elapsed() >= CATCH_UP_TIMEOUT;
         let item = format!("group '{}'", self.heartbeat.group_id);
         succeeded(response.error_code, &item, response.error_message.as_deref())?;

@@ -52,7 +52,8 @@ struct Process {
     error: JoinHandle<Option<String>>,
     /// Kept so that the ports stay reserved while the broker is down.
     sockets: Arc<Sockets>,
-    /// The child's standard input. It closes when the demo exits, even by SIGKILL, and the child then stops.
+    /// The child process's standard input. The child stops when this stream closes. That happens whenever the demo
+    /// exits, even if the demo is killed with SIGKILL.
     _stdin: UnixStream,
     /// The task that rejects connections once the child has exited. Dropping this field aborts the task.
     _rejecting: JoinSet<std::io::Result<()>>,
@@ -84,7 +85,7 @@ impl Brokers {
             (None, Some(temporary)) => temporary.data_dir(),
             (None, None) => PathBuf::new(),
         };
-        // A directory kept from a single-broker run is reopened with one broker, regardless of `--nodes`.
+        // If the data directory comes from an earlier single-broker demo, start one broker and ignore `--nodes`.
         let count = if folder.join("meta.toml").is_file() { 1 } else { arguments.nodes };
         let sockets =
             ports::bind(arguments.port, count).map_err(|error| failed("the broker did not start", error))?;
@@ -207,7 +208,7 @@ fn thread(set: &Set, sockets: Arc<Sockets>) -> Result<(BrokerHandle, oneshot::Re
         .name("broker".to_owned())
         .spawn(move || {
             server::run_on_until(Some(sockets), options, Some(stopped), |addresses| {
-                // the receiver is dropped if the demo was interrupted
+                // Ignore a failed send: the receiver is dropped if the demo was interrupted.
                 let _ = ready_sender.send(addresses.clone());
             })
         })

@@ -20,7 +20,8 @@ pub(super) fn card(context: &Context, arguments: &DemoArgs, addresses: &[Address
         }
         _ => "alluvium".to_owned(),
     };
-    // An environment variable or config file may point the CLI at another broker, in which case the commands need `-B`.
+    // An environment variable or config file may point the CLI at another broker. The printed example commands then
+    // need `-B` to reach the demo.
     let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
     [summary(arguments, addresses), commands(&program, is_default, &addresses[0]), footer(arguments)]
         .join("\n")
@@ -107,8 +108,9 @@ fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, c
     format!("{text}{line}\n")
 }
 
-/// The shell command that runs `executable`: `alluvium` if a search of `path` (the PATH variable) finds this
-/// executable, otherwise its file path. An executable inside `folder` gets a relative path.
+/// Returns the shell command that runs `executable`. `path` is the value of the PATH variable. If searching `path`
+/// finds this executable, the command is `alluvium`. Otherwise the command is the executable's file path, which is
+/// relative if the file is inside `folder`.
 fn program(executable: &Path, path: &str, folder: &Path) -> String {
     let on_path =
         std::env::split_paths(path).map(|folder| folder.join("alluvium")).find(|file| file.is_file());

@@ -1,7 +1,8 @@
 //! The ports of the demo's brokers.
 //!
-//! Each port is bound once, here, and the broker is given the socket. With `--chaos` the demo keeps a duplicate of each
-//! socket open across broker restarts. So no other process can take a port between its choice and its use.
+//! Each port is bound once, in this module, and the socket is passed to the broker. With `--chaos`, the demo keeps a
+//! duplicate of each socket open across broker restarts. No other process can therefore take a port after the demo has
+//! chosen it.
 
 use std::{
     io,
@@ -17,7 +18,7 @@ const KAFKA: u16 = 9092;
 const HTTP: u16 = 8082;
 const ADMIN: u16 = 9644;
 
-/// How many ephemeral ports are tried as the start of a range.
+/// Maximum number of attempts to find a range of free ports. Each attempt starts the range at an ephemeral port.
 const ATTEMPTS: usize = 1000;
 
 /// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP ports.
@@ -46,9 +47,9 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
 
 /// Resets every connection to a broker that is down, until the future is dropped.
 ///
-/// The demo keeps the broker's sockets listening, so without the resets a client would hang in the accept backlog.
-/// Keeping them bound but not listening would not work: on Linux, another process could take the port with
-/// `SO_REUSEADDR`.
+/// The demo keeps the broker's sockets listening, so without the resets a client would hang in the accept backlog. The
+/// sockets must keep listening to reserve their ports. On Linux, another process can use `SO_REUSEADDR` to take a port
+/// that is only bound.
 pub(super) async fn reject_connections(sockets: &Sockets) -> io::Result<()> {
     try_join_all(sockets.all().map(reject)).await.map(drop)
 }

@@ -30,8 +30,8 @@ pub(super) const DEAD_LETTER_TOPIC: &str = "emails.dead";
 pub(super) const GROUP: &str = "mailers";
 
 const JOB_INTERVAL: Duration = Duration::from_millis(500);
-/// One job in this many is invalid, starting with the first, so that there is a dead-letter record to look at right
-/// away.
+/// One job in this many is invalid. The very first job is one of them, so that the demo has a dead-letter record to
+/// show right away.
 const INVALID_EVERY: u64 = 25;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -62,7 +62,8 @@ pub(super) async fn show(
         match (shown, terminal) {
             (false, _) => {}
             (true, true) => write!(out, "\r\x1b[2K{line}")?,
-            // A file or pipe gets a line every ten seconds, and when a broker is killed or restarted.
+            // If the output is a file or pipe, print a status line every ten seconds, and whenever a broker is killed
+            // or restarted.
             (true, false) if seconds % 10 == 1 || event != last_event => writeln!(out, "{line}")?,
             (true, false) => {}
         }

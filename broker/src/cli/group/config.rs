@@ -1,4 +1,4 @@
-//! `alluvium group config`: the settings of a group, which need not exist yet.
+//! `alluvium group config`: manages a group's settings. The group does not have to exist yet.
 
 use alluvium_client::{
     Client,

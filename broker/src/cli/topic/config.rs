@@ -197,8 +197,8 @@ fn source(number: i8) -> &'static str {
 
 const DYNAMIC_TOPIC_CONFIG: i8 = 1;
 
-/// The value that applies without a topic-level override. `None` if the broker does not report it, which happens when
-/// the default uses another unit (`log.retention.hours` for `retention.ms`).
+/// The value that would apply without a topic-level override. Returns `None` if the broker does not report that value.
+/// This happens when the broker default uses another unit, such as `log.retention.hours` for `retention.ms`.
 fn inherited(setting: &DescribeConfigsResourceResult) -> Option<&str> {
     match setting.config_source {
         DYNAMIC_TOPIC_CONFIG => {

@@ -37,7 +37,8 @@ pub(in crate::cli) struct DeleteArgs {
 struct TopicToDelete {
     name: Arc<str>,
     partitions: usize,
-    /// `None` if a partition is unavailable; the topic can still be deleted.
+    /// The number of records in the topic. `None` if a partition is unavailable, which does not prevent deleting the
+    /// topic.
     records: Option<i64>,
 }
 

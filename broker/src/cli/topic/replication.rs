@@ -153,9 +153,9 @@ impl Change {
     }
 }
 
-/// Submits the reassignments, even those that leave the replicas unchanged. Otherwise a topic that lost replicas in a
-/// cluster recovery would automatically grow back to its old replication factor. Returns the rejected partitions and
-/// adds them to `report`.
+/// Submits the reassignments, even those that leave the replicas unchanged. If those were skipped, a topic that lost
+/// replicas in a cluster recovery would automatically grow back to its old replication factor. Returns the rejected
+/// partitions and adds them to `report`.
 async fn submit(
     client: &Client,
     changes: &[Change],
@@ -196,8 +196,8 @@ async fn wait_for(client: &Client, changes: &[Change], factor: usize) -> Result<
     let topics = Vec::from_iter(BTreeSet::from_iter(wanted.iter().map(|it| Arc::clone(&it.topic))));
     let mut reported = Instant::now();
     loop {
-        // Fetch metadata first, then the ongoing reassignments. Metadata alone does not prove completion, because it
-        // lists the new replicas as soon as a reassignment starts.
+        // Metadata lists the new replicas as soon as a reassignment starts, so it cannot prove that the reassignment is
+        // complete. After the metadata, also fetch the ongoing reassignments.
         let (metadata, running) = (client.metadata(Some(&topics)).await?, targets(client).await?);
         let mut left = 0;
         for topic in &metadata.topics {

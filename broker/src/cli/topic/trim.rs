@@ -122,8 +122,8 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
     report.print(&context.terminal)
 }
 
-/// Fetches the start and end offsets of the selected partitions. Compact-only and internal topics, which the broker
-/// would reject, fail here so that `--dry-run` reports them too.
+/// Fetches the start and end offsets of the selected partitions. The broker would refuse to trim compact-only and
+/// internal topics. This function already reports those topics as failures, so that `--dry-run` shows them too.
 async fn partitions(
     client: &Client,
     arguments: &TrimArgs,

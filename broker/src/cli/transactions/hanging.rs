@@ -1,5 +1,6 @@
-//! Finds and aborts hanging transactions: those still open in a partition but completed or unknown at the coordinator.
-//! One can result from a recovery that loses a transaction marker, and it blocks `read_committed` consumers forever.
+//! Finds and aborts hanging transactions. A transaction hangs if it is still open in a partition, but the coordinator
+//! has completed it or does not know it. This can happen when a recovery loses a transaction marker. A hanging
+//! transaction blocks `read_committed` consumers forever.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +45,8 @@ struct Open {
 /// How long to wait for leaderless partitions. Just after a recovery, a broker may not know the new leaders yet.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// Lists the open transactions in all partitions, and the names of leaderless partitions, which cannot be checked.
+/// Lists the open transactions in all partitions. Leaderless partitions cannot be checked, so their names are returned
+/// separately.
 async fn list_open_transactions(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
     let mut by_leader: BTreeMap<i32, BTreeMap<Str, Vec<i32>>> = BTreeMap::new();
     let mut offline = Vec::new();
@@ -119,9 +121,10 @@ async fn open_in_partitions(client: &Client) -> Result<(BTreeSet<Open>, Vec<Stri
     }
 }
 
-/// Finds hanging transactions, and also returns the partitions that could not be checked. A coordinator tracks a
-/// partition from before the transaction's first record until after its marker. So a transaction is hanging if
-/// ListTransactions does not return it, although it is open in the partition both before and after that request.
+/// Returns the hanging transactions, and the partitions that could not be checked. A coordinator knows of a
+/// transaction's partition before the first record is written, and until after the marker is written. So if a
+/// transaction is open in a partition both before and after a ListTransactions request, the response should list it. If
+/// the response does not, the transaction is hanging.
 async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), Failure> {
     let (mut open, offline) = open_in_partitions(client).await?;
     let request =

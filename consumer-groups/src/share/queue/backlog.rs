@@ -1,15 +1,16 @@
-//! Tracks which offsets beyond a queue's read-ahead window are delayed or have nothing to deliver. Used only for record
-//! counts.
+//! Tracks two kinds of offsets beyond a queue's read-ahead window: those with a delayed record, and those with nothing
+//! to deliver. This information is used only to count the queue's records.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::{Queue, RecordMeta};
 
-/// Limits on the scan that counts records beyond the read-ahead window: offsets scanned, and offset ranges (`Run`) kept
-/// in memory.
+/// Records beyond the read-ahead window are counted by a scan. That scan covers at most `MAX_OFFSETS` offsets, and
+/// keeps at most `MAX_RUNS` offset ranges in memory.
 const MAX_OFFSETS: i64 = 1_000_000;
 const MAX_RUNS: usize = 100_000;
-/// Adjacent records that are due within the same interval of this length are merged into one offset range.
+/// Time is divided into intervals of this length. Adjacent records whose due times fall into the same interval are
+/// merged into one offset range.
 const PRECISION_MS: i64 = 1000;
 
 /// A range of offsets and their latest due time. `None` means nothing to deliver: transaction markers, aborted records,
@@ -60,7 +61,8 @@ impl Backlog {
 }
 
 impl Queue {
-    /// The offsets to scan next to make `counts` accurate, given the log's offset range.
+    /// Returns the next offset range that must be scanned for `counts` to be accurate. `log` is the offset range of the
+    /// whole log.
     pub fn uncounted(&self, log: Range<i64>, now_ms: i64) -> Option<Range<i64>> {
         let unread = self.pages.unknown(self.end, now_ms).next().unwrap_or(self.end).max(log.start);
         let range = self.backlog.end.max(unread)..log.end.min(unread + MAX_OFFSETS);
@@ -81,7 +83,8 @@ impl Queue {
         unknown.filter(|it| due_ms(it) > Some(now_ms) && !self.dead.contains(it)).count() as u64
     }
 
-    /// Adds the records scanned from a prefix of the `uncounted` range, in offset order. Affects only the counts.
+    /// Adds the `records` found by scanning `range` to the backlog counts, and changes nothing else. `range` is a
+    /// prefix of the range that `uncounted` returned. `records` is in offset order.
     pub fn counted(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         if range.start < self.backlog.end {
             return;

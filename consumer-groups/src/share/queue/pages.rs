@@ -1,4 +1,5 @@
-//! Tracks the records whose delivery is not complete, and their due times, in ranges of 1,024 offsets called pages.
+//! Tracks the records whose delivery is not complete, and when each is due for delivery. The records are grouped into
+//! pages, which are ranges of 1,024 offsets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -80,8 +81,8 @@ impl Pages {
         counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
     }
 
-    /// The offsets of the waiting records below `end` whose due time is unknown until they are re-read from the log.
-    /// `count` treats them as due.
+    /// The offsets below `end` of waiting records whose due time is unknown. Finding their due time requires reading
+    /// them from the log again. Until then, `count` treats them as due.
     pub(super) fn unknown(&self, end: i64, now_ms: i64) -> impl Iterator<Item = i64> {
         let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.uncached_due_ms <= now_ms);
         overdue.flat_map(|(base, entry)| {
@@ -163,7 +164,7 @@ impl Pages {
         self.edit(base, |entry| entry.uncached_due_ms = until_ms);
     }
 
-    /// Defers a record until it is re-read from the log, which is scheduled for `until_ms` at the latest.
+    /// Defers a record until it is read from the log again. That read is scheduled for `until_ms` at the latest.
     pub(super) fn read_again(&mut self, offset: i64, until_ms: i64) {
         self.edit(offset, |entry| {
             entry.waiting.set(offset, true);

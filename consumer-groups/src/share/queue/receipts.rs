@@ -14,9 +14,10 @@ const MAX_REASONS: usize = 2_000;
 /// A consumer's acknowledgement of one or more records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settlement {
-    /// `None` unlocks records that never reached the consumer, without counting a delivery attempt.
+    /// The acknowledgement type. `None` is for records that never reached the consumer: they are unlocked, and the
+    /// delivery attempt is not counted.
     pub verdict: Option<AckType>,
-    /// Redelivery delay for a release; overrides the group's backoff.
+    /// How long a released record waits before it is redelivered. Overrides the share group's backoff.
     pub delay_ms: Option<i64>,
     /// Failure reason to include in the dead-letter record, if one is written.
     pub reason: Option<String>,
@@ -53,8 +54,8 @@ impl Queue {
         ended
     }
 
-    /// The consumer-supplied failure reason of a record waiting to be dead-lettered. Lost if the partition leader
-    /// changes before the dead-letter record is written.
+    /// The failure reason that a consumer gave for a record that is waiting to be dead-lettered. The reason is lost if
+    /// the partition leader changes before the dead-letter record is written.
     pub fn reason(&self, offset: i64) -> Option<Arc<str>> {
         self.reasons.get(&offset).cloned()
     }

@@ -119,7 +119,7 @@ enum Step {
     /// Keys, each with a value or a tombstone.
     Append(Vec<(u8, bool)>),
     Control,
-    /// (offset map size, number of disk operations before a simulated crash)
+    /// Compacts the log. The fields are the offset map size and the number of disk operations before a simulated crash.
     Compact(usize, Option<i64>),
     Later,
     Purge(usize),

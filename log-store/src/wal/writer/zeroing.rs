@@ -18,18 +18,19 @@ use crate::{
 const WIPE_CHUNK_BYTES: u64 = 256 << 10;
 
 impl WalWriter {
-    /// Like `WalWriter::release`, and also allows the checkpointed prefix of the current file to be wiped.
+    /// Calls `WalWriter::release`. If `checkpoint` points into the current WAL file, also allows the bytes before that
+    /// position to be zeroed.
     pub fn release_to(&mut self, checkpoint: WalPosition) {
         self.release(checkpoint.round);
-        // A file is reused only after a checkpoint releases it, so a matching number means the position refers to its
-        // current contents.
+        // A WAL file is reused only after a checkpoint releases it. So if the file numbers match, the checkpoint's
+        // position refers to the file's current contents, not to an earlier use.
         if checkpoint.file == self.current.number {
             self.covered = checkpoint.position;
         }
     }
 
-    /// Whether any WAL file may still hold records written before the previous call of this method. None does if all
-    /// files have been overwritten since.
+    /// Whether any WAL file may still hold records that were written before the previous call of this method. Returns
+    /// `false` if every WAL file has been overwritten since that call.
     pub fn needs_wiping(&mut self) -> bool {
         let has_wrapped = std::mem::take(&mut self.files_begun) > self.files();
         let is_used = |file: &WalFile| !file.used.is_empty();
@@ -48,7 +49,8 @@ impl WalWriter {
     pub fn wipe_chunk(&mut self) -> Result<bool, LogStoreError> {
         self.check_alive()?;
         let (length, covered, position) = (self.options.file_bytes, self.covered, self.position);
-        // Zero the reusable files in reverse order of reuse, since new writes may soon overwrite the first one anyway.
+        // Zero the reusable files in reverse order. The first file is the next to be reused, so new writes may soon
+        // overwrite it anyway.
         let free = self.free.iter_mut().rev().map(|file| (file, length..length, false));
         for (file, needed, is_current) in
             [(&mut self.current, covered..position, true)].into_iter().chain(free)

@@ -17,18 +17,19 @@ use crate::{Partition, cluster::placement::NodeState};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The check interval while transfers are backlogged or the disk is full.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-/// The check interval while transfers are backlogged and the disk is full.
+/// The check interval when both conditions hold: leadership transfers are backlogged, and the disk is full.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum concurrent leadership transfers, unless the disk is full.
+/// Maximum number of concurrent leadership transfers. While the disk is full, `MAX_CONCURRENT_ELECTIONS` applies
+/// instead.
 const MAX_CONCURRENT_TRANSFERS: usize = 50;
 
 /// A partition that this node leads, and its possible successors as (node, replica).
 type Candidates = (Arc<Partition>, Vec<(i32, ReplicaId)>);
 
 impl Elections {
-    /// Transfers each partition to the first candidate that confirms it is online and not corrupt. ISR membership
-    /// proves neither, because followers of an idle partition are never contacted. Returns the number of partitions
-    /// moved.
+    /// Transfers each partition's leadership to its first candidate that is online and not corrupt. The candidates are
+    /// asked directly: followers of an idle partition are never contacted, so even an ISR member may be offline or
+    /// corrupt. Returns the number of partitions moved.
     pub(crate) async fn transfer_leaders(&self, candidates: Vec<Candidates>, reason: &str) -> usize {
         let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         for (node, replica) in candidates.iter().flat_map(|(_, successors)| successors) {
@@ -54,10 +55,10 @@ impl Elections {
         join_all(moves.into_iter().map(|(partition, to)| self.transfer_leadership(partition, to))).await.len()
     }
 
-    /// Transfers leadership away when no peer can reach this node. This node's partition leaders still replicate, but
-    /// receive no transaction markers. Followers cannot depose a busy leader themselves, because a candidate's log is
-    /// stale by the time it requests votes. Only transfers partitions whose other replicas can elect a leader without
-    /// this node.
+    /// Transfers leadership away when no peer can reach this node. The leaders on this node can still replicate, but
+    /// they cannot receive transaction markers. Followers cannot depose a busy leader themselves, because a candidate's
+    /// log is already behind by the time it requests votes. A partition is transferred only if its other replicas can
+    /// elect a leader without this node.
     async fn leave_unreachable(&self) {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
@@ -72,9 +73,9 @@ impl Elections {
         self.transfer_leaders(candidates.collect(), "no other node reaches this one").await;
     }
 
-    /// After one local leader was deposed for failing to commit, transfers the remaining leaderships before they get
-    /// stuck too. Skips partitions with uncommitted entries, which the successor would have to wait for. Returns the
-    /// number moved.
+    /// Called after a leader on this node was deposed for failing to commit. Transfers the node's other leaderships
+    /// before those leaders get stuck too. Skips partitions with uncommitted entries, because the new leader would have
+    /// to wait for those entries. Returns the number of leaderships transferred.
     async fn leave_after_replacement(&self) -> usize {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
@@ -89,8 +90,8 @@ impl Elections {
     }
 }
 
-/// Moves leadership to preferred replicas once they are in sync, and away from this node while it has a full disk, is
-/// unreachable or is in maintenance. Runs until the node is dropped.
+/// Moves leadership to preferred replicas once they are in sync. Also moves leadership away from this node while the
+/// node has a full disk, is unreachable or is in maintenance. Runs until the node is dropped.
 pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
     loop {
@@ -107,7 +108,8 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
                 && progress.is_on_probation()
             {}
         }
-        // With a full disk, check on every iteration: every local leader rejects writes, including newly elected ones.
+        // While the disk is full, every leader on this node rejects writes, including newly elected leaders. So look
+        // for leaderships to transfer on every iteration.
         let is_full = elections.context.space.admit().is_err();
         if !is_full && !is_urgent && Instant::now() < due {
             continue;

@@ -1,11 +1,13 @@
 //! One replica's part in an election: the pre-vote and the candidacy.
 //!
-//! A replica campaigns only if its log is at least as up to date as a majority's (in both voter sets during joint
-//! consensus). Otherwise it could not win and would waste a term. A candidate denies the pre-vote to a replica with an
-//! identical log, to avoid a split vote. If both campaign anyway, the normal Raft vote decides.
+//! A replica campaigns only if its log is at least as up to date as the logs of a majority of voters. During joint
+//! consensus, this must hold in both voter sets. Any other replica could not win and would waste a term. To avoid a
+//! split vote, a candidate denies the pre-vote to a replica with an identical log. If both replicas campaign anyway,
+//! the normal Raft vote decides.
 //!
-//! A campaign can still fail if a vote arrives too late. After an election without a winner, a candidate therefore
-//! first advances to the highest term among the voters; otherwise it could stay one term behind forever.
+//! A campaign can still fail if a vote arrives too late, and the candidate could then stay one term behind forever. So
+//! after an election without a winner, a candidate advances to the highest term among the voters before it campaigns
+//! again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +37,8 @@ use crate::{
 /// stop campaigning.
 const VOTE_PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a replica is campaigning. Tracked separately because its Raft vote changes only once persisted.
+/// Whether a replica is campaigning in an election. The replica's Raft vote cannot show this, because the vote changes
+/// only after it has been persisted.
 #[derive(Default)]
 pub(crate) struct Candidacy(AtomicBool);
 
@@ -50,7 +53,7 @@ impl Partition {
     }
 
     /// Advances to `later_term` if given, starts an election and waits for the result. Returns `false` if this replica
-    /// is already campaigning or another one started first.
+    /// is already campaigning, or if another replica started an election first.
     pub(super) async fn campaign(self: &Arc<Self>, later_term: Option<u64>) -> bool {
         if self.candidacy().0.swap(true, Ordering::Relaxed) {
             return false;
@@ -60,8 +63,9 @@ impl Partition {
         has_campaigned
     }
 
-    /// Whether to grant a pre-vote to a candidate whose log ends at `last`, considering only the logs and this
-    /// replica's own candidacy.
+    /// Whether to grant a pre-vote to a candidate whose log ends at `last`. The candidate's log must be at least as up
+    /// to date as this replica's. If the logs are equal, this replica must not be campaigning itself. Nothing else is
+    /// checked here.
     pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         let (last, own) = (last.map(to_raft), self.log().last_log_id().map(to_raft));
         last > own || last == own && !self.candidacy().0.load(Ordering::Relaxed)
@@ -100,7 +104,8 @@ impl Partition {
     /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
     async fn enter_term(&self, term: u64) {
         let Some(raft_handle) = self.raft_handle() else { return };
-        // Claim a last log entry in the new term, so that the request passes Raft's up-to-date check.
+        // The vote request must pass Raft's up-to-date check, so pretend that the candidate's last log entry is from
+        // the new term.
         let vote = Vote { term, node: NO_REPLICA.0, committed: false };
         let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
         request.leadership_transfer = true;
@@ -108,8 +113,8 @@ impl Partition {
         let _ = raft_handle.vote(request).await;
     }
 
-    /// Runs a pre-vote, which changes no state. Returns `None` unless a quorum grants it. Otherwise returns the term,
-    /// if any, that this replica must advance to before campaigning.
+    /// Runs a pre-vote, which changes no state. Returns `None` if no quorum grants the pre-vote, and `Some(None)` if
+    /// this replica can campaign right away. `Some(Some(term))` means that the replica must first advance to `term`.
     pub(super) async fn pre_vote(&self, transport: &dyn Transport) -> Option<Option<u64>> {
         let Some(vote) = self.vote().filter(|_| self.is_online()) else { return Some(None) };
         let voter_sets = self.voter_sets();
@@ -135,7 +140,8 @@ impl Partition {
         if vote.committed {
             return Some(None);
         }
-        // Wait briefly for the remaining responses, which may include the term of the last election's rival.
+        // A rival candidate from the last election may not have responded yet. Wait briefly for the remaining responses
+        // to learn its term.
         let rest = async {
             while let Some(granted) = requested.next().await {
                 terms.extend(granted);

@@ -1,9 +1,10 @@
 //! Tracks, on a follower, a new leader's progress toward its first commit.
 //!
-//! A leader serves, and is announced, only after its first commit. Before that, openraft finds the end of each
-//! follower's log by a binary search, one round trip per step. With a long log and busy nodes that takes longer than an
-//! election, and the next leader would need as long. So each step forward restarts the follower's election timeout. A
-//! term has few steps, and none after its first commit.
+//! A new leader serves clients, and is announced, only after its first commit. Before that commit, openraft finds the
+//! end of each follower's log by a binary search, with one round trip per step. With a long log and busy nodes, the
+//! search takes longer than an election. Electing another leader would not help, because its search would take as long.
+//! So the follower restarts its election timeout whenever the search advances. This happens only a few times per term,
+//! and never after the term's first commit.
 
 use std::sync::Mutex;
 
@@ -14,8 +15,8 @@ use crate::{
     raft::entry::{TypeConfig, from_raft},
 };
 
-/// (term, highest log index that the term's leader has probed on this follower). The index is `u64::MAX` once that
-/// leader has committed an entry.
+/// A new leader's progress as this follower sees it: (term, index). The index is the highest log index that the leader
+/// has probed on this follower. It becomes `u64::MAX` once the leader has committed an entry in its term.
 pub(super) type Step = (u64, u64);
 
 #[derive(Default)]

@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
-/// missed, and clients remember those epochs.
+/// missed. Clients remember the epochs of those elections, so the new epoch must jump past them.
 const EPOCH_STEP: u64 = 1 << 16;
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum Loss {
     /// No loss: every possible majority included a survivor.
     None,
-    /// The lost replicas may have committed records without the survivors.
+    /// Records may be lost, because the lost replicas could have formed a majority that included no survivor.
     Possible,
     /// The partition starts empty.
     All,
@@ -117,8 +117,8 @@ fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetEr
     Ok(ends)
 }
 
-/// Picks the winner among a partition's `replicas`. `ends` holds the log ends of those that are online; `all_respond`
-/// means that every replica's node is up.
+/// Picks the winner of an unclean election among a partition's `replicas`. `ends` holds the log end of each online
+/// replica. `all_respond` is true if every replica's node is up.
 fn choose<'a>(
     replicas: &[ReplicaId],
     ends: &'a HashMap<ReplicaId, LogEnd>,
@@ -148,8 +148,8 @@ fn choose<'a>(
 }
 
 impl Partition {
-    /// Whether this partition may ever have had an unclean election, judging by its leader epoch: each one raises the
-    /// epoch by `EPOCH_STEP`.
+    /// Whether this partition may ever have had an unclean election. Every unclean election raises the leader epoch by
+    /// `EPOCH_STEP`, so an epoch below that value rules one out.
     pub fn had_unclean_election(&self) -> bool {
         self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
     }
@@ -159,8 +159,8 @@ impl Partition {
         let failed =
             |error: String| ReplicationError::Storage(format!("unclean election of {self:?}: {error}"));
         let raft_handle = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.reject())?;
-        // Raft cannot change the voters without a majority, so inject the membership entry as if a leader of a later
-        // term had sent it.
+        // Raft cannot change the voters without a majority. So pass the membership entry to the local Raft task in a
+        // made-up AppendEntries request, as if a leader of a later term had sent it.
         let last = self.log().last_log_id();
         let term = self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + EPOCH_STEP;
         if i32::try_from(term + EPOCH_STEP).is_err() {
@@ -189,7 +189,8 @@ impl Partition {
     }
 }
 
-/// Runs unclean elections, both as the controller and as the node of a candidate.
+/// Runs both sides of an unclean election: the controller's side, and the side of a node that hosts a candidate
+/// replica.
 pub(crate) struct UncleanElections {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
@@ -294,7 +295,8 @@ impl UncleanElections {
         .collect()
     }
 
-    /// Holds unclean elections for those of these partitions that have lost their majority. A `preview` changes nothing.
+    /// Runs an unclean election for each given partition that has lost its majority. If `preview` is true, only reports
+    /// what would happen.
     pub(crate) async fn elect_unclean(
         self: &Arc<Self>,
         partitions: Vec<(Uuid, i32)>,

@@ -1,5 +1,6 @@
-//! Estimates each partition's size and produce rate from the replica statistics that the controller polls. Both are
-//! smoothed, so that the balancer does not chase a burst, or the drop in size when retention deletes a segment.
+//! Estimates each partition's size and produce rate from the replica statistics that the controller polls. Both
+//! estimates are smoothed. Otherwise the balancer would react to a burst of writes, or to the drop in size when
+//! retention deletes a segment.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -11,10 +12,12 @@ use crate::{
     metadata::{MetadataImage, TopicInfo},
 };
 
-/// The polling interval for up to `PARTITIONS_PER_INTERVAL` partitions. It scales with the partition count.
+/// The polling interval if there are at most `PARTITIONS_PER_INTERVAL` partitions. With more partitions, the interval
+/// grows with the partition count.
 const INTERVAL: Duration = Duration::from_secs(10);
 const PARTITIONS_PER_INTERVAL: usize = 2000;
-/// Time constants, in seconds, of the rate's moving average and of the peak size's decay.
+/// `RATE_MEMORY` is the time constant for the moving average of a partition's produce rate. `SIZE_MEMORY` is the time
+/// constant with which its recorded peak size decays. Both are in seconds.
 const RATE_MEMORY: f64 = 120.0;
 const SIZE_MEMORY: f64 = 3600.0;
 /// Minimum seconds of samples before a rate is used.

@@ -98,7 +98,7 @@ impl Plan {
         }
     }
 
-    /// Counts one incoming large replica for each of `nodes`.
+    /// Records that each of `nodes` is receiving one more large replica.
     fn expect(&mut self, nodes: &[i32]) {
         nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
     }
@@ -140,9 +140,9 @@ impl Plan {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
                 let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
-                // If the partition's remaining initial voters are not a majority, mark them as added later. Otherwise
-                // those that have not created their replicas yet would initialize an empty partition in place of the
-                // lost one.
+                // An initial voter that has not created its replica yet will initialize the Raft group. If the
+                // remaining initial voters are not a majority, this would put an empty partition in place of the lost
+                // one. So mark them as `added`, because added replicas never initialize a group.
                 if 2 * planned.initial_voters(partition).len() <= replicas.len() {
                     planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
                 }
@@ -150,9 +150,9 @@ impl Plan {
         }
     }
 
-    /// Keeps only the winner of an unclean election and replaces the other replicas, on the same nodes unless one is
-    /// down and another is available. Replicas that are not `online` are marked abandoned, because they may have more
-    /// records than the winner.
+    /// Keeps the winner of an unclean election and replaces all other replicas. A replacement goes on the same node as
+    /// the old replica, unless that node is down and another node is available. Old replicas that are not `online` may
+    /// have more records than the winner, so they are marked abandoned.
     pub(crate) fn keep_only(
         &mut self,
         topic: &Arc<TopicInfo>,
@@ -189,7 +189,8 @@ impl Plan {
         self.records.entry(topic.id).or_insert_with(|| topic.clone())
     }
 
-    /// Whether a replica is being added to a node that has been down for too long or is being decommissioned.
+    /// Whether the partition's reassignment is stuck. It is stuck if a node that should get a new replica has been down
+    /// for too long or is being decommissioned.
     fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
         let (joining, leaving) = topic.moving(partition);
         let cannot_join = |node: &i32| {
@@ -226,8 +227,8 @@ impl Plan {
                 }
             };
             if moves.leaving.remove(&replica) && moves.joining.insert(replica) {
-                // Cancelling a removal: the Raft group may have dropped the replica already, so it must join again. See
-                // `TopicInfo::is_reassignment_cancelled`.
+                // The replica's removal is being cancelled. The Raft group may have dropped the replica already, so the
+                // replica must join again. See `TopicInfo::is_reassignment_cancelled`.
                 moves.added.remove(&replica);
             }
             after.push((*node, replica));
@@ -248,8 +249,9 @@ impl Plan {
         rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
     }
 
-    /// Picks a node for a new replica of a partition that is now on the nodes in `placed`, optionally replacing node
-    /// `leaver`. Prefers an unused rack, then the fewest replicas of this topic, then the fewest overall.
+    /// Picks the node for a partition's new replica. `placed` lists the nodes that have a replica now. `leaver` is the
+    /// node being replaced, if any. Prefers a node in a rack that the partition does not use. Ties go to the node with
+    /// the fewest replicas of this topic, then to the node with the fewest replicas overall.
     fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
         let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
@@ -258,7 +260,8 @@ impl Plan {
             .map(|(node, _)| *node)
     }
 
-    /// Plans the most urgent kind of moves. Returns the reason for them, or `None` if nothing moves.
+    /// Plans replica moves, but only those of the most urgent kind. Returns the reason for the moves, or `None` if no
+    /// move was planned.
     pub(super) fn plan_moves(
         &mut self,
         grows: impl Fn(&TopicInfo) -> bool,
@@ -283,15 +286,15 @@ impl Plan {
         if self.records.is_empty() { self.balance(meter) } else { Some("two replicas share a rack") }
     }
 
-    /// Whether a partition may get another assignment in this plan.
+    /// Whether this plan may change a partition's replica assignment.
     fn is_movable(&self, topic: &TopicInfo, index: i32) -> bool {
         let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
         (if topic.is_moving(index) { self.is_stuck(topic, index) } else { !is_planned })
             && self.can_move(topic, index)
     }
 
-    /// Plans an automatic move and clears the partition's `pinned` mark (set by a manual assignment). Returns `false`
-    /// if a concurrency limit is reached.
+    /// Plans an automatic move of a partition. If a manual assignment had pinned the partition, the move unpins it.
+    /// Returns `false` if a concurrency limit is reached.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
         let (Ok(partition), 1..) = (usize::try_from(index), self.remaining_moves) else { return false };
         if self.is_large(topic, index) {
@@ -340,7 +343,8 @@ impl Plan {
             while wanted.len() < factor {
                 wanted.push(plan.best_node(topic.id, &wanted, None)?);
             }
-            // Rotate the preferred leader across a topic's partitions, and across single-partition topics.
+            // Spread the preferred leaders over the nodes. The partition index varies the leader within a topic. The
+            // topic's first replica ID varies the leader between topics, which matters for single-partition topics.
             let rotation = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
             wanted.sort_unstable();
             wanted.rotate_left((rotation % factor as u64) as usize);
@@ -370,7 +374,7 @@ impl Plan {
         });
     }
 
-    /// Moves a replica that shares its rack with another one to a rack that has none.
+    /// If two replicas of a partition share a rack, moves one of them to a rack that has no replica of that partition.
     fn spread_racks(&mut self) {
         self.improve(|plan, topic, index, placed| {
             let sharing =
@@ -405,7 +409,7 @@ impl Plan {
         let (sets_factor, is_cancelled) = (!pins && to.is_some(), to.is_none());
         let wanted = match to {
             Some(wanted) => wanted,
-            // A repeated cancellation must not undo the first one.
+            // Reject a second cancellation of the same reassignment, because it could undo the first cancellation.
             None if !planned.is_moving(partition) || planned.is_reassignment_cancelled(partition) => {
                 return Err(MetadataError::NotReassigning);
             }
@@ -425,14 +429,15 @@ impl Plan {
             return reject(format!("node {leaves} is being decommissioned"));
         }
         // `former_factor` is the replication factor to restore after `alluvium recover` or an unclean election. Clear
-        // it only when the topic's replication factor is changed. An explicit assignment overrides it for that
-        // partition alone.
+        // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
+        // leaves the field set, and overrides it only for that partition.
         let moves = &mut self.place(&known, index, &wanted).moves;
         moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
-        // Cancelling returns to the reduced assignment left by `alluvium recover` or an unclean election. The user did
-        // not choose that one, so allow automatic moves to change it.
+        // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
+        // reassignment restores that smaller assignment. The user did not choose it, so unpin the partition to allow
+        // automatic moves.
         if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
             moves.pinned.remove(&partition);
         }
@@ -458,8 +463,8 @@ mod tests {
         cluster("     ", vec![vec![1, 2, 3]])
     }
 
-    /// Creates one node per character of `racks`, which names its rack (a space means none), and a topic with these
-    /// partitions.
+    /// Builds the metadata of a cluster that has one topic with these partitions. Each character of `racks` creates one
+    /// node and names that node's rack. A space means no rack.
     pub(super) fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
         let mut image = MetadataImage::default();
         for (id, rack) in (1..).zip(racks.chars()) {
@@ -519,7 +524,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Any assignment converges to one replica per rack, spread about evenly over each rack's nodes.
+        /// Starting from any assignment, each partition ends up with one replica per rack. Nodes in the same rack end
+        /// up with about the same number of replicas.
         #[test]
         fn replicas_spread_over_racks_and_nodes(
             partitions in proptest::collection::vec(proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 3), 1..80),
@@ -603,7 +609,8 @@ mod tests {
         }
     }
 
-    /// A long outage moves a node's replicas, including incoming ones, to other nodes. A short outage does not.
+    /// If a node is down for a long time, its replicas move to other nodes. So do the replicas that were being added to
+    /// it. A short outage moves nothing.
     #[test]
     fn replicas_do_not_wait_for_a_lost_node() {
         let mut image = image();

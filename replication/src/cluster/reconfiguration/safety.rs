@@ -1,8 +1,9 @@
 //! Keeps a reassignment from dropping a partition's last intact replica.
 //!
-//! A new replica is known to be intact, because it verified each batch that it received. If a reassignment only removes
-//! replicas, the remaining ones may not have been read for a long time, and detected corruption is forgotten on
-//! restart. The leader therefore scrubs all its segments first.
+//! A new replica is known to be intact, because it verified each batch that it received. A reassignment that only
+//! removes replicas has no such guarantee. The remaining replicas may not have been read for a long time, and a restart
+//! forgets any corruption that was detected. The leader therefore scrubs (verifies) all its segments before such a
+//! reassignment.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,7 +31,7 @@ impl Reconfiguration {
             .await
     }
 
-    /// The first intact replica among the candidates for leadership, as (node, replica).
+    /// Picks the first leadership candidate in `successor_ids` whose replica is intact. Returns (node ID, replica ID).
     pub(super) async fn intact_successor(
         &self,
         partition: &Partition,
@@ -41,8 +42,9 @@ impl Reconfiguration {
         Some((self.context.node_of_replica(partition, successor)?, successor))
     }
 
-    /// Whether it is safe to switch to these voters, which include the leader: a majority confirms being online, and
-    /// one is intact. Node liveness is not enough, because a replica can be offline on a live node.
+    /// Whether it is safe to switch to `voters`, a set that includes the leader. A majority of the voters must confirm
+    /// that they are online, and at least one voter must be intact. Node liveness is not enough, because a replica can
+    /// be offline on a live node.
     pub(super) async fn is_safe_voter_set(&self, partition: &Arc<Partition>, voters: &BTreeSet<u64>) -> bool {
         let survey = self.survey_members(partition, voters.iter().copied().map(ReplicaId)).await;
         let own = partition.replica().0;
@@ -53,7 +55,7 @@ impl Reconfiguration {
             return false;
         }
         let image = self.context.metadata();
-        // The metadata log needs no scrub, because it is read in full at every start.
+        // The metadata log is read in full at every start, so it needs no separate scan for corruption (scrub).
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else {
             return voters.iter().any(is_intact);
         };
@@ -61,8 +63,8 @@ impl Reconfiguration {
             || is_intact(&own) && self.is_verified(partition).await
     }
 
-    /// Whether the leader's log was just scrubbed. If not, scrubs it and returns `false`, so that the caller
-    /// re-evaluates: the target voters may change during a long scrub.
+    /// Whether the leader's log has just passed a scrub. If not, this scrubs the log and returns `false` even on
+    /// success. The target voters may change during a long scrub, so the caller must evaluate them again.
     async fn is_verified(&self, partition: &Arc<Partition>) -> bool {
         {
             let mut verified = lock(&self.verified);
@@ -86,7 +88,8 @@ fn read_as_leader(partition: &Partition) -> bool {
     let leads = || epoch() == Some(begun_in);
     log.segments().iter().all(|segment| {
         let read = log.scrub(segment.base_offset, |_| leads());
-        // Ignore read errors after losing leadership: the log may have been truncated.
+        // If this replica has lost leadership, its log may have been truncated during the scrub. Ignore read errors in
+        // that case.
         leads() && read.map_err(|error| partition.read_failed(error)).is_ok()
     })
 }

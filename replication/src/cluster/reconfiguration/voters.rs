@@ -50,8 +50,8 @@ mod tests {
     use super::*;
     use crate::metadata::{BrokerInfo, MetadataRecord, PeerInfo};
 
-    /// Creates one node per character of `racks`, which names its rack (a space means none). Replica IDs equal node
-    /// IDs.
+    /// Returns the voters chosen for a test cluster. Each character of `racks` creates one node and names that node's
+    /// rack. A space means no rack. Replica IDs equal node IDs.
     fn chosen(racks: &str, voters: &[u64], down: &[u64], lost: &[i32]) -> Vec<u64> {
         let mut image = MetadataImage::default();
         for (id, rack) in (1..).zip(racks.chars()) {

@@ -5,8 +5,9 @@
 //! | its directory at a new address | rejected | accepted; the old address is fenced |
 //! | an empty directory | rejected | accepted; the old directory is fenced, and all its replicas are replaced |
 //!
-//! Until its registration is accepted, peers reject the node's other requests. New replicas vote only after they have
-//! caught up, so a partition without a majority on other nodes stays offline until an unclean election.
+//! Until a node's registration is accepted, its peers reject all its other requests. Replacement replicas vote only
+//! after they have caught up. So unless a majority of a partition's replicas is on other nodes, the partition stays
+//! offline until an unclean election.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +28,8 @@ fn too_early(node: i32) -> Failure {
 }
 
 impl Registration {
-    /// Checks a registration that would take a node ID from another directory or address.
+    /// Checks whether `broker` may use its node ID when that ID is already registered with a different data directory
+    /// or address.
     pub(super) async fn check_claim(&self, broker: &BrokerInfo) -> Result<(), Failure> {
         let image = self.context.metadata();
         let (Some(peer_transport), Some(known), Some(new)) =
@@ -44,14 +46,14 @@ impl Registration {
         if known.directory != new.directory {
             return self.check_holder_is_down(broker.id, |_| true).await;
         }
-        // Use only the controller's own view of whether the node is down: peers may already reach the node at its new
-        // address, which they accepted while there was no controller.
+        // Peers may have accepted the node's new address while there was no controller, and may already reach the node
+        // there. So use only the controller's own view to decide whether the node is down.
         self.probe_holder(broker.id, |_| true).await?;
         self.membership.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
     }
 
-    /// Succeeds if the node has been unreachable from all nodes for a while, and a probe gets no response that
-    /// satisfies `is_holder`.
+    /// Checks that the current holder of node ID `node` is down. It must have been unreachable from all nodes for a
+    /// while. Its registered address is also probed, and the check fails if `is_holder` recognizes the response.
     pub(super) async fn check_holder_is_down(
         &self,
         node: i32,
@@ -61,7 +63,8 @@ impl Registration {
         self.membership.down_nodes().contains(&node).then_some(()).ok_or_else(|| too_early(node))
     }
 
-    /// Probes a node's registered address, and fails if `is_holder` recognizes the node that responds.
+    /// Fails if the node ID `node` is still in use. To find out, requests a heartbeat from the address registered for
+    /// that ID. `is_holder` decides whether the response comes from a node that holds the ID.
     async fn probe_holder(&self, node: i32, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
         if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
@@ -84,7 +87,7 @@ impl Registration {
         Ok(())
     }
 
-    /// Fences a node's data directory, and registers an empty one in its place.
+    /// Fences a node's old data directory, and registers the node with its new, empty directory.
     pub(super) async fn replace_directory(
         &self,
         change_lock: &ChangeGuard<'_>,
@@ -129,8 +132,8 @@ impl Registration {
         Ok((self.context.metadata().next_offset, replica))
     }
 
-    /// For a cluster restored from backup at new addresses: returns records that clear the addresses of nodes that have
-    /// not re-registered. The old addresses may still point to the original cluster.
+    /// When a cluster is restored from a backup at new addresses, its old addresses may still point to the original
+    /// cluster. Returns metadata records that clear the old address of each node that has not re-registered.
     pub(super) fn forget_former_addresses(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let Some(peer_transport) = &self.context.peer_transport else { return Vec::new() };
         let forget = |broker: &BrokerInfo| {

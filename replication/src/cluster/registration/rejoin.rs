@@ -11,7 +11,8 @@
 //! - One of two replicas. Every election and commit also needed the other replica, which therefore has every acknowledged
 //!   write. The leader resends the missing entries.
 //!
-//! Nothing is replaced while any partition still depends on the node's replica. The node waits and logs that partition.
+//! While any partition still depends on its replica on the rejoining node, none of that node's replicas is replaced.
+//! The node waits, and logs which partition it is waiting for.
 
 use std::collections::BTreeSet;
 
@@ -37,8 +38,8 @@ struct RejoinMessage {
     node: i32,
     metadata: ReplicaId,
     others: BTreeSet<ReplicaId>,
-    /// In a response: whether the replicas were replaced. False if the request's metadata replica ID is not the
-    /// registered one, which makes a delayed request harmless.
+    /// In a response: whether the controller replaced the node's replicas. It does so only if the request names the
+    /// node's currently registered metadata replica ID. A delayed request names an old ID, so it has no effect.
     is_new: bool,
 }
 
@@ -131,8 +132,8 @@ impl Registration {
     /// On the controller: assigns new replicas to a node that lost acknowledged writes.
     pub(crate) async fn handle_rejoin(&self, node_request: Bytes) -> Result<Bytes, Failure> {
         let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(node_request)?;
-        // A node that is still starting, like the requester, sends empty heartbeats. A non-empty one must come from
-        // another process with the same node ID.
+        // The requesting node is still starting, so its heartbeats are empty. A non-empty heartbeat therefore means
+        // that another process is running with the same node ID.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
         let image = self.context.metadata();

@@ -18,7 +18,8 @@ use crate::{
     raft::{log::RaftLog, state_machine::StateMachine, transport::Peers},
 };
 
-/// If a new Raft group is still uninitialized after this long, the next initial voter initializes it.
+/// The initial voters of a new Raft group take turns to initialize it. If the group is still uninitialized after this
+/// long, the next voter tries.
 const INITIALIZE_STAGGER: Duration = Duration::from_secs(2);
 
 /// Election timer settings for Raft groups with several voters.
@@ -61,8 +62,8 @@ impl RaftSetup {
 }
 
 /// Initializes a Raft group by writing its first entry, the membership. Every voter would write the same entry, so
-/// concurrent initialization is harmless. The first voter does it immediately; the others only if no leader's entries
-/// arrive in time.
+/// concurrent initialization is harmless. The first voter writes the entry immediately. The other voters write it only
+/// if they receive no entries from a leader in time.
 pub(super) async fn begin(
     partition: &Arc<Partition>,
     voters: Vec<ReplicaId>,
@@ -103,7 +104,8 @@ async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), R
     }
 }
 
-/// Waits until a sole voter is serving. Returns immediately if there are other voters, since they may be down.
+/// If this replica is the partition's only voter, waits until it is serving. Otherwise returns immediately, because the
+/// other voters may be down.
 pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return partition.serving().await };
     if !partition.is_alone() {
@@ -123,18 +125,19 @@ pub(crate) async fn stop_raft_tasks(partitions: &[Arc<Partition>]) {
     join_all(partitions.iter().map(|partition| partition.stop_raft_task())).await;
 }
 
-/// An effectively infinite election timeout and leader lease, so that a leader accepts writes immediately after any
-/// idle period. The lease never delays an election, because candidates set `leadership_transfer` in their vote
-/// requests, which bypasses the lease.
+/// An effectively infinite duration, used as both the election timeout and the leader lease. A leader can therefore
+/// accept writes immediately after any idle period. Candidates bypass the lease by setting `leadership_transfer` in
+/// their vote requests, so the lease never delays an election.
 const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
-/// Timers for data partitions in a cluster, whose elections are driven by node heartbeats.
+/// Raft timers for data partitions in a cluster. Elections for these partitions are driven by node heartbeats, not by
+/// openraft's timers.
 pub(super) fn watched() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(1000, FOR_EVER_MS, FOR_EVER_MS + 1)?, run: false })
 }
 
-/// Timers for the metadata group, which must elect a leader before node heartbeats start. The timeouts allow for a busy
-/// disk delaying Raft heartbeats.
+/// Timers for the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
+/// enough to tolerate Raft heartbeats that a busy disk has delayed.
 pub(super) fn of_metadata() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(300, 1000, 1500)?, run: true })
 }
@@ -155,8 +158,8 @@ fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc
         install_snapshot_timeout: 10_000,
         enable_tick: false,
         enable_pre_vote: Some(true),
-        // Require an election after a restart. A leader that lost its unsynced log tail and resumed its term would
-        // write different entries under the same log IDs.
+        // Require an election after a restart. A restarted leader may have lost its unsynced log tail. If it resumed
+        // its term, it would write different entries under the log IDs of the lost entries.
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: None,
         snapshot_policy: SnapshotPolicy::Never,

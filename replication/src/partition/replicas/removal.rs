@@ -71,9 +71,9 @@ impl FileDisposition {
     }
 }
 
-/// Whether a replica's files may be deleted: the metadata shows that the replica once existed, and that its topic was
-/// deleted or a completed reassignment removed the replica. A reassignment completes only once the new replicas are
-/// caught-up voters.
+/// Whether a replica's files may be deleted. The metadata must show that the replica once existed. In addition, either
+/// its topic was deleted, or a completed reassignment removed the replica. The second case is safe because a
+/// reassignment completes only after the new replicas have caught up and become voters.
 fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
     let topic = image.topics_by_id.get(&topic);
     image.is_replica_id_allocated(replica)
@@ -164,7 +164,8 @@ impl Leaving {
         Ok(())
     }
 
-    /// Ensures that a directory and all its batches survive a crash that follows the replica's `Dropped` record.
+    /// Prepares a replica's directory before the replica's `Dropped` WAL record is written. If the node crashes after
+    /// that record, the directory and all its batches still survive.
     async fn protect(&self, lane: &Lane, directory: &str) -> Result<(), ReplicationError> {
         let (sender, written) = oneshot::channel();
         lane.push(Work::barrier(sender));
@@ -176,9 +177,10 @@ impl Leaving {
         Ok(())
     }
 
-    /// Deletes the files kept from replaced replicas that are obsolete or whose partition is in `dispensable`. This
-    /// includes a replaced metadata replica, so call it only after the node has joined the cluster and its new metadata
-    /// replica is complete.
+    /// Deletes the kept files of replaced replicas. A replica's files are deleted if its topic was deleted, if its
+    /// replacement is complete, or if its partition is in `dispensable`. The files of a replaced metadata replica are
+    /// always deleted. So call this only after the node has joined the cluster and its new metadata replica is
+    /// complete.
     pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
@@ -193,8 +195,8 @@ impl Leaving {
         }
     }
 
-    /// Whether the `unclaimed/` directory, which keeps the files of removed replicas, has any that need an operator's
-    /// attention.
+    /// Whether any files in the `unclaimed/` directory need an operator's attention. That directory keeps the files of
+    /// removed replicas.
     pub(super) async fn has_unclaimed(&self) -> bool {
         let data_dir = self.options.data_dir.clone();
         self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
@@ -215,8 +217,8 @@ impl Leaving {
         directories.filter_map(|directory| Some(ends.get(&key(&directory))?.0.clone())).collect()
     }
 
-    /// Frees a directory name for a new replica, which must not use another replica's files: waits until the previous
-    /// replica's directory was renamed, and moves aside whatever is still there.
+    /// Frees a directory name, so that a new replica does not use another replica's files. First waits for any pending
+    /// removal to rename the previous replica's directory. Then moves aside any directory that still has the name.
     pub(super) async fn free_directory_name(&self, directory: &str) -> Result<(), ReplicationError> {
         let before = lock(&self.ends).get(&key(directory)).cloned();
         let disposition = before.as_ref().map_or(FileDisposition::Kept, |(_, disposition)| *disposition);
@@ -256,13 +258,15 @@ impl Leaving {
     }
 }
 
-/// A directory's key in `Leaving::ends`. On a case-insensitive file system, `orders-0` must wait until `Orders-0` is renamed.
+/// A directory's key in `Leaving::ends`. On a case-insensitive file system, `orders-0` cannot be created until an old
+/// `Orders-0` has been renamed. So where the file system may ignore case, both names get the same key.
 fn key(directory: &str) -> String {
     if log_store::sys::MAY_IGNORE_CASE { directory.to_ascii_lowercase() } else { directory.to_owned() }
 }
 
-/// Frees a directory's name, if the directory exists. Moves it to `<data>/unclaimed` if it has records that must be
-/// kept. Otherwise renames it to `aside` and returns `true`: the caller should then delete `aside`.
+/// Moves a directory, if it exists, so that its name can be reused. A directory with records that must be kept is moved
+/// to `<data>/unclaimed`. Any other directory is renamed to `aside`. In that case the function returns `true`, and the
+/// caller should delete `aside`.
 fn clear(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -287,8 +291,8 @@ fn clear(
     Ok(true)
 }
 
-/// Directories of deleted partitions. They are removed one after another on a separate thread, so that other deletions do
-/// not wait.
+/// The directories of deleted partitions that are waiting to be removed. A separate thread removes them one at a time,
+/// so that deleting another partition does not have to wait for the removal.
 struct Trash {
     disk: Arc<dyn Disk>,
     state: Mutex<TrashState>,

@@ -27,8 +27,8 @@ use crate::{
 type Reply<T> = Result<T, Unreachable<TypeConfig>>;
 
 impl Replicas {
-    /// Appends a leader's entries. `is_needed` tells whether the partition can commit only if this follower uses its
-    /// reserved disk space.
+    /// Appends a leader's entries. If the disk is full, `is_needed` decides whether this follower may use its reserved
+    /// disk space. It returns `true` if the partition cannot commit otherwise.
     pub(crate) async fn append(
         &self,
         replica: ReplicaId,
@@ -47,8 +47,8 @@ impl Replicas {
             && let Err(full) = self.space.admit()
             && let bytes @ 1.. = new_bytes(&partition, &request)
         {
-            // Use reserved disk space if the majority depends on this follower. Otherwise nothing more could commit,
-            // not even the `Trim` entry that would free space.
+            // If there is no majority without this follower, rejecting the append would block all commits, including
+            // the `Trim` entry that would free space. In that case, use the reserved disk space.
             let admitted =
                 if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
             admitted.map_err(ended)?;
@@ -84,8 +84,9 @@ impl Replicas {
                 return Ok(VoteResponse::new(own, last, grants));
             }
             if !may_lead && let Some(vote) = partition.vote() {
-                // Reject a candidate with an outdated log here. openraft would adopt the candidate's term and depose
-                // the current leader, even if the candidate was removed from the group.
+                // Reject a candidate with an outdated log without passing its request to openraft. Otherwise openraft
+                // would adopt the candidate's term, which deposes the current leader. That would happen even if the
+                // candidate had been removed from the Raft group.
                 return Ok(VoteResponse::new(vote_to_raft(vote), last, false));
             }
         }
@@ -131,8 +132,8 @@ impl Replicas {
         }
     }
 
-    /// Waits briefly for a new topic's replica, because the first leader's requests may arrive before it is created
-    /// locally.
+    /// Waits briefly for a replica to be created on this node. For a new topic, the first leader's requests may arrive
+    /// before the local replica exists.
     async fn wait_for(&self, replica: ReplicaId) {
         for _ in 0..100 {
             if self.flusher.partition(replica).is_some() || lock(&self.image).is_replica_id_allocated(replica)
@@ -143,8 +144,9 @@ impl Replicas {
         }
     }
 
-    /// Looks up a request's target replica. Fails if it is offline, since it must neither vote nor acknowledge entries.
-    /// Also rejects a term that does not fit a leader epoch, which would crash the Raft task.
+    /// Looks up a request's target replica. An offline replica must neither vote nor acknowledge entries, so the lookup
+    /// fails for such a replica. A term that is too large for an `i32` leader epoch would crash the Raft task, so such
+    /// a term is also rejected.
     fn target_replica(&self, replica: ReplicaId, vote: &VoteOf<TypeConfig>) -> Reply<Arc<Partition>> {
         let term = vote.leader_id.term;
         if i32::try_from(term).is_err() {
@@ -154,8 +156,8 @@ impl Replicas {
     }
 }
 
-/// The batch bytes that a request would add to the log. Excludes requests with which a new leader probes for the match
-/// index: their batches are already in the log or would leave a gap.
+/// The number of batch bytes that a request would add to the log. A new leader's probes for the match index count as
+/// zero, because their batches either are already in the log or would leave a gap.
 fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     let end = partition.log().last_log_id().map(|last| last.index);
     if request.prev_log_id.map(|previous| previous.index) > end {

@@ -27,7 +27,7 @@ pub(crate) struct LeanQueue;
 
 struct Shared<T> {
     state: Mutex<State<T>>,
-    /// A permit for each message that still fits. Closed once the receiver is dropped.
+    /// Holds one permit per free slot in the channel. The semaphore is closed when the receiver is dropped.
     permits: Semaphore,
 }
 
@@ -150,7 +150,7 @@ impl<T> Drop for Receiver<T> {
         let mut state = lock(&self.0.state);
         let left = (mem::take(&mut state.messages), state.receiver.take());
         drop(state);
-        // Drop outside the lock, because dropping a message runs its completion.
+        // Dropping a message runs its completion, so drop the messages only after releasing the lock.
         drop(left);
     }
 }

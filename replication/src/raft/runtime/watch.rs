@@ -1,9 +1,9 @@
 //! The watch channel for openraft.
 //!
-//! A Raft task publishes its state on seven watch channels in each loop iteration, three times per batch, although they
-//! rarely have waiters. tokio's channel shards its waiters over eight locked lists, and a send takes all eight locks.
-//! That pays off with hundreds of waiters, but here it cost 5% of CPU time when producing to many partitions, so
-//! `WatchSender` uses a single list.
+//! A Raft task publishes its state on seven watch channels in each loop iteration, and so three times per batch. These
+//! channels rarely have waiters. tokio's channel shards its waiters over eight locked lists, and each send takes all
+//! eight locks. Sharding pays off with hundreds of waiters, but here it cost 5% of CPU time when producing to many
+//! partitions. `WatchSender` therefore uses a single list.
 
 use std::{
     mem,
@@ -50,7 +50,7 @@ impl<T> Shared<T> {
     }
 }
 
-/// A reference to the value, which cannot change while this exists.
+/// A read guard for a watch channel's value. The value cannot change while the guard is held.
 pub(crate) struct WatchRef<'a, T>(RwLockReadGuard<'a, Slot<T>>);
 
 impl<T> Deref for WatchRef<'_, T> {

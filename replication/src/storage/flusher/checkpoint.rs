@@ -15,11 +15,12 @@ const CHECKPOINT_AFTER: u64 = 256 << 20;
 /// Minimum number of WAL files that an idle node shrinks to: the current one and a spare.
 pub(super) const IDLE_WAL_FILES: usize = 2;
 
-/// The next WAL file is created once the current one is this percent full, so an idle node needs only one.
+/// How full the current WAL file must be, in percent, before the next file is created. An idle node therefore needs
+/// only one file.
 const RESERVE_AT: u64 = 12;
 
-/// While a running checkpoint is about to make a WAL file reusable, the next file is created only once the current one
-/// is this percent full (instead of `RESERVE_AT`).
+/// Replaces `RESERVE_AT` while a running checkpoint is about to free a WAL file for reuse. The next WAL file is then
+/// created only once the current one is this percent full.
 const RESERVE_BESIDE_CHECKPOINT_AT: u64 = 50;
 
 impl Flusher {
@@ -75,8 +76,8 @@ impl Flusher {
         }
     }
 
-    /// Shrinks the WAL if the node has written little since the last check, checkpointing first if that frees files.
-    /// Otherwise schedules another check.
+    /// Shrinks the WAL if the node is idle, meaning that it has written little since the last check. Takes a checkpoint
+    /// first if that would free WAL files. If the node is not idle, schedules another check.
     pub(super) fn shrink_if_idle(self: &Arc<Self>, durable: &mut Durable) {
         let written = self.round_total_bytes.load(Ordering::Relaxed);
         let since = written - std::mem::replace(&mut durable.bytes_at_idle_check, written);
@@ -118,7 +119,7 @@ impl Flusher {
         durable.grow_after = Some((self.monotonic)() + RETRY_BACKOFF);
     }
 
-    /// Starts a checkpoint, unless the node is busy and will reach one soon anyway.
+    /// Starts a checkpoint, unless the node is busy. A busy node will start a checkpoint soon anyway.
     pub(crate) fn cover(self: &Arc<Self>) {
         let mut durable = lock(&self.durable);
         if self.may_checkpoint(&durable) && !self.files.is_busy() && !self.is_ending() {
@@ -126,8 +127,8 @@ impl Flusher {
         }
     }
 
-    /// Starts an expedited checkpoint of the recovered WAL records, once the partitions are open. Until it completes,
-    /// every restart has to replay them again.
+    /// Once the partitions are open, starts an expedited checkpoint that covers the recovered WAL records. Until that
+    /// checkpoint completes, every restart has to replay those records again.
     pub(crate) fn checkpoint_recovered(self: &Arc<Self>) {
         let mut durable = lock(&self.durable);
         if self.may_checkpoint(&durable) {
@@ -135,7 +136,8 @@ impl Flusher {
         }
     }
 
-    /// Starts a background checkpoint of the state as of the last complete group commit. `soon` reduces throttling.
+    /// Starts a checkpoint in the background. It covers the state as of the last complete group commit. If `soon` is
+    /// set, the checkpoint's I/O is throttled less.
     pub(super) fn begin_checkpoint(self: &Arc<Self>, durable: &mut Durable, soon: bool) {
         durable.checkpointing = true;
         durable.checkpoint_begun = (self.monotonic)();
@@ -198,7 +200,7 @@ impl Flusher {
                     // Mark the disk full even if the OS reports free space: a quota may be exhausted.
                     this.space.mark_full();
                     // Delete an unused WAL file to make room for the checkpoint. Without a checkpoint the WAL would
-                    // fill up, and topics could no longer be deleted to free space.
+                    // fill up. A full WAL would block even the topic deletions that could free disk space.
                     let files = durable.wal.files();
                     this.files.remove(&durable.wal.shrink_to(files - 1));
                 }

@@ -1,5 +1,5 @@
-//! Finishes a group commit (`Round`): applies its records to the in-memory copy of the durable state, writes and syncs
-//! them, and runs the callbacks.
+//! Finishes a group commit (`Round`). First applies its records to the in-memory copy of the durable state. Then writes
+//! the records to the WAL, syncs the WAL, and runs the callbacks.
 
 use std::{
     collections::HashMap,
@@ -38,8 +38,8 @@ impl fmt::Debug for Finished {
 }
 
 impl Finished {
-    /// Supersedes an earlier completion for the same Raft group. Keeps the earlier callback if this completion has
-    /// none, which happens when an append is split across group commits.
+    /// Makes this completion replace `before`, an earlier completion for the same Raft group. If an append is split
+    /// across group commits, this completion may have no callback. It then takes over the callback of `before`.
     pub(super) fn inherit(&mut self, before: Self) {
         if let (Self::Appended { callback: callback @ None, .. }, Self::Appended { callback: earlier, .. }) =
             (self, before)
@@ -94,10 +94,10 @@ impl Flusher {
         Ok(written)
     }
 
-    /// Applies a group commit's records to the in-memory copy of the durable state (`shadow`). Doing so before the
-    /// write is safe, because a failed write aborts the process. A record that is inconsistent with its Raft group's
-    /// state would fail every recovery, so it is dropped along with the group's later records, and only that group goes
-    /// offline.
+    /// Applies a group commit's records to the in-memory copy of the durable state (`shadow`). This is safe to do
+    /// before the WAL write, because a failed write aborts the process. A record that is inconsistent with its Raft
+    /// group's state would make every recovery fail. Such a record is therefore dropped, along with that Raft group's
+    /// later records. Only that Raft group goes offline.
     pub(super) fn fold(&self, durable: &mut Durable, round: &mut Round) {
         let mut rejected: HashMap<ReplicaId, String> = HashMap::new();
         round.records.retain(|record| {

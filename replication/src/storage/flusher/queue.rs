@@ -1,8 +1,8 @@
 //! The flusher's work queue, and the policy for when a group commit (`Round`) stops collecting work and is written.
 //!
-//! One of the two flusher threads at a time is the gatherer: it dequeues work until the previous group commit is
-//! durable and its own is large enough (see `LingerEstimate`). The other thread is syncing a group commit or waiting to
-//! become the gatherer.
+//! The two flusher threads take turns as the gatherer, which dequeues work to build the next group commit. The gatherer
+//! stops when the previous group commit is durable and the new one is large enough (see `LingerEstimate`). Meanwhile,
+//! the other thread syncs a group commit or waits for its turn.
 
 use std::{
     collections::VecDeque,
@@ -34,15 +34,15 @@ pub(super) enum Kind {
         writes: Vec<QueuedWrite>,
         last: LogId,
         next_offset: i64,
-        /// openraft's callback for the append. It is passed with the last entry, and also reports all earlier ones as
-        /// durable.
+        /// openraft's callback for the append. If the append is split, the part with the last entry carries the
+        /// callback. Calling it reports that entry and all earlier entries as durable.
         callback: Option<IOFlushed<TypeConfig>>,
     },
     Record {
         record: WalRecord,
         after: AfterDurable,
     },
-    /// No record: only waits until all earlier work is durable.
+    /// Writes nothing to the WAL. Notifies the caller once all earlier work is durable.
     Barrier(oneshot::Sender<()>),
 }
 
@@ -54,9 +54,11 @@ pub(crate) enum AfterDurable {
     /// Truncate the files to the log end, then notify the caller (durability rule 3). The truncation need not be
     /// synced.
     CutFiles(Arc<Partition>, oneshot::Sender<()>),
-    /// Remove files, then notify the caller, because the next append may use their names again (durability rule 5).
+    /// Remove the files, then notify the caller. The order matters, because the caller's next append may reuse the file
+    /// names (durability rule 5).
     Remove(Vec<PathBuf>, oneshot::Sender<()>),
-    /// Unlink the files in the background. The list was fixed when the record was queued (durability rule 5).
+    /// Unlink the files in the background. The list of files was determined when the WAL record was queued (durability
+    /// rule 5).
     Unlink(Vec<PathBuf>),
     /// Run a closure on the background worker.
     Then(DiskWork),
@@ -73,7 +75,8 @@ impl fmt::Debug for Work {
 }
 
 impl Work {
-    /// Appends entries that are already in the log's memory.
+    /// Creates the work item that writes appended entries to disk. The entries have already been appended to the log in
+    /// memory.
     pub(crate) fn append(
         partition: Arc<Partition>,
         writes: Vec<QueuedWrite>,
@@ -86,8 +89,8 @@ impl Work {
         Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
     }
 
-    /// If this append is too large for one group commit, splits off a prefix of at least one entry. Needed because
-    /// openraft merges many appends into one.
+    /// If this append is too large for one group commit, splits off a prefix of at least one entry. An append can get
+    /// that large because openraft merges many appends into one.
     fn split_off_front(&mut self, round_bytes: usize) -> Option<Self> {
         let Kind::Append { partition, writes, .. } = &mut self.kind else { return None };
         if self.bytes <= round_bytes || writes.len() < 2 {
@@ -143,17 +146,18 @@ impl Work {
 /// Work of at least this many bytes is encoded while the previous group commit is still being synced.
 const EARLY_BYTES: usize = 64 << 10;
 
-/// A group commit of this many bytes is synced immediately if no other is syncing; later work goes into the next one.
-/// Otherwise producers would move in lockstep, all waiting on one group commit that holds all their in-flight batches.
-/// With half this value, 16 producers of 16 KiB batches needed almost as many fsyncs as four producers.
+/// Once a group commit has this many bytes, it is synced immediately, unless another one is still syncing. Later work
+/// goes into the next group commit. Without this threshold, one group commit would collect all in-flight batches, and
+/// all producers would wait for it in lockstep. With half this value, 16 producers of 16 KiB batches needed almost as
+/// many fsyncs as four producers.
 const PROMPT_BYTES: usize = 128 << 10;
 
 /// Maximum time that a group commit waits for more batches from active producers: about one round trip to a producer on
 /// the same machine.
 const MAX_LINGER: Duration = Duration::from_micros(150);
 
-/// If more than this many entries are usually in flight, group commits are large enough already and do not wait for
-/// more.
+/// A group commit waits for more entries only if the usual number of entries in flight is at most this. Above this
+/// number, group commits are already large enough.
 const FEW_ENTRIES: usize = 8;
 
 /// Maximum WAL overhead per entry, in bytes.
@@ -172,9 +176,10 @@ pub(super) fn write_bytes(write: &QueuedWrite) -> usize {
 #[derive(Default)]
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
-    /// Wakes the gathering thread when there is more work or the previous group commit is durable.
+    /// Wakes the thread that is gathering work for the next group commit. Signaled when more work arrives or the
+    /// previous group commit becomes durable.
     gathering: Condvar,
-    /// Wakes the standby thread when no thread is gathering.
+    /// Wakes the flusher's standby thread when no thread is gathering work for the next group commit.
     standby: Condvar,
     queued_bytes: AtomicU64,
     completed_rounds: AtomicU64,
@@ -191,11 +196,12 @@ struct QueueState {
     /// Total entries of `work`.
     entries: usize,
     estimate: LingerEstimate,
-    /// The number of entries that the next group commit lingers for; 0 if it does not linger.
+    /// The number of entries that the next group commit briefly waits to collect; 0 if it does not wait.
     wanted: usize,
     /// Whether a thread is gathering work for the next group commit.
     gatherer: bool,
-    /// Whether the gathering thread is waiting for work or for the previous group commit.
+    /// True while the thread that gathers the next group commit is waiting, either for work or for the previous group
+    /// commit to finish.
     gatherer_waits: bool,
     /// Whether a group commit is being written and synced.
     syncing: bool,
@@ -205,8 +211,8 @@ struct QueueState {
 }
 
 impl QueueState {
-    /// Dequeues work until the group commit reaches `target_bytes`, without exceeding the hard limit `round_bytes`. An
-    /// oversized record gets a group commit of its own.
+    /// Dequeues work until the group commit reaches `target_bytes`. Stops earlier if the next item would take it over
+    /// the hard limit, `round_bytes`. A record that exceeds the hard limit by itself gets its own group commit.
     fn take(&mut self, gathered: &mut Gathered, round_bytes: usize, target_bytes: usize) -> Vec<Work> {
         let mut taken = Vec::new();
         while let Some(work) = self.work.front_mut() {
@@ -230,10 +236,11 @@ impl QueueState {
 
 /// Estimates how many entries are usually in flight, and how long a group commit should linger for them.
 ///
-/// Synchronous producers send their next batch right after each acknowledgement. If an fsync is about as fast as that
-/// round trip, group commits alternate between two halves of the producers, which doubles the number of fsyncs. A small
-/// group commit therefore waits until it has the usual number of entries, but no longer than the last fsync took. At
-/// worst this doubles its latency, and the next group commit expects fewer entries.
+/// A synchronous producer sends its next batch right after each acknowledgement. If an fsync takes about as long as
+/// that round trip, the producers split into two halves that use alternate group commits. This doubles the number of
+/// fsyncs. To prevent the split, a small group commit waits until it has the usual number of entries. It waits no
+/// longer than the last fsync took, so its latency at most doubles. If the entries do not arrive, the next group commit
+/// expects fewer.
 #[derive(Debug, Default)]
 struct LingerEstimate {
     expected: usize,
@@ -274,7 +281,7 @@ impl Queue {
         self.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let mut state = lock(&self.state);
         if state.dead {
-            // dropping the work skips its callbacks, so nothing is acknowledged
+            // Drop the work. Its callbacks then never run, so nothing is acknowledged.
             return;
         }
         state.entries += work.iter().map(Work::entries).sum::<usize>();
@@ -283,9 +290,9 @@ impl Queue {
         test_hook! {
             self.arrived.notify_one();
         }
-        // A syncing thread checks for work when it finishes, and a lingering thread needs to wake only once all
-        // expected entries have arrived. Wake a thread earlier only for a lot of work; otherwise the wakeup costs more
-        // than it saves.
+        // Skip the wakeup in two cases. A thread that is syncing checks for work by itself when it finishes. A thread
+        // that is waiting for more entries need not wake until all of them have arrived. In both cases, an early wakeup
+        // is worth its cost only once `EARLY_BYTES` of work is queued.
         if (state.syncing || state.entries < state.wanted) && state.bytes < EARLY_BYTES {
             return;
         }
@@ -306,8 +313,9 @@ impl Queue {
         self.completed_rounds.load(Ordering::Relaxed)
     }
 
-    /// Passes queued work to `encode` until the group commit is large enough (at most `round_bytes`) and the previous
-    /// one is durable, then sets `syncing`. Returns `None` once the queue is closed.
+    /// Builds the next group commit, of at most `round_bytes`, by passing queued work to `encode`. When this group
+    /// commit is large enough and the previous one is durable, sets `syncing` and returns. Returns `None` once the
+    /// queue is closed.
     pub(super) fn gather(&self, round_bytes: usize, mut encode: impl FnMut(Vec<Work>)) -> Option<Gathered> {
         let mut gathered = Gathered::default();
         let mut deadline = None;
@@ -346,7 +354,7 @@ impl Queue {
                 }
                 state.syncing = true;
                 state.gatherer = false;
-                // If the queue is empty, the next `submit` wakes the other thread.
+                // Wake the standby flusher thread only if work is queued. Otherwise the next `submit` wakes it.
                 if !state.work.is_empty() {
                     self.standby.notify_one();
                 }
@@ -445,7 +453,7 @@ mod tests {
         let took = Duration::from_micros(90);
         estimate.synced(1, 0, took);
         assert_eq!(missing(&estimate, 1), 0, "a producer alone never waits");
-        // Two pairs of producers are acknowledged in alternating group commits.
+        // Four producers take turns: each group commit acknowledges two of them while the other two wait.
         estimate.synced(2, 2, took);
         assert_eq!((missing(&estimate, 2), missing(&estimate, 4)), (2, 0));
         assert_eq!(estimate.linger, took);

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{Partition, storage::background::Job};
 
-/// An idle node may keep one byte of WAL per this many bytes of segments, so that a node with a lot of data need not
-/// create WAL files at the next burst.
+/// An idle node may keep WAL files up to the total size of its segments divided by this ratio. A node with a lot of
+/// data then need not create WAL files at the next write burst.
 pub(super) const STORED_TO_WAL_RATIO: u64 = 8;
 
 /// Minimum disk space preallocated past the log end of each internal partition.
@@ -31,15 +31,17 @@ const PREALLOCATED_BYTES: u64 = 64 << 10;
 pub(super) struct Round {
     pub(super) builder: RoundBuilder,
     pub(super) records: Vec<WalRecord>,
-    /// The first large batch and all later records, each with its batch's segment. They are encoded only when the group
-    /// commit is written, because the WAL may then get a pointer into the segment instead of the batch.
+    /// The WAL records that are not encoded yet: the first large batch and every record after it. Each batch is paired
+    /// with its segment. The WAL may store a pointer into the segment instead of the batch. That is decided only when
+    /// the group commit is written, so encoding waits until then.
     deferred: Vec<(WalRecord, Option<Arc<Segment>>)>,
     pub(super) finished: Vec<(usize, Finished)>,
-    /// The index in `finished` of each Raft group's append completion.
+    /// For each Raft group, the index of the element of `finished` that reports the group's appends as complete.
     pub(super) completion_index: HashMap<ReplicaId, usize>,
     /// Other actions to run once the group commit is durable, as (flush queue index, replica, action).
     pub(super) after: Vec<(usize, Option<ReplicaId>, AfterDurable)>,
-    /// Time spent fsyncing the segments for whose batches this group commit writes only pointers to the WAL.
+    /// For some batches, the WAL stores only a pointer into a segment, so that segment must be fsynced. This is the
+    /// time that the group commit spent on those fsyncs.
     pub(super) placing: Duration,
 }
 
@@ -56,7 +58,8 @@ impl Round {
         }
     }
 
-    /// Adds a record; `segment` is the one that a batch was written to.
+    /// Adds a WAL record to the group commit. If the record is a batch, `segment` is the segment that the batch was
+    /// written to.
     pub(super) fn add(&mut self, record: WalRecord, segment: Option<&Arc<Segment>>) {
         let is_large = matches!(&record, WalRecord::Batch { batch, .. } if batch.size() >= LARGE_BATCH);
         if is_large || !self.deferred.is_empty() {
@@ -191,8 +194,8 @@ impl Flusher {
         }
     }
 
-    /// Encodes the deferred records of a group commit (`round`). Segments that received enough bytes are fsynced, and
-    /// the WAL gets only pointers to their batches.
+    /// Encodes the deferred WAL records of the group commit `round`. First, each segment that received enough bytes is
+    /// fsynced. For batches in those segments, the WAL stores only pointers. Other batches are copied into the WAL.
     pub(super) fn place(&self, round: &mut Round) -> Result<(), LogStoreError> {
         if round.deferred.is_empty() {
             return Ok(());

@@ -1,9 +1,10 @@
-//! Chooses the batches that are written only to their segments, with a pointer in the WAL ("placed" batches), and
-//! fsyncs those segments.
+//! Chooses which batches to "place", and fsyncs their segments. A placed batch is written only to its segment, and the
+//! WAL gets just a pointer to it.
 //!
-//! A batch that is written to both the WAL and its segment costs an extra copy and checksum. In return, one fsync makes
-//! the whole group commit durable. The WAL therefore gets copies of small amounts of data, and pointers to large ones.
-//! The threshold depends on the disk: on a fast one, writing twice is cheaper than extra file system journal commits.
+//! Writing a batch to both the WAL and its segment costs an extra copy and checksum. In return, one fsync makes the
+//! whole group commit durable. Small amounts of data are therefore copied into the WAL, while for large amounts the WAL
+//! stores only pointers. The threshold depends on the disk. On a fast disk, writing the data twice is cheaper than the
+//! file system journal commits that extra fsyncs cause.
 
 use std::{
     collections::HashMap,
@@ -20,19 +21,21 @@ use log_store::{LogStoreError, Segment, WalRecord};
 use super::faults::{Fatal, FatalOnPanic};
 use crate::{lock, wait};
 
-/// Batches of at least this size are encoded only when their group commit is written, because the WAL may get just a
-/// pointer into their segment. Smaller ones are encoded during the previous group commit's fsync.
+/// For a batch of at least this size, the WAL may store only a pointer into the segment. The batch's WAL record is
+/// therefore not encoded until its group commit is written. Smaller batches are encoded earlier, during the previous
+/// group commit's fsync.
 pub(super) const LARGE_BATCH: usize = 64 << 10;
 
-/// Minimum bytes that a group commit must add to a segment before that segment is fsynced and the WAL gets pointers
-/// instead of the batches. Each such fsync costs a journal commit or a disk cache flush. In a microbenchmark, syncing
-/// six files with 64 KiB each gave 94 and 104 MB/s, against 142 MB/s when writing to one shared file first; 128 KiB
-/// each gave 144 and 161 MB/s, against 144.
+/// If a group commit adds at least this many bytes to a segment, the segment can be fsynced directly. The WAL then gets
+/// pointers instead of the batches. Each such fsync costs a journal commit or a disk cache flush. A microbenchmark
+/// compared syncing six files directly with writing to one shared file first. At 64 KiB per file, direct syncs were
+/// slower: 94 and 104 MB/s against 142. At 128 KiB, they were at least as fast: 144 and 161 MB/s against 144.
 const MIN_PLACED: usize = 96 << 10;
 
-/// Replaces `MIN_PLACED` on a fast disk, where the node is CPU-bound. With 64 busy segments and about 128 KiB each per
-/// group commit, a gigabyte cost 0.93 to 0.97 CPU seconds when copied into the WAL, and 1.10 to 1.32 with segment
-/// fsyncs and pointers in the WAL, at equal throughput.
+/// Replaces `MIN_PLACED` on a fast disk. There the node is CPU-bound, and segment fsyncs can cost more CPU than
+/// copying. This was measured with 64 busy segments, each receiving about 128 KiB per group commit. Copying the batches
+/// into the WAL cost 0.93 to 0.97 CPU seconds per gigabyte. Fsyncing the segments and writing pointers to the WAL cost
+/// 1.10 to 1.32. Throughput was the same.
 const MIN_PLACED_FAST: usize = 256 << 10;
 
 /// The durable write rate, in bytes per second, at which a disk counts as fast.
@@ -44,12 +47,13 @@ const MIN_SAMPLE_BYTES: u64 = 512 << 10;
 /// The number of group commits over which disk throughput is averaged.
 const AVERAGED: u64 = 16;
 
-/// Minimum total bytes in a group commit before the WAL gets pointers into segments instead of the batches. Below this,
-/// copying the batches into the WAL gives a synchronous producer lower latency.
+/// A large group commit can write its batches only to their segments, and put pointers to them in the WAL. This is the
+/// minimum total size for that, in bytes. For smaller group commits, copying the batches into the WAL gives a
+/// synchronous producer lower latency.
 const MIN_ROUND: usize = 512 << 10;
 
-/// Replaces `MIN_ROUND` if the previous group commit already wrote pointers to the WAL instead of batches. It is lower
-/// because pipelining producers contribute less to each group commit.
+/// Replaces `MIN_ROUND` if the previous group commit already wrote pointers to the WAL instead of batches. Producers
+/// that pipeline requests add fewer bytes to each group commit, so this threshold is lower.
 const MIN_NEXT_ROUND: usize = 256 << 10;
 
 /// Number of helper threads for segment fsyncs. They saved 20% in a microbenchmark with 32 files of 128 KiB each.
@@ -105,8 +109,8 @@ impl SegmentSyncer {
         Self { fatal, placed: AtomicBool::new(false), rate: AtomicU64::new(0), helpers: OnceLock::new() }
     }
 
-    /// Updates the disk throughput estimate after a group commit. `bytes` includes batches that were written only to
-    /// their segments.
+    /// Updates the disk throughput estimate after a group commit. `bytes` includes batches that were written to their
+    /// segments without a copy in the WAL.
     pub(super) fn note_round(&self, bytes: u64, took: Duration) {
         if bytes < MIN_SAMPLE_BYTES || took.is_zero() {
             return;
@@ -120,19 +124,20 @@ impl SegmentSyncer {
         self.rate.store(averaged, Ordering::Relaxed);
     }
 
-    /// How many bytes a group commit must currently add to a segment for the WAL to get pointers instead of those
-    /// batches.
+    /// The current threshold for writing pointers to the WAL. If a group commit adds at least this many bytes to a
+    /// segment, the WAL stores pointers to those batches instead of copies.
     fn min_placed_bytes(&self) -> usize {
         if self.rate.load(Ordering::Relaxed) >= FAST { MIN_PLACED_FAST } else { MIN_PLACED }
     }
 
-    /// Chooses the segments to fsync: those to which the next group commit adds enough bytes. `records` are the WAL
-    /// records not yet encoded, each with the segment of its batch.
+    /// Chooses the segments to fsync, so that the WAL can store pointers to their batches instead of copies. A segment
+    /// qualifies if the next group commit adds enough bytes to it. `records` lists the WAL records that are not yet
+    /// encoded, each with the segment that holds its batch.
     pub(super) fn choose(&self, records: &[(WalRecord, Option<Arc<Segment>>)]) -> Vec<Arc<Segment>> {
         let mut bytes: HashMap<*const Segment, (usize, &Arc<Segment>)> = HashMap::new();
         for (record, segment) in records {
-            // Skip segments with many batches from crash recovery: those batches must be rewritten before an fsync,
-            // which would stall the group commit.
+            // Skip segments that hold many batches from crash recovery. Those batches must be rewritten before the
+            // segment is fsynced, and the rewrite would stall the group commit.
             if let (WalRecord::Batch { batch, .. }, Some(segment)) = (record, segment)
                 && !segment.needs_rewrite()
             {
@@ -163,8 +168,9 @@ impl SegmentSyncer {
             synced: Mutex::default(),
             done: Condvar::new(),
         });
-        // The first sync also commits the file system's journal for all others. Each of the others then needs only a flush
-        // of the disk's cache, and the system merges flushes that are requested at the same time.
+        // Sync one segment before starting the helpers. That sync also commits the file system's journal for all the
+        // other segments. Each remaining sync then only has to flush the disk's cache, and the OS merges concurrent
+        // flushes.
         syncs.sync_next();
         for helper in self.helpers().iter().take(segments.len() / 2) {
             // If a helper has exited, the other threads do its share.

@@ -9,8 +9,8 @@ use super::{Flusher, Mutation, round::Round};
 use crate::lock;
 
 impl Flusher {
-    /// Writes a checkpoint that covers the whole WAL. It blocks, because the thread that writes it does not run on
-    /// virtual time.
+    /// Writes a checkpoint that covers the whole WAL. This call blocks, because the thread that writes checkpoints does
+    /// not run on virtual time.
     pub(crate) fn checkpoint_now(self: &Arc<Self>) {
         let mut durable = self.checkpointed(lock(&self.durable));
         self.begin_checkpoint(&mut durable, true);

@@ -18,7 +18,8 @@ impl Flusher {
         if !lock(&self.durable).wal.needs_wiping() {
             return;
         }
-        // A running checkpoint may not cover the latest records, so wait and start a new one.
+        // A checkpoint that is already running may not cover the latest records. Wait for it to finish, then start a
+        // new checkpoint.
         let Some(mut durable) = self.between_checkpoints().filter(|durable| self.may_checkpoint(durable))
         else {
             return;
@@ -36,7 +37,8 @@ impl Flusher {
         }
     }
 
-    /// Waits for a running checkpoint without lifting its throttle. Returns `None` if the node is stopping.
+    /// Waits until no checkpoint is running. A running checkpoint stays throttled during the wait. Returns `None` if
+    /// the node is stopping.
     fn between_checkpoints(&self) -> Option<MutexGuard<'_, Durable>> {
         loop {
             let durable = lock(&self.durable);

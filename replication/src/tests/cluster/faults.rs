@@ -19,8 +19,8 @@ use crate::{Node, lock, partition::Health, tests::batch};
 
 /// With a healthy, connected majority, writes resume within this time even while the fault persists.
 pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5);
-/// How long each fault is observed. Spans two leader balancing passes, which must not return leadership to the faulty
-/// node.
+/// How long the test observes the cluster under each fault. The leader balancer runs twice in this time, and must not
+/// return leadership to the faulty node.
 const OBSERVATION_TIME: Duration = Duration::from_secs(14);
 /// Size threshold of `Fault::LargeFramesDropped`. The test client's records exceed it.
 pub(super) const LARGE_FRAME: usize = 700;
@@ -83,7 +83,7 @@ pub(super) fn segments(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Changes the last byte of a segment, which belongs to a record.
+/// Corrupts a record by changing the last byte of a segment file.
 pub(super) fn corrupt(segment: &Path) {
     let file = fs::File::options().read(true).write(true).open(segment).unwrap();
     let (at, mut byte) = (file.metadata().unwrap().len() - 1, [0]);
@@ -112,8 +112,8 @@ impl Cluster {
         }
     }
 
-    /// Makes a node's disk so full that it rejects produce requests, but can still use its reserved space for
-    /// replication (over an eighth of the reserve is free).
+    /// Makes a node's disk so full that the node rejects produce requests. Over an eighth of the reserved disk space
+    /// stays free, so the node can still use that space for replication.
     pub(super) fn fill_disk(&self, at: usize) {
         self.set_free_bytes(at, 600 << 10);
     }
@@ -129,8 +129,8 @@ impl Cluster {
     }
 
     /// Copies a running node's data directory as a power cut would leave it. Checkpoints run on a real thread, outside
-    /// simulated time, so a copy that overlaps one could mix the new checkpoint with old segments. The copy is
-    /// therefore retried until it matches the source.
+    /// simulated time, so a checkpoint may be written during the copy. The copy could then mix the new checkpoint with
+    /// old segments. It is therefore retried until it matches the source.
     pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
         let (dir, kept) = (self.members[at].dir.path(), tempfile::tempdir().unwrap());
         let is_copied = |_| {
@@ -305,8 +305,8 @@ impl Cluster {
         entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
     }
 
-    /// Writes to every topic for `time`, getting metadata from all nodes except `faulty`. Returns the longest gap
-    /// between acknowledgements.
+    /// Keeps writing to every topic until `time` has elapsed. Leaders are looked up on each node in turn, except on
+    /// `faulty`. Returns the longest gap between acknowledgements.
     pub(super) async fn longest_gap(&self, faulty: usize, time: Duration) -> Duration {
         let watch = async |topic: Uuid| {
             let (begun, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
@@ -323,7 +323,8 @@ impl Cluster {
         join_all(self.topics.iter().map(|topic| watch(topic.id))).await.into_iter().max().unwrap()
     }
 
-    /// Writes one record to the leader reported by node `requested`, with the same checks as a produce request.
+    /// Asks the node at index `requested` for the partition leader, and writes one record to that leader. Applies the
+    /// same checks as a produce request.
     pub(super) async fn write(&self, requested: usize, topic: Uuid) -> Option<i64> {
         let partition = {
             let node = self.members[requested].node.as_ref()?;

@@ -63,8 +63,8 @@ impl Cluster {
         files.iter().flat_map(|file| fs::read(file).unwrap()).collect()
     }
 
-    /// Restores the leader from a backup, losing a record that was acknowledged while one follower was down. Leaves all
-    /// nodes stopped.
+    /// Backs up the leader, and commits a record while one follower is down. Then restores the leader from the backup,
+    /// so that the leader loses that record. Leaves all nodes stopped.
     async fn lose_leader_writes(&mut self, [leader, witness, lagging]: [usize; 3]) {
         let kept = self.snapshot(leader);
         self.crash_node(lagging, CrashKind::Killed).await;
@@ -103,8 +103,8 @@ fn a_leader_with_a_broken_network_is_replaced() {
     ]);
 }
 
-/// The leader is unreachable, but its outbound connections work and clients keep appending, so a candidate's log is
-/// always behind that of the follower whose vote it needs.
+/// The followers cannot connect to the leader, but the leader can still replicate to them. Clients keep appending. By
+/// the time a candidate's vote request arrives, the other follower therefore always has a longer log.
 #[test]
 fn an_unreachable_busy_leader_transfers_leadership() {
     on_virtual_time(async {
@@ -148,8 +148,8 @@ fn an_unreachable_busy_leader_transfers_leadership() {
     });
 }
 
-/// An unreachable node must not start an election, even if its election timeout expires while the other nodes, whose
-/// disks are slow, are still electing a leader.
+/// A node that no other node can reach must not start an election. In this test, the other nodes have slow disks, so
+/// they are still electing a leader when the unreachable node's election timeout expires.
 #[test]
 fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     on_virtual_time(async {
@@ -174,8 +174,8 @@ fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     });
 }
 
-/// When a node fails to commit on one partition, its idle partitions fail over too. Otherwise a transaction that writes
-/// to them in sequence would wait for each failover.
+/// When a node fails to commit on one partition, the idle partitions that it leads fail over too. Otherwise a
+/// transaction that writes to those partitions in sequence would wait for one failover after another.
 #[test]
 fn idle_leaders_follow_one_that_could_not_commit() {
     on_virtual_time(async {
@@ -199,8 +199,8 @@ fn a_leader_with_a_broken_disk_is_replaced() {
     test_leader_faults(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
 }
 
-/// A leader is elected even if one healthy replica has the longest log, the other has the highest term, and the third
-/// replica's disk is too slow for it to vote in time.
+/// One of three replicas has a disk so slow that it cannot vote in time. Of the two healthy replicas, one has the
+/// longest log and the other has the highest term. A leader must still be elected.
 #[test]
 fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     for round_time in [40 * SECOND, SECOND * 3 / 2] {
@@ -238,8 +238,8 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     }
 }
 
-/// An election completes even if each of its syncs (the voter's vote, the winner's vote, the first entry) takes most of
-/// the election timeout.
+/// An election needs three disk syncs: for the voter's vote, for the winner's own vote and for the new leader's first
+/// entry. The election completes even if each sync takes most of the election timeout.
 #[test]
 fn an_election_ends_although_all_disks_are_slow() {
     for round_ms in [200, 300, 450] {
@@ -320,7 +320,8 @@ fn disks_that_stall_together_cause_no_election() {
     });
 }
 
-/// A connection that silently drops traffic must be reopened: with one node down, no third node can relay.
+/// One of three nodes is down, so no node can relay between the other two. If their connection silently drops traffic,
+/// they must reopen it.
 #[test]
 fn a_silent_connection_is_replaced() {
     on_virtual_time(async {
@@ -333,8 +334,8 @@ fn a_silent_connection_is_replaced() {
     });
 }
 
-/// A dead connection for forwarded requests is detected, although heartbeats use another connection and forwarded
-/// requests may take arbitrarily long.
+/// A node detects that its connection for forwarded requests is dead. Heartbeats cannot reveal this, because they use
+/// another connection. Nor can a late response, because a forwarded request may take arbitrarily long.
 #[test]
 fn a_silent_connection_for_forwarded_requests_is_replaced() {
     on_virtual_time(async {
@@ -376,7 +377,8 @@ fn nodes_that_reach_the_metadata_quorum_are_not_cut_off() {
     });
 }
 
-/// The link between the controller and one node is cut. They reach each other through the third node, and directly again afterwards.
+/// The link between the controller and one other node is cut. The two must then communicate through the third node.
+/// Once the link is restored, they must use it directly again.
 #[test]
 fn a_cut_link_is_relayed() {
     on_virtual_time(async {
@@ -435,7 +437,8 @@ fn stale_names_split_no_cluster() {
     });
 }
 
-/// A controller that was deposed without knowing it must not conclude that a new topic is gone.
+/// A deposed controller still believes that it leads, and has not seen a topic that its successor created. It must not
+/// conclude that the topic was deleted.
 #[test]
 fn only_a_quorum_confirms_the_metadata() {
     on_virtual_time(async {
@@ -486,8 +489,9 @@ fn a_controller_that_commits_nothing_is_replaced() {
     });
 }
 
-/// A new controller is replaced if it is elected but never becomes active. Here its first entry is sent together with a
-/// large entry that the network drops, so its connections keep failing and reconnecting.
+/// A controller that is elected but never becomes active is replaced. In this test, the network drops large frames, and
+/// the new controller's first entry is sent together with a large entry. The controller's connections therefore keep
+/// failing and reconnecting.
 #[test]
 fn a_controller_that_cannot_begin_is_replaced() {
     on_virtual_time(async {
@@ -587,8 +591,8 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
     });
 }
 
-/// A follower catches up even though retention, running three times a second, keeps deleting the entries that it needs,
-/// and the leader's retry backoff has grown to one second.
+/// A follower catches up despite two obstacles. Retention runs three times a second and keeps deleting the entries that
+/// the follower needs. Also, the leader's retry backoff has grown to one second.
 #[test]
 fn a_follower_catches_up_although_retention_runs_often() {
     on_virtual_time(async {
@@ -626,8 +630,8 @@ fn a_follower_catches_up_although_retention_runs_often() {
     });
 }
 
-/// A reassignment waits if the target replicas would have no live majority. The target includes either a dead node, or
-/// an offline replica on a live node.
+/// A reassignment waits unless a majority of its target replicas is alive. The test covers two cases: a target
+/// replica's node is dead, or the node is alive but the replica is offline.
 #[test]
 fn a_reassignment_does_not_count_on_a_dead_replica() {
     for is_node_down in [true, false] {
@@ -648,8 +652,8 @@ fn a_reassignment_does_not_count_on_a_dead_replica() {
     }
 }
 
-/// The replication throttle is far below the write rate. Then the in-sync follower dies, so commits depend on the
-/// throttled one.
+/// One follower lags, because the replication throttle is far below the write rate. Then the in-sync follower dies, so
+/// commits depend on the lagging follower. The throttle must not delay those commits.
 #[test]
 fn the_throttle_delays_no_commit() {
     on_virtual_time(async {
@@ -673,8 +677,8 @@ fn the_throttle_delays_no_commit() {
     });
 }
 
-/// Two replicas are corrupt. While the first is being replaced, the second becomes leader and runs into its own corrupt
-/// byte when replicating to the replacement.
+/// Two replicas are corrupt. While the first is being replaced, the second becomes leader. As it replicates its log to
+/// the replacement, the new leader reads its own corrupt byte.
 #[test]
 fn two_corrupt_replicas_are_replaced_in_turn() {
     on_virtual_time(async {
@@ -737,8 +741,8 @@ fn a_reassignment_keeps_an_intact_replica() {
     });
 }
 
-/// A leader of many partitions hands them over when its disk fills, even though both followers are on probation
-/// (normally avoided as leaders).
+/// A node that leads many partitions must transfer their leadership when its disk fills. Here both followers are on
+/// probation after a disk stall, so they would normally be avoided as leaders.
 #[test]
 fn a_full_leader_hands_over_to_nodes_on_probation() {
     on_virtual_time(async {
@@ -794,7 +798,8 @@ fn a_replaced_replica_makes_room_for_its_successor() {
     });
 }
 
-/// The partitions share a congested link, on which each waits more than three seconds to send.
+/// Two partitions share a congested link, and each waits more than three seconds to send. This must not cause an
+/// election.
 #[test]
 fn congestion_causes_no_election() {
     on_virtual_time(async {
@@ -831,8 +836,9 @@ fn lost_writes_on_a_leader_are_detected() {
     });
 }
 
-/// The leader loses acknowledged records undetected. The only other node that has them returns after the cluster has
-/// moved on without them. That node's diverged replica must keep its files.
+/// The leader loses acknowledged records, and no node detects the loss. Only one other node has those records, and it
+/// is down while the cluster continues without them. When that node returns, its replica has diverged from the leader.
+/// The replica's files must be kept.
 #[test]
 fn a_replica_that_diverged_keeps_its_files() {
     on_virtual_time(async {
@@ -864,9 +870,11 @@ fn a_replica_that_diverged_keeps_its_files() {
     });
 }
 
-/// Only the `witness` node still has a committed record, and it committed the record after its last checkpoint. Three
-/// cases: the new leader's entry at that index is from a newer term, that entry is from an older term, or the leader
-/// was elected in the record's own term.
+/// A committed record survives only on the `witness` node. The record was committed after that node's last checkpoint.
+/// The test covers three cases:
+/// - The new leader's entry at the record's index is from a newer term.
+/// - The new leader's entry at that index is from an older term.
+/// - The new leader was elected in the same term as the record.
 #[test]
 fn a_killed_replica_remembers_what_was_committed() {
     for (stale_entries, has_new_epoch) in [(0, true), (5, true), (5, false)] {
@@ -904,8 +912,8 @@ fn a_killed_replica_remembers_what_was_committed() {
     }
 }
 
-/// The node that lost acknowledged writes holds the last intact copy of some records: the second replica is offline,
-/// and the third lags.
+/// A node that lost acknowledged writes still holds the last intact copy of some records, because the second replica is
+/// offline and the third lags. The node must keep its files and wait to rejoin.
 #[test]
 fn rejoining_keeps_the_last_copy() {
     on_virtual_time(async {

@@ -32,8 +32,8 @@ impl Cluster {
         if is_last && nodes.len() > 3 && self.chance.one_in(3) {
             return Some(Operation::Decommission(nodes[0]));
         }
-        // A two-replica partition tolerates no failure, so shrink to two only during the last fault, and only if that
-        // fault is a plain kill.
+        // A partition with two replicas tolerates no failure. So reassign to two replicas only during the last fault,
+        // and only if that fault just kills a node.
         let has_two = is_last && fault == Fault::Killed && self.chance.one_in(2);
         nodes.truncate(if has_two { 2 } else { 3 });
         let topic = self.topics[self.chance.below(self.topics.len() as u64) as usize].id;

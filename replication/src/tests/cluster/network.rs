@@ -131,8 +131,8 @@ impl Network {
         lock(&self.state).blocked.contains(&call)
     }
 
-    /// Permanently drops traffic on connections that have been idle for `idle`, like a firewall that expires its state.
-    /// New connections work.
+    /// Drops all further traffic on the connections that have been idle for `idle`. This simulates a firewall that
+    /// forgets idle connections. New connections work.
     pub(super) fn silence_connections(&self, idle: Duration) {
         lock(&self.state).silenced = Some(Instant::now() - idle);
     }
@@ -227,8 +227,8 @@ impl Network {
         lock(&self.state).nodes.values().filter_map(|replicas| replicas.partition(topic, 0)).collect()
     }
 
-    /// The serving leader with the highest epoch. Asserts that no leader serves before applying an entry from its own
-    /// epoch, since it cannot know the commit index until then.
+    /// Returns the serving leader with the highest epoch. A leader cannot know the commit index until it has applied an
+    /// entry from its own epoch, so this asserts that every serving leader has done so.
     pub(super) fn leader(&self, topic: Uuid) -> Option<Arc<Partition>> {
         let replicas = self.replicas(topic).into_iter();
         let serving = replicas.filter_map(|it| {
@@ -306,7 +306,7 @@ impl SimulatedTransport {
             tokio::time::sleep(network.latency()).await;
             if let Some(replicas) = network.connects(from, to).filter(|_| !network.loses()) {
                 lock(&network.state).requests += 1;
-                // Spawned, so that the peer finishes the request even if this node dies.
+                // Handle the request in a separate task, so that the peer finishes it even if the sending node dies.
                 let response = tokio::spawn(rpc(replicas)).await;
                 let slow = lock(&network.state).slow;
                 if let Some((_, time)) = slow.filter(|(node, _)| *node == to) {

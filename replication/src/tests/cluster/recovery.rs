@@ -83,7 +83,7 @@ fn an_unclean_election_outlasts_the_old_majority() {
     simulate_all(seeds(0..6), "an_unclean_election_outlasts_the_old_majority", old_majority_returns);
 }
 
-/// Two empty replicas of three must not outvote the one that has the records.
+/// Two of a partition's three replicas lose their data. They must not outvote the replica that still has the records.
 #[test]
 fn empty_nodes_elect_nobody() {
     on_virtual_time(async {

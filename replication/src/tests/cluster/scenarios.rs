@@ -100,8 +100,9 @@ fn an_inconsistent_wal_record_stops_only_its_replica() {
     });
 }
 
-/// A replica that was offline while the leader deleted old records gets a snapshot at an offset within the deleted
-/// range. The replica then has the producer state of the purged batches, and later deletes its own segments.
+/// A replica is offline while the leader deletes old records. On its return, the replica gets a snapshot whose offset
+/// lies in the deleted range. The snapshot gives it the producer state of the deleted batches. Later, the replica
+/// deletes its own segments.
 #[test]
 fn a_snapshot_includes_producer_state() {
     on_virtual_time(async {
@@ -239,7 +240,8 @@ fn a_node_starts_without_its_peers() {
     });
 }
 
-/// A partitioned leader has stale producer state, so it must return `NotLeader` rather than a fatal sequence error.
+/// A leader that is cut off by a network partition has stale producer state. It must therefore return `NotLeader`
+/// rather than a fatal sequence error.
 #[test]
 fn a_partitioned_leader_returns_no_fatal_producer_error() {
     on_virtual_time(async {
@@ -263,8 +265,8 @@ fn a_partitioned_leader_returns_no_fatal_producer_error() {
     });
 }
 
-/// Invalid Raft requests are rejected without stopping the Raft group: a term that is not a valid leader epoch, or an
-/// offline or unknown target replica.
+/// Invalid Raft requests are rejected without stopping the Raft group. The tested requests either have a term too large
+/// for a leader epoch, or target an offline or unknown replica.
 #[test]
 fn invalid_requests_stop_no_raft_group() {
     on_virtual_time(async {
@@ -454,8 +456,9 @@ fn one_hung_disk_does_not_block_writes() {
     });
 }
 
-/// Three nodes join, all replicas move to them under load, and the original nodes are decommissioned. One is
-/// partitioned during its decommissioning and learns of it later. Another restarts and is rejected.
+/// Three nodes join, and all replicas move to them under load. The original nodes are decommissioned. One original node
+/// is cut off from the network at the time, and learns later that it was decommissioned. Another restarts and is
+/// rejected.
 ///
 /// Proves: fault R05, fault R07. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -576,7 +579,8 @@ fn a_late_node_initializes_no_separate_raft_group() {
     });
 }
 
-/// A new leader probes its followers with old entries. It must not conclude that they are far behind and throttle them.
+/// A new leader probes its followers with old entries. The probes must not make the leader treat the followers as far
+/// behind and throttle them.
 #[test]
 fn a_long_log_does_not_delay_a_new_leader() {
     on_virtual_time(async {
@@ -619,8 +623,8 @@ fn an_append_costs_one_request_for_each_follower() {
     });
 }
 
-/// A stale report of a Raft group's voters happens to match the target of a newer reassignment. The report must not
-/// complete that reassignment, which would remove the replicas that hold the records.
+/// A stale report of a Raft group's voters happens to match the target of a newer reassignment. Completing that
+/// reassignment now would remove the replicas that hold the records, so the stale report must not complete it.
 ///
 /// Proves: fault R06, fault R09. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -721,7 +725,8 @@ impl Cluster {
         kept
     }
 
-    /// Starts nodes, each after a random time. Returns how many nodes serve half a minute later.
+    /// Starts each node after a random delay, and allows it 30 seconds to come up. Returns the number of nodes that are
+    /// then running.
     async fn start_at_random(&mut self, nodes: Vec<usize>) -> usize {
         let delays: Vec<_> = nodes.iter().map(|_| self.chance.below(3) * self.chance.below(700)).collect();
         let starts = nodes.iter().zip(delays).map(async |(at, delay)| {
@@ -739,8 +744,9 @@ impl Cluster {
     }
 }
 
-/// A node restarts from an old backup. Its partitions with three replicas get a replacement replica, those with two
-/// re-replicate the lost records, and those with one stay as in the backup.
+/// A node restarts from an old backup. In a partition with three replicas, the node's replica is replaced. With two
+/// replicas, the lost records are replicated to the node again. With one replica, the partition stays as it was in the
+/// backup.
 ///
 /// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
@@ -842,8 +848,9 @@ fn a_node_that_lost_writes_waits_for_a_majority_of_others() {
     });
 }
 
-/// A node that hosts a partition's only replica restarts repeatedly. The replica becomes leader before the node has
-/// joined the cluster. The other nodes must learn of that leader, at whatever point of the startup they ask.
+/// A node that hosts a partition's only replica restarts repeatedly. Each time, the replica becomes leader before its
+/// node has joined the cluster. The other nodes may query this node at any point during its startup, and must still
+/// learn of the leader.
 #[test]
 fn other_nodes_learn_the_leader_of_a_single_replica_partition() {
     on_virtual_time(async {

@@ -24,7 +24,7 @@ const CORRUPT_ONE_IN: u64 = 5000;
 /// The channel that delivers incoming connections to a node's listener.
 pub(super) type IncomingConnections = mpsc::UnboundedSender<Box<dyn Stream>>;
 
-/// One node incarnation's endpoint for opening and accepting simulated connections.
+/// The endpoint through which a node opens and accepts simulated connections. A restarted node gets a new endpoint.
 pub(super) struct Port {
     node: i32,
     network: Arc<Network>,

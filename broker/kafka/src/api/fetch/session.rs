@@ -111,7 +111,8 @@ impl Session {
         }
     }
 
-    /// Returns the session's shared key for a topic, or a new key if the topic is not in the session.
+    /// Returns the `Arc` that the session already holds for this topic key. Allocates a new one if the topic is not in
+    /// the session.
     fn shared_key(&self, key: &TopicKey) -> Arc<TopicKey> {
         match (self.positions.get_key_value(key), key) {
             (Some((known, _)), _) => Arc::clone(known),
@@ -191,8 +192,9 @@ impl Sessions {
     /// to.
     ///
     /// # Errors
-    /// FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH, or FETCH_SESSION_TOPIC_ID_ERROR if the session and the
-    /// request disagree on whether to use topic IDs.
+    /// - FETCH_SESSION_ID_NOT_FOUND if the session is unknown.
+    /// - INVALID_FETCH_SESSION_EPOCH if the request does not have the session's next epoch.
+    /// - FETCH_SESSION_TOPIC_ID_ERROR if the session and the request disagree on whether to use topic IDs.
     pub fn begin(&self, request: &FetchRequest, by_id: bool, now_ms: i64) -> Result<FetchContext, ErrorCode> {
         let mut sessions = self.lock();
         if request.session_epoch == 0 || request.session_epoch == -1 {
@@ -284,8 +286,8 @@ impl Session {
         let Some(cached) = self.partitions.get_mut(&position) else { return true };
         let now = (result.high_watermark, result.log_start_offset);
         let changed = cached.last_sent != now;
-        // A failed read stores offsets of -1 here. The next successful read then counts as a change and is sent too, as
-        // in Kafka.
+        // After a failed read, both offsets in `now` are -1. The next successful read therefore counts as a change and
+        // is included in the response, as in Kafka.
         cached.last_sent = now;
         if result.bytes() > 0 {
             if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
@@ -297,8 +299,8 @@ impl Session {
     }
 }
 
-/// Lists the partitions of a full fetch. As in Kafka, a duplicated partition takes the values of its last entry and the
-/// position of its first.
+/// Lists the partitions of a full fetch. As in Kafka, a partition that appears several times in the request is listed
+/// once, where it first appears, but with the values of its last entry.
 fn targets(request: &FetchRequest, by_id: bool) -> Vec<Target> {
     let mut positions: HashMap<_, HashMap<i32, usize>> = HashMap::new();
     let mut targets = Vec::new();

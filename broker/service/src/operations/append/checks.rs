@@ -1,9 +1,9 @@
 //! Asynchronous checks that must pass before a batch is appended. A transactional batch may need verification by its
 //! coordinator.
 //!
-//! Validating a very large batch would block the network thread for too long, so such batches are validated on a
-//! blocking thread, one at a time, with bounded memory and CPU time. To preserve ordering, the connection starts no
-//! later request until the batches have been appended or rejected.
+//! Validating a very large batch would block the network thread for too long. Such batches are therefore validated on a
+//! blocking thread, one at a time, with bounded memory and CPU time. To preserve ordering, the connection does not
+//! start its next request until these batches have been appended or rejected.
 
 use std::{pin::Pin, sync::Arc, task, time::Duration};
 

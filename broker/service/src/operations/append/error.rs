@@ -6,8 +6,8 @@ use log_store::batch::{BatchError, RejectionReason};
 
 use crate::error::{HasErrorCode, ServiceError};
 
-/// The error for one batch. To keep responses small, messages omit the topic name and most are static: they are
-/// repeated for every partition, and a request can list any number of partitions.
+/// The error for one batch. A request can list any number of partitions, and the response repeats the error message for
+/// each. To keep responses small, messages therefore omit the topic name, and most are static strings.
 #[derive(Clone, Debug)]
 pub struct AppendError {
     pub code: ErrorCode,

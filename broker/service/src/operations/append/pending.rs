@@ -28,8 +28,8 @@ use crate::{
 /// Delay before first checking whether a pending request can still succeed. The partition's replicas may have gone
 /// offline, and the request holds part of the memory budget while it waits.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
-/// Interval between later checks of a pending request. It is short so that the client learns of a leader change
-/// quickly.
+/// How often a pending request is checked again after the first check. The interval is short, so that the client learns
+/// of a leader change quickly.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of low bits in a completion token that hold the slot index. The remaining bits hold the request number.
 const SLOT_BITS: u32 = 24;
@@ -106,8 +106,8 @@ impl PendingAppend {
         !self.checks.is_empty()
     }
 
-    /// Appends the batches that have passed their checks. Returns true if any was rejected, which may have completed
-    /// the request.
+    /// Appends the batches that have passed their checks. Returns true if a batch failed its check, because that
+    /// rejection may have completed the request.
     pub fn poll_checks(&mut self, context: &mut Context<'_>) -> bool {
         let mut rejected = false;
         for mut check in std::mem::take(&mut self.checks) {
@@ -144,9 +144,9 @@ impl PendingAppend {
             (now + RECHECK_INTERVAL).max(self.started + FIRST_CHECK_DELAY).min(self.started + self.timeout);
     }
 
-    /// Fails the batches that should not wait any longer: with REQUEST_TIMED_OUT after the timeout, or
-    /// NOT_ENOUGH_REPLICAS_AFTER_APPEND if the ISR has become too small. Batches that were already appended may still
-    /// be committed later.
+    /// Fails the batches that should not wait any longer. The error is REQUEST_TIMED_OUT if the timeout has passed, or
+    /// NOT_ENOUGH_REPLICAS_AFTER_APPEND if the ISR has become too small. A failed batch that was already appended may
+    /// still be committed later.
     pub fn fail_expired(&mut self, now: Instant) {
         let has_timed_out = now >= self.started + self.timeout;
         if has_timed_out {

@@ -1,4 +1,5 @@
-//! Byte-rate quotas of a `Caller`. They are charged on the node that the client is connected to, not on the leader.
+//! Enforces the byte-rate quotas of a `Caller`. Bytes are charged on the node that the client is connected to, even if
+//! another node leads the partition.
 
 use std::time::Duration;
 

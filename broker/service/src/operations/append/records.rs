@@ -1,7 +1,8 @@
 //! A producer inside the broker, for front ends whose clients send records rather than batches.
 //!
-//! A request with an idempotency key acts as a single-use idempotent producer, whose ID is a hash of the user, key and
-//! body. Ordinary producer deduplication then detects a retry, through any node and after failovers.
+//! A request with an idempotency key is written by an idempotent producer that is used only for that request. The
+//! producer ID is a hash of the user, the key and the request body, so a retry gets the same ID. Ordinary producer
+//! deduplication then detects the retry, even if it arrives at another node or after a failover.
 
 use std::collections::BTreeMap;
 
@@ -81,9 +82,9 @@ pub async fn append(
     Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
-/// Derives the producer ID to pass to `append` from an idempotency key. `content` is the parts of the request that
-/// determine its records, and `format` names their format if it is not the default. All nodes must derive the same ID,
-/// whatever their software version.
+/// Derives a producer ID from an idempotency key, for use with `append`. `content` holds the parts of the request that
+/// determine the records to append. `format` names the format of that content, or is `None` for the default format. All
+/// nodes must derive the same ID, even if they run different software versions.
 pub fn single_use_producer_id<'a>(
     caller: &'a Caller,
     idempotency_key: &'a [u8],

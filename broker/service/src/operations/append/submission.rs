@@ -4,9 +4,9 @@
 //! on a blocking thread (`check_long`). Before a transaction's first batch in a partition, the leader verifies the
 //! transaction with its coordinator. The whole request frame counts against `producer_byte_rate`.
 //!
-//! With acks=all, a batch fails immediately with NOT_ENOUGH_REPLICAS if the ISR is smaller than `min.insync.replicas`
-//! or than a majority, which Raft needs to commit. As in Kafka, `min.insync.replicas` is capped at the replication
-//! factor.
+//! With acks=all, the ISR must have at least `min.insync.replicas` members. It must also be a majority of the replicas,
+//! because Raft needs a majority to commit. Otherwise a batch fails immediately with NOT_ENOUGH_REPLICAS. As in Kafka,
+//! `min.insync.replicas` is capped at the replication factor.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,8 +35,8 @@ use crate::{
     producer_memory,
 };
 
-/// As in Kafka, only acks=all requests can time out. With acks=0 or acks=1 the batch is already in the log, and an
-/// error would make the client send a duplicate.
+/// A practically infinite timeout for acks=0 and acks=1. As in Kafka, only acks=all requests can time out. With acks=0
+/// or acks=1 the batch is already in the log, so a timeout error would make the client send a duplicate.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The only client ID allowed to produce to internal topics, as in Kafka.
 const ADMIN_CLIENT_ID: &str = "__admin_client";
@@ -45,8 +45,8 @@ const ADMIN_CLIENT_ID: &str = "__admin_client";
 pub struct AppendOptions {
     /// The size that is charged to `producer_byte_rate`.
     pub request_bytes: usize,
-    /// The requested acks level, or an error with which to reject every batch. Even with an error the quota is charged,
-    /// and an authorization failure on the transactional ID is reported instead of that error.
+    /// The requested acks level. If this is an error, every batch is rejected with that error, but the quota is still
+    /// charged. An authorization failure on the transactional ID takes precedence over the error.
     pub acks: Result<Acks, AppendError>,
     pub timeout: Duration,
     pub transaction: Option<Transaction>,
@@ -70,7 +70,8 @@ pub struct Submission<'a> {
 }
 
 impl<'a> Submission<'a> {
-    /// Charges the quota, and requires WRITE on the transactional ID. `number` identifies the request in `completions`.
+    /// Charges the request to the produce quota. A transactional request requires WRITE on its transactional ID.
+    /// `number` identifies the request in `completions`.
     pub fn new(
         broker: &'a Arc<Broker>,
         context: &'a Context,
@@ -109,9 +110,9 @@ impl<'a> Submission<'a> {
         self.throttle_time
     }
 
-    /// Requires WRITE on the topic, and submits each batch to the partition with the given index. `report` is called
-    /// once per batch, in order: with the batch's final error, or with `Ok` if its result will be in
-    /// `PendingAppend::into_results`.
+    /// Submits each batch to the partition whose index it is paired with. Requires WRITE on the topic. `report` is
+    /// called once per batch, in order. An error passed to `report` is the batch's final result. `Ok` means that the
+    /// result will come from `PendingAppend::into_results`.
     pub fn submit(
         &mut self,
         topic: &TopicKey,
@@ -164,8 +165,8 @@ impl<'a> Submission<'a> {
         TopicCounters::add(&topic.counters.produce_requests, 1);
         match self.admit(topic, rules, acks, index, records) {
             Ok((partition, batch)) => self.start(topic, partition, acks, batch),
-            // Defer this error to `into_results`, which adds the leader hint. The leader can change while the request
-            // waits for its other batches.
+            // The leader can change while the request waits for its other batches. So only store this error now, and
+            // let `into_results` add the leader hint at the end.
             Err(error) if self.options.leader_hints && error.code == ErrorCode::NotLeaderOrFollower => {
                 let slot = self.pending.add_slot(topic, index, None);
                 self.pending.set_result(slot, Err(error));

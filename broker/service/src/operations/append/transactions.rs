@@ -20,7 +20,8 @@ use crate::{
 #[derive(Debug)]
 pub struct Transaction {
     pub id: Str,
-    /// Whether the leader adds partitions to the transaction. Otherwise it verifies that the producer has added them.
+    /// If true, the partition leader adds partitions to the transaction on the producer's behalf. If false, the leader
+    /// only verifies that the producer has added them.
     pub adds_partitions: bool,
     /// Whether the producer understands TRANSACTION_ABORTABLE.
     pub supports_abortable: bool,
@@ -37,8 +38,8 @@ pub(super) struct UnverifiedBatch {
     pub(super) check_result: oneshot::Sender<Result<Checked, Rejection>>,
 }
 
-/// Adds or verifies the batches' partitions at the transaction coordinator, and sends the result to each batch's
-/// `Check`.
+/// Asks the transaction coordinator to add the batches' partitions to the transaction, or only to verify that they were
+/// added. Sends each batch's result to its `check_result` channel.
 pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverified: Vec<UnverifiedBatch>) {
     let broker = Arc::clone(broker);
     broker.runtime.clone().spawn(async move {

@@ -32,8 +32,9 @@ pub type ElectionResult = Result<Option<UncleanElection>, ServiceError>;
 
 /// Returns each partition's index and result. Requires ALTER on the cluster.
 ///
-/// If `topics` is `None`, all partitions are selected, and those that need no election are omitted from the results. An
-/// unknown `election_type` (`None`) fails with INVALID_REQUEST. `timeout` limits forwarding to the controller.
+/// If `topics` is `None`, all partitions are selected, and the results omit partitions that need no election.
+/// `election_type` is `None` if the requested type is unknown; the call then fails with INVALID_REQUEST. `timeout`
+/// applies when the request is forwarded to the controller.
 pub async fn elect_leaders(
     broker: &Broker,
     context: &Context,
@@ -85,7 +86,7 @@ pub async fn elect_leaders(
     Ok(topics.collect())
 }
 
-/// The wire name for the data loss caused by an unclean election, as sent to clients and other brokers.
+/// Returns the name that tells clients and other brokers how much data an unclean election loses.
 pub fn loss_name(loss: Loss) -> &'static str {
     match loss {
         Loss::None => "none",

@@ -99,7 +99,8 @@ fn ongoing(topic: &TopicInfo, indexes: Option<&[i32]>) -> Option<(Str, Vec<Ongoi
         .filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
     let moving = partitions.filter_map(|(partition, replicas)| {
         let (mut adding, removing) = topic.moving(partition);
-        // A replica whose addition was cancelled is in both lists. Report it only as being removed.
+        // If the addition of a replica was cancelled, the replica is in both `adding` and `removing`. Report it only as
+        // being removed.
         adding.retain(|node| !removing.contains(node));
         let moves = !adding.is_empty() || !removing.is_empty();
         moves.then(|| OngoingReassignment { partition, replicas: replicas.clone(), adding, removing })

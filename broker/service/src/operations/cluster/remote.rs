@@ -1,5 +1,6 @@
-//! Forwards operations to the controller as Kafka requests. If this node is the controller, a function awaits its
-//! `local` argument instead.
+//! Forwards operations to the controller as Kafka requests. Each forwarding function takes a future, `local`, that
+//! performs the operation on this node. If this node is the controller, the function awaits `local` and sends no
+//! request.
 
 use std::time::Duration;
 
@@ -179,8 +180,8 @@ pub(super) async fn update_features(
     on_controller(broker, context, request, read, local).await
 }
 
-/// Converts the error fields of the controller's response. An error has no message only if the controller rejected the
-/// whole request.
+/// Converts the error fields of the controller's response. An error without a message means that the controller
+/// rejected the whole request, and becomes the outer `Err`. An error with a message becomes the inner `Err`.
 pub(in crate::operations) fn controller_result(
     code: i16,
     message: Option<Str>,

@@ -103,7 +103,7 @@ fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> b
     behind.count()
 }
 
-/// The health check that lists offline partitions and those in which a read found corruption.
+/// Builds the health check for partitions. It lists each partition that is offline or in which a read found corruption.
 fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
     let offline: Vec<String> = broker
         .node
@@ -137,7 +137,8 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
     check("partitions", false, &format!("{}{more}. {remedy}", named.join("; ")))
 }
 
-/// The health check that lists files that recovery set aside because their partition is not in the metadata.
+/// Builds the health check for unclaimed files. Recovery sets files aside as unclaimed when their partition is not in
+/// the metadata.
 fn unclaimed(broker: &Broker) -> Option<HealthCheck> {
     let names = recovery::unclaimed(&RealDisk, &broker.config.data_dir);
     (!names.is_empty()).then(|| {

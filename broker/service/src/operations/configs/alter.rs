@@ -46,8 +46,8 @@ pub async fn alter(
 }
 
 /// Changes individual settings. Requires ALTER_CONFIGS on each resource. Setting a group's dead-letter topic also
-/// requires READ on the group and WRITE on that topic, and enabling the copying of records to it requires READ on the
-/// group.
+/// requires READ on the group and WRITE on that topic. Enabling the copying of records to the dead-letter topic also
+/// requires READ on the group.
 pub async fn alter_configs(
     broker: &Arc<Broker>,
     context: &Context,
@@ -96,8 +96,8 @@ fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {
     (&change.name, change.value.as_deref().filter(|_| change.kind != DELETE))
 }
 
-/// Applies each resource's changes. `base` maps the resource's current overrides to the ones that the changes start
-/// from.
+/// Applies each resource's config changes. `base` receives the resource's current overrides, and the changes are
+/// applied on top of what it returns.
 async fn alter_locally(
     broker: &Arc<Broker>,
     resources: &[Alteration],

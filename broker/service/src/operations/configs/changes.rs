@@ -9,7 +9,8 @@ use replication::metadata::Configs;
 use super::overrides::Find;
 use crate::error::ServiceError;
 
-/// Kafka's config operation ID. It is not an enum, because only the controller rejects an unknown ID.
+/// Kafka's ID for a config operation, such as SET or DELETE. Only the controller rejects an unknown ID, so this type
+/// must hold any value and is not an enum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ChangeKind(pub i8);
 

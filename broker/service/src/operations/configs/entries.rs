@@ -12,8 +12,8 @@ use crate::{
     groups::settings::{GROUP_SETTINGS, GroupSettings},
 };
 
-/// Broker settings that Kafka leaves unset by default, so that the coarser variants (`.minutes`, `.hours`) apply. No
-/// default value is listed for them among the synonyms.
+/// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
+/// synonyms in a DescribeConfigs response therefore list no default value for these settings.
 const UNSET_BY_DEFAULT: [&str; 4] =
     ["log.retention.ms", "log.roll.ms", "log.roll.jitter.ms", "log.flush.interval.ms"];
 /// Settings whose default Kafka reports as an empty string rather than null.
@@ -43,7 +43,7 @@ pub struct ConfigEntry {
     pub name: Str,
     pub value: Option<Str>,
     pub source: Source,
-    /// True for broker settings that can only be changed by a restart.
+    /// True for broker settings that cannot be changed without a restart.
     pub read_only: bool,
     /// Names and values, highest precedence first.
     pub synonyms: Vec<(Str, Str, Source)>,
@@ -95,8 +95,8 @@ fn topic_entry(
     if let Some((name, _)) = setting.synonyms.first() {
         synonyms.extend(dynamic_values(broker, name));
     }
-    // Kafka lists only the primary broker setting as a synonym. A value from a variant with a coarser unit
-    // (`log.retention.hours`) is reported as a default.
+    // Some broker settings have a variant with a coarser unit, such as `log.retention.hours`. Kafka lists only the
+    // primary setting as a synonym. A value that comes from such a variant is reported as a default.
     let of_broker = setting.broker_value(configured);
     let (fine, coarse) = match of_broker {
         Some((name, value)) if setting.synonyms.first().is_some_and(|(first, _)| *first == name) => {
@@ -259,7 +259,8 @@ fn broker_entry(
         name: Str::from_static(name),
         value: (!value.is_empty() || may_be_empty).then(|| Str::from(setting.normalize(&value))),
         source,
-        // Must match AlterConfigs: only topic defaults and `NODE_SETTINGS` are dynamic.
+        // Only topic defaults and `NODE_SETTINGS` can be changed at run time. Keep this condition consistent with what
+        // AlterConfigs accepts.
         read_only: setting.topic.is_none() && NODE_SETTINGS.iter().all(|it| it.name != name),
         synonyms,
         kind: broker_type(name, setting),

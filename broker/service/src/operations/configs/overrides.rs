@@ -75,7 +75,8 @@ pub(super) async fn update(
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let mut next = change(current, find_broker_setting)?;
                 for (name, value) in &mut next {
-                    // An invalid value is reported below, under the setting's broker-level name.
+                    // Keep an invalid value unchanged. The validation below rejects it, with an error that uses the
+                    // setting's broker-level name.
                     *value = find_broker_setting(name)?.normalize(value).unwrap_or_else(|_| value.clone());
                 }
                 // Kafka returns INVALID_REQUEST for an invalid broker config value (KAFKA-13609).
@@ -145,8 +146,9 @@ fn find_topic_setting(name: &str) -> Result<&'static TopicSetting, ServiceError>
     TopicSetting::find(name).map_err(invalid)
 }
 
-/// Looks up a dynamic broker setting: a topic default or a node setting. As in Kafka, only the synonym with the highest
-/// precedence is dynamic: `log.retention.ms`, but not `log.retention.hours`.
+/// Looks up a dynamic broker setting, which is either a topic default or a node setting. If a setting has synonyms,
+/// only the one with the highest precedence is dynamic, as in Kafka. For example, `log.retention.ms` is dynamic, but
+/// `log.retention.hours` is not.
 fn find_broker_setting(name: &str) -> Result<&'static TopicSetting, ServiceError> {
     let setting =
         config::SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.topic);

@@ -1,4 +1,5 @@
-//! Config changes as Kafka requests to the controller. They are sent in the API version of the caller's `Context`.
+//! Converts config changes to Kafka requests for the controller. The requests use the API version from the caller's
+//! `Context`.
 
 use alluvium_protocol::messages::{
     alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse},

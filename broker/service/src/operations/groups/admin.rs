@@ -41,7 +41,8 @@ pub struct Described<T> {
     pub authorized_operations: Option<i32>,
 }
 
-/// A KIP-848 consumer group or a share group. Members of a share group have no target assignment here.
+/// The description of a KIP-848 consumer group or a share group. For a share group, the description has no target
+/// assignments.
 pub struct AssignedGroup {
     pub description: Description,
     /// The topics in the members' assignments, except for deleted ones.
@@ -145,8 +146,8 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
     Ok(())
 }
 
-/// Returns the allowed groups, and the results of the denied ones. Allowed groups are deduplicated, so that a small
-/// request cannot produce a huge response.
+/// Returns the IDs of the groups that the caller may describe, and an error result for each other group. The allowed
+/// IDs are deduplicated, so that a small request cannot produce a huge response.
 fn authorize_describe<T>(access: &AccessCheck<'_>, group_ids: Vec<Str>) -> (Vec<Str>, Vec<Described<T>>) {
     let (mut allowed, denied) = authorize_each(group_ids, |id| access.require(Describe, (Group, id)));
     let mut seen = HashSet::new();

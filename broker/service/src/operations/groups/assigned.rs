@@ -25,7 +25,7 @@ use crate::{
     workers::Workers,
 };
 
-/// A member's heartbeat before validation. `None` means unchanged since its last heartbeat.
+/// A member's heartbeat before validation. A field that is `None` has not changed since the member's last heartbeat.
 #[derive(Clone, Default)]
 pub struct MemberUpdate {
     pub group_id: Str,
@@ -181,8 +181,8 @@ pub fn compile_anchored_regex(pattern: &str) -> Result<Regex, ServiceError> {
     })
 }
 
-/// Returns the metadata log offset at which the match was made, and the topics that match `pattern` and are visible to
-/// the client.
+/// Finds the topics that match `pattern` and that the client may describe. Returns the metadata log offset of the image
+/// that was searched, and the topic names.
 fn matching(
     broker: &Broker,
     context: &Context,

@@ -76,7 +76,8 @@ pub async fn leave(
     }
 }
 
-/// Truncates a client's rebalance reason for storage, to the same 255 characters as Kafka's clients (KIP-800).
+/// Truncates a client's rebalance reason before it is stored. The limit is 255 characters, as in Kafka's clients
+/// (KIP-800).
 fn truncate_reason(reason: &str) -> Arc<str> {
     format!("{reason:.255}").into()
 }

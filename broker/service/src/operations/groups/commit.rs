@@ -126,7 +126,8 @@ pub(crate) fn resolve_commits(
     )
 }
 
-/// Rejects the partitions that are unknown or that the client may not read, and converts the rest for the coordinator.
+/// Checks each requested partition. A partition gets an error if it is unknown or if the client may not read its topic.
+/// The other partitions are converted with `convert` into the form that the coordinator takes.
 fn resolve<P, T>(
     access: &AccessCheck<'_>,
     topics: ByTopic<P>,

@@ -35,8 +35,8 @@ pub struct CoordinatorAddress {
     pub port: i32,
 }
 
-/// Requires DESCRIBE on each group or transactional ID. If at least one is authorized, creates the offsets or
-/// transaction state topic if it is missing.
+/// Finds the coordinator of each group or transactional ID in `keys`. Requires DESCRIBE on each key. A missing offsets
+/// topic or transaction state topic is created, but only if at least one key is authorized.
 pub async fn find_coordinators(
     broker: &Broker,
     context: &Context,
@@ -79,7 +79,8 @@ fn leader_of(
     let topic = image.topics.get(topic).ok_or_else(unknown)?;
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let leader = broker.node.leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
-    // A dead broker stays listed as leader until a new one is elected. Do not return it, or clients would wait on it.
+    // A dead broker stays listed as leader until a new leader is elected. Do not return the dead broker, because
+    // clients would wait for it to respond.
     let info = image.brokers.get(&leader.node).filter(|info| broker.node.is_alive(info.id));
     let (host, port) = info.and_then(|info| broker.reached(info, context.listener)).ok_or_else(unknown)?;
     Ok(CoordinatorAddress { node_id: leader.node, host, port })

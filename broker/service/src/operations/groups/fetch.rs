@@ -44,8 +44,8 @@ pub struct GroupOffsets {
 /// Requires DESCRIBE on each group and topic. An unauthorized topic gets an error if it was requested by name, and is
 /// omitted if all topics were requested.
 ///
-/// A partition listed twice is returned once, because its commit metadata can be a thousand times larger than its entry
-/// in the request.
+/// A partition that is listed twice is returned only once. Its commit metadata can be a thousand times larger than its
+/// entry in the request, so repeats would let a small request cause a huge response.
 pub async fn fetch_offsets(
     broker: &Broker,
     context: &Context,
@@ -133,8 +133,8 @@ async fn read(
     })
 }
 
-/// Filters out offsets committed for a deleted topic of the same name. Topic deletion removes them too, but
-/// asynchronously.
+/// Filters out offsets that were committed before their topic was deleted and recreated. Topic deletion also removes
+/// such offsets, but does so asynchronously.
 fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic) {
     stored.retain(|name, partitions| {
         let Some(topic) = broker.partitions.topic(name) else { return true };

@@ -48,7 +48,8 @@ pub struct Delivery {
     pub receipt: Receipt,
 }
 
-/// Acquires records as a new member of the group. Permissions and `may_continue` are checked again after each wait.
+/// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
+/// permissions and `may_continue` again.
 pub async fn receive(
     caller: &Caller,
     group: String,
@@ -152,8 +153,8 @@ async fn deliveries(
     taken: AcquiredBatches,
     (bytes_left, memory): (&mut usize, &mut Vec<Share>),
 ) -> Result<Vec<Delivery>, ServiceError> {
-    // Charge the quota but throttle only the next request, because these records' acquisition locks could expire during
-    // a delay.
+    // Charge the quota now, but throttle only the next request. If this response were delayed, the acquisition locks on
+    // its records could expire.
     quota::charge(caller, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
@@ -177,7 +178,8 @@ async fn deliveries(
     let too_large =
         format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
     for (offsets, verdict, reason) in [
-        // Offsets still in `counts` were removed by compaction, so acknowledge them with `Accept`.
+        // Any offset still in `counts` belongs to a record that compaction has removed. There is nothing to deliver, so
+        // acknowledge these offsets with `Accept`.
         (counts.into_keys().collect(), Some(AckType::Accept), None),
         (rest.into_keys().collect(), None, None),
         (picked.too_large, Some(AckType::Release), Some(too_large)),

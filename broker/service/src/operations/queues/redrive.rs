@@ -25,8 +25,8 @@ use crate::{
     },
 };
 
-/// Sends dead-lettered records back to their queue. Requires READ on the group whose committed offsets track the
-/// redrive's progress. A node runs at most one redrive per queue at a time.
+/// Sends dead-lettered records back to their queue (a redrive). Progress is stored as the committed offsets of the
+/// group `GROUP.redrive`, so the caller needs READ on that group. A node runs at most one redrive per queue at a time.
 pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
     authorize_join(caller, &redrive_group(&group))?;
     let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());

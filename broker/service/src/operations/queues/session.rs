@@ -35,8 +35,9 @@ pub struct SessionRequest<A> {
     pub member: ShareConsumer,
     /// 0 opens the session and -1 closes it.
     pub epoch: i32,
-    /// Partitions, each with a function that decodes its acknowledgements if it has any. Decoded acknowledgements can be
-    /// much larger than the request, so they are decoded one partition at a time, after authorization.
+    /// The partitions in the request. For a partition with acknowledgements, the value is a function that decodes them.
+    /// Decoded acknowledgements can be much larger than the request, so they are decoded one partition at a time, after
+    /// authorization.
     pub partitions: BTreeMap<PartitionId, Option<A>>,
     /// Partitions to remove from the session.
     pub forgotten: Vec<(Uuid, Vec<i32>)>,

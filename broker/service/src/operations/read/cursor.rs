@@ -44,7 +44,8 @@ const MAX_MEMORY: usize = 16 << 20;
 pub struct Cursor {
     pub topic: Arc<Topic>,
     pub positions: Positions,
-    /// Whether to also read partitions missing from `positions`, including those added later, from their start.
+    /// Whether to also read the partitions that are missing from `positions`, including partitions that are created
+    /// later. Such partitions are read from their start.
     pub reads_all: bool,
     pub reads_committed: bool,
     /// Whether a position beyond the end of the log resets to the start rather than to the end.
@@ -141,7 +142,8 @@ impl Cursor {
             match taken {
                 Err(error) if found.records.is_empty() && !has_moved => {
                     if found.lacks_memory {
-                        // Do not retry: each attempt would decompress the record again.
+                        // Do not retry a read that failed for lack of memory, because each attempt would decompress the
+                        // record again.
                         return Err(error);
                     }
                     retries.back_off(error).await?;
@@ -165,8 +167,8 @@ impl Cursor {
         }
     }
 
-    /// Builds the fetch for one node. With a nonzero `wait` it requests just one byte, because it only signals that
-    /// records have arrived: when one node responds, the fetches to the others are cancelled.
+    /// Builds the fetch for one node. A fetch with a nonzero `wait` only detects that records have arrived, and is
+    /// cancelled if another node responds first. It therefore requests just one byte.
     fn request(&self, indexes: &[i32], wait: Duration) -> NodeFetch {
         let wanted = |index: &i32| PartitionFetch {
             partition: *index,

@@ -177,8 +177,8 @@ struct Read {
 struct ReadPass {
     results: Vec<FetchedPartition>,
     bytes: usize,
-    /// Bytes counted towards `min_bytes`. A partition with more data than fits counts with its full byte limit, even if
-    /// the whole batches returned add up to less.
+    /// Bytes counted towards `min_bytes`. If a partition has more data than its byte limit allows, the full limit is
+    /// counted. The actual result can be smaller, because it holds only whole batches.
     available: usize,
     urgent: bool,
     /// Whether any partition needs a blocking disk read.
@@ -255,7 +255,8 @@ impl Reads {
         }
     }
 
-    /// Reads the partitions in order, limiting each to the remainder of `max_bytes`.
+    /// Reads the partitions in order. Each partition may use only the part of `max_bytes` that the earlier partitions
+    /// left.
     fn read_now(&self, waiting: Waiting) -> ReadPass {
         let mut pass = ReadPass { results: Vec::with_capacity(self.list.len()), ..ReadPass::default() };
         for read in &self.list {

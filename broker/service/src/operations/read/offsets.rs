@@ -55,7 +55,7 @@ pub enum OffsetQuery {
     LatestTiered,
     /// The first record with this timestamp or a later one.
     Timestamp(i64),
-    /// Fails with UNSUPPORTED_VERSION, unless the partition has another error.
+    /// An unsupported query. It fails with UNSUPPORTED_VERSION, but any other error for the partition takes precedence.
     Unsupported,
 }
 
@@ -127,7 +127,7 @@ pub fn epoch_end_offsets(
     results.chain(denied).collect()
 }
 
-/// Removes the topics that fail `authorize`, and returns their results.
+/// Removes the topics that fail `authorize`, and returns an error result for each of their partitions.
 fn remove_denied<Q, T>(
     topics: &mut ByTopic<PartitionQuery<Q>>,
     authorize: impl Fn(&str) -> Result<(), ErrorCode>,
@@ -141,8 +141,8 @@ fn remove_denied<Q, T>(
     denied
 }
 
-/// Finds the partitions listed more than once. Each maps to a flag, initially false, that the caller sets after
-/// reporting the error.
+/// Finds the partitions that a request lists more than once. The result holds a flag for each, initially false. The
+/// caller sets the flag once it has reported that partition as a duplicate.
 fn duplicate_partitions(topics: &ByTopic<PartitionQuery<OffsetQuery>>) -> HashMap<Str, HashMap<i32, bool>> {
     let mut once: HashMap<&Str, HashSet<i32>> = HashMap::new();
     let mut twice: HashMap<Str, HashMap<i32, bool>> = HashMap::new();

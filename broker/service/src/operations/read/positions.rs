@@ -29,7 +29,7 @@ pub async fn locate(
     locate_for(caller, topic, partition, text, false).await
 }
 
-/// Like `locate`, but with `reads_committed` the end of a partition is its last stable offset.
+/// Like `locate`. If `reads_committed` is set, the last stable offset counts as the end of a partition.
 pub(super) async fn locate_for(
     caller: &Caller,
     topic: &Topic,

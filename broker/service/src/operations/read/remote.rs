@@ -1,4 +1,4 @@
-//! Reads from another node, as Fetch and ListOffsets requests.
+//! Reads from another node by sending it Fetch and ListOffsets requests.
 
 use alluvium_protocol::{
     Str,

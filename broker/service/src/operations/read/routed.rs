@@ -63,7 +63,7 @@ async fn local_offsets(
     Ok(results.filter_map(|(index, result)| Some((index, result.ok()?.offset))).collect())
 }
 
-/// A fetch from partitions of one topic that have the same leader. It completes as soon as there are any records.
+/// A fetch from one leader, for partitions of a single topic. The fetch completes as soon as any records are available.
 pub(super) struct NodeFetch {
     pub(super) topic_id: Uuid,
     pub(super) partitions: Vec<PartitionFetch>,

@@ -32,7 +32,8 @@ pub struct EntityComponent {
 /// A condition on one component of an entity.
 pub struct QuotaFilter {
     pub entity_type: Str,
-    /// 0 matches `name`, 1 the default entity, and 2 any entity of the type.
+    /// What the filter matches: 0 for the entity called `name`, 1 for the default entity, or 2 for any entity of
+    /// `entity_type`.
     pub match_type: i8,
     pub name: Option<Str>,
 }
@@ -54,8 +55,8 @@ pub struct QuotaChange {
     pub remove: bool,
 }
 
-/// Returns the entities that match all filters and, if `strict`, have no other components. Requires DESCRIBE_CONFIGS on
-/// the cluster.
+/// Returns the quota entities that match all `filters`. If `strict` is set, omits entities that have a component that
+/// no filter mentions. Requires DESCRIBE_CONFIGS on the cluster.
 pub fn describe_quotas(
     broker: &Broker,
     context: &Context,

@@ -1,4 +1,5 @@
-//! Forwards changes to the controller as Kafka requests. Each function runs `local` if this node is the controller.
+//! Forwards ACL, quota and credential changes to the controller as Kafka requests. Each function also takes `local`,
+//! which makes the same change on this node. If this node is the controller, `local` runs and nothing is forwarded.
 
 use alluvium_protocol::{
     ErrorCode,

@@ -52,14 +52,16 @@ pub(crate) fn single<K, T>(results: Results<K, T>) -> Result<T, ServiceError> {
     only(results)?.1.map_err(|it| if it.reason.is_empty() { it.error.into() } else { it })
 }
 
-/// Sets the API name for the audit log, and the version in which a request is forwarded to the controller.
+/// Returns a copy of `caller` with the given API name and version. The name appears in the audit log. The version is
+/// used if the request is forwarded to the controller.
 pub(crate) fn with_api(caller: &Caller, api: &'static str, version: i16) -> Caller {
     let mut caller = caller.clone();
     (caller.context.api, caller.context.version) = (api, version);
     caller
 }
 
-/// Applies Kafka's string length limit, so that a result does not depend on whether the request is forwarded.
+/// Truncates `text` to the Kafka protocol's string length limit, so that a request has the same result whether it is
+/// handled locally or forwarded.
 pub(crate) fn truncated(text: &str) -> Str {
     text[..text.floor_char_boundary(i16::MAX as usize)].into()
 }

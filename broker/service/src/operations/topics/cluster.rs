@@ -108,7 +108,8 @@ pub struct NodeStatus {
     pub replicas: usize,
 }
 
-/// Describes every registered node, with its partition counts over the topics that the caller may describe.
+/// Describes every registered node. A node's leader and replica counts include only the topics that the caller is
+/// authorized to describe.
 pub async fn cluster_status(caller: &Caller) -> Result<ClusterStatus, ServiceError> {
     let Caller { broker, context } = caller;
     let (topics, image) = (super::list(caller).await?.topics, broker.node.metadata());

@@ -54,8 +54,9 @@ pub async fn delete_topics(
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
 }
 
-/// Authorizes the deletion of one topic. A topic ID unknown to this node cannot be authorized, so it is rejected rather
-/// than forwarded: a controller that knows the ID but has no authorizer would delete the topic unchecked.
+/// Authorizes the deletion of one topic. If this node does not know the topic ID, it cannot check the ACLs, so it
+/// rejects the request. Forwarding the request would be unsafe: a controller that knows the ID but has no authorizer
+/// would delete the topic unchecked.
 fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> Result<(), ErrorCode> {
     let image = access.broker.node.metadata();
     let name = match (&topic.name, image.topics_by_id.get(&topic.id)) {
@@ -94,7 +95,7 @@ async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i
         } else {
             find(&image, topic)
         };
-        // If the request lists the topic both by name and by ID, the result includes both.
+        // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
     }
     let found = lookups.iter().filter_map(|(_, found)| found.as_ref().ok()).cloned().collect();

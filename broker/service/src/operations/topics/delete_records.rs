@@ -16,11 +16,11 @@ use crate::{
 
 const HIGH_WATERMARK: i64 = -1;
 
-/// The index and result of each partition of a topic.
+/// For each partition of a topic: its index, and its new log start offset or an error.
 pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
 
-/// Deletes the records before each (partition, offset), where -1 means the high watermark. Requires DELETE on each
-/// topic.
+/// Deletes the records before the given offset in each partition. The pairs in `topics` are (partition, offset), and
+/// offset -1 means the high watermark. Requires DELETE on each topic.
 pub async fn delete_records(
     broker: &Broker,
     context: &Context,

@@ -91,18 +91,20 @@ impl PartialEq for MetadataVersion {
     }
 }
 
-/// Whether no ACLs apply to the caller, so that it may be served a cached result of [`all_metadata`].
+/// Whether the caller is exempt from ACL checks. Only such a caller may be served a cached result of [`all_metadata`].
 pub fn may_describe_all_topics(broker: &Broker, context: &Context) -> bool {
     !AccessCheck::new(broker, context).is_checked()
 }
 
 /// Describes all topics that the caller may describe. It never yields, so call it on a blocking thread.
 ///
-/// The returned `MetadataVersion` (the cache key) is `None` if the result must not be cached: either ACLs apply to the
-/// caller, or a partition is leaderless and may get a leader at any time.
+/// The returned `MetadataVersion` is the cache key, or `None` if the result must not be cached. The result is not
+/// cacheable if ACLs apply to the caller. Nor is it cacheable if a partition is leaderless, because that partition may
+/// get a leader at any time.
 pub fn all_metadata(broker: &Broker, context: &Context) -> (Metadata, Option<MetadataVersion>) {
     let access = AccessCheck::new(broker, context);
-    // Read the version first, so that a concurrent leader change invalidates the cached result.
+    // Read `leaders_version` before looking up the partition leaders. If a leader changes during the lookups, the
+    // cached result then has an outdated version and is not reused.
     let (image, leaders) = (broker.node.metadata(), broker.node.leaders_version());
     let visible = image.topics.values().filter(|info| access.may_describe_topic(&info.name));
     let topics: Vec<_> = visible.map(|info| TopicMetadata::of(&access, info, false)).collect();

@@ -1,4 +1,5 @@
-//! Topic changes as Kafka requests to the controller. They are sent in the API version of the caller's `Context`.
+//! Forwards topic changes to the controller as Kafka requests. Each request uses the API version in the caller's
+//! `Context`.
 
 use alluvium_protocol::{
     Str,

@@ -75,10 +75,11 @@ pub async fn list(
     context: &Context,
     filter: ListFilter<'_>,
 ) -> Result<Vec<Listing>, ErrorCode> {
-    /// Runs the regex matching. It is separate from the regex workers of consumer groups, because ListTransactions
-    /// needs no ACL, so any client could keep those workers busy.
+    /// The worker that matches regexes for ListTransactions. This API needs no ACL, so any client can keep the worker
+    /// busy. It is therefore separate from the regex workers of consumer groups.
     static WORKERS: Workers = Workers::new(1);
-    /// Serializes requests with a pattern, so that waiting requests do not each hold a list of all transactions.
+    /// Lets only one request with a transactional ID pattern run at a time. Otherwise each request would hold its own
+    /// list of all transactions while waiting for the regex worker.
     static PATTERN_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let access = AccessCheck::new(broker, context);
     let mut listings = match filter.id_pattern.clone() {

@@ -19,8 +19,8 @@ use crate::{
 /// Returns a producer ID and epoch. A transactional producer passes its existing ID and epoch as `current` to bump the
 /// epoch (KIP-360).
 ///
-/// Requires WRITE on the transactional ID. A producer without a transactional ID needs WRITE on any topic or
-/// IDEMPOTENT_WRITE on the cluster.
+/// Requires WRITE on the transactional ID. A producer without a transactional ID needs either WRITE on at least one
+/// topic, or IDEMPOTENT_WRITE on the cluster.
 pub async fn init_producer(
     broker: &Arc<Broker>,
     context: &Context,

@@ -105,8 +105,8 @@ async fn store(
         joined => joined,
     };
     match broker.groups.commit_in_transaction(broker, context, request, producer, join).await {
-        // The client is talking to a group coordinator, so report errors of the offsets partition as coordinator
-        // errors.
+        // The client sent this request to a group coordinator. So if this broker does not lead the `__consumer_offsets`
+        // partition, report a coordinator error.
         Err(ErrorCode::NotLeaderOrFollower) => Err(ErrorCode::NotCoordinator),
         results => results,
     }

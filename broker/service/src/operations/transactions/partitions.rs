@@ -63,8 +63,8 @@ pub struct LeaderCheck<'a> {
     pub mode: VerificationMode,
 }
 
-/// Returns the results of each check. A partition that is not in its transaction fails with TRANSACTION_ABORTABLE.
-/// Requires CLUSTER_ACTION.
+/// Runs each check at the transaction coordinator and returns its per-partition results. A partition that has not been
+/// added to the check's transaction fails with TRANSACTION_ABORTABLE. Requires CLUSTER_ACTION.
 pub async fn add_or_verify_partitions(
     broker: &Broker,
     context: &Context,

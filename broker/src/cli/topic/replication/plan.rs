@@ -39,8 +39,8 @@ impl Planner {
         (*of_topic, *of_all) = (*of_topic + by, *of_all + by);
     }
 
-    /// Placement score of `node`, lower is better: the number of the partition's other replicas in the same rack, then
-    /// the node's load.
+    /// The cost of placing a replica on `node`. Costs are compared first by how many of the partition's other replicas
+    /// are in the node's rack, and then by the node's load. Lower is better.
     fn placement_cost(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
         let rack = |node: &i32| self.racks.get(node)?.as_ref();
         let beside =

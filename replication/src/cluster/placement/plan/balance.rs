@@ -6,10 +6,10 @@
 //! | replica count per topic | leader count per topic |
 //! | bytes | produce traffic |
 //!
-//! In each of these six dimensions, a node may deviate 10% from the mean at no cost; beyond that, the cost is the
-//! square of the relative excess. A move must lower the total cost, which guarantees convergence. Bytes and traffic
-//! fluctuate, so gains in them count only above a threshold (`FRICTION`). Internal partitions count only toward bytes
-//! and traffic.
+//! In each of these six dimensions, a node may deviate 10% from the mean at no cost. Beyond that, the cost is the
+//! square of the relative excess. Every move must lower the total cost, so balancing always converges. Bytes and
+//! traffic fluctuate, so an improvement in those two dimensions counts only above a threshold (`FRICTION`). Partitions
+//! of internal topics count only toward bytes and traffic.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,13 +23,15 @@ use crate::{
 };
 
 const TOLERANCE: f64 = 0.1;
-/// Hysteresis for bytes and traffic. With this value, a node that is 15% from the mean sheds load to one within the
-/// tolerance.
+/// Hysteresis for balancing bytes and traffic. With this value, a node whose load is 15% from the mean sheds load to a
+/// node whose load is within `TOLERANCE`.
 const FRICTION: f64 = 0.1;
-/// Size and traffic are not balanced while the mean per node is below these values (bytes, and bytes per second).
+/// Size is balanced only once the mean per node reaches `MIN_BYTES`. Traffic is balanced only once the mean per node
+/// reaches `MIN_RATE` bytes per second.
 const MIN_BYTES: f64 = 256.0 * 1024.0;
 const MIN_RATE: f64 = 4096.0;
-/// A partition below this fraction of the mean node load is not moved to balance bytes or traffic.
+/// If a partition's load is below this fraction of the mean load per node, balancing of bytes or traffic does not move
+/// the partition.
 const MIN_PART: f64 = 0.001;
 /// The weight of traffic relative to the leader count.
 const TRAFFIC_WEIGHT: f64 = 16.0;
@@ -51,8 +53,8 @@ fn mean(loads: &Loads) -> f64 {
 }
 
 impl Dimension {
-    /// A load dimension that counts replicas or leaders. A count has no cost if it is the mean rounded up or down, or
-    /// within `slack` of the mean.
+    /// A load dimension that counts replicas or leaders. A node's count is considered balanced, and has zero cost, if
+    /// it is within `slack` of the mean. The mean rounded up or down is always considered balanced.
     fn of_counts(loads: Loads, slack: f64) -> Self {
         let mean = mean(&loads);
         let slack = slack.max(mean * TOLERANCE);
@@ -93,8 +95,8 @@ impl Dimension {
     }
 }
 
-/// Per-node load in three dimensions (total count, bytes or traffic, and count per topic), for either replicas or
-/// preferred leaders.
+/// The load that either replicas or preferred leaders put on each node. The load has three dimensions: the total count,
+/// the amount (bytes or traffic), and the count per topic.
 struct Side {
     count: Dimension,
     amount: Dimension,
@@ -171,7 +173,8 @@ enum Kind {
     ReplicaToLead,
 }
 
-/// A candidate change: a replica's (source, target) nodes, which may be equal, and the new preferred leader.
+/// A candidate change to a partition. `replica` is the (source, target) nodes of a replica move; the two are equal if
+/// no replica moves. `leader` is the new preferred leader.
 struct Change {
     gain: f64,
     replica: (i32, i32),
@@ -225,7 +228,8 @@ impl Plan {
                 && it.nodes.iter().all(|node| empty.contains_key(node))
         });
         for kind in [Kind::Replica, Kind::Leader, Kind::ReplicaToLead] {
-            // Wait for ongoing reassignments, which determine the replicas that can lead.
+            // Ongoing reassignments determine which replicas will be able to lead. Skip this kind of move until they
+            // have finished.
             if kind == Kind::ReplicaToLead && image.topics.values().any(|it| !it.is_settled()) {
                 break;
             }
@@ -255,7 +259,8 @@ impl Plan {
         None
     }
 
-    /// Lets two nodes exchange the leadership of a busy and an idle partition of one topic. That evens out traffic, and keeps their numbers of leaders.
+    /// Swaps the leaders of a busy partition and a less busy partition of the same topic. This evens out traffic
+    /// between the two nodes without changing how many partitions each leads.
     fn swap_leaders(&mut self, items: &[Item<'_>], leaders: &Side) {
         let ways =
             || items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |to| ((it.nodes[0], *to), it)));
@@ -320,8 +325,8 @@ mod tests {
     use super::*;
     use crate::membership::replica_stats::{ReplicaStats, Survey};
 
-    /// Balances a topic whose partitions received `sizes` MiB in one minute. Returns the converged assignment and the
-    /// number of replicas copied.
+    /// Balances a topic until its assignment stops changing. `sizes` gives the MiB that each partition received in one
+    /// minute. Returns the final assignment and the number of replicas copied.
     fn converged(
         racks: &str,
         mut placed: Vec<Vec<i32>>,
@@ -362,8 +367,8 @@ mod tests {
         (0..partitions as i32).map(|at| (0..3).map(|step| (at + step) % 3 + 1).collect()).collect()
     }
 
-    /// The largest relative deviation from the mean among five nodes, counting the first `take` replicas of each
-    /// partition.
+    /// The largest difference between a node's load and the mean load of the five nodes, as a fraction of the mean.
+    /// Only the first `take` replicas of each partition count as load.
     fn deviation(placed: &[Vec<i32>], sizes: &[u64], take: usize) -> f64 {
         let load = |node| {
             placed
@@ -403,19 +408,19 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
-        /// The greedy search misses a target by a few percentage points in about one cluster in a thousand, so the test
-        /// evaluates many clusters together.
+        /// In about one cluster in a thousand, the greedy search misses a target by a few percentage points. The test
+        /// therefore evaluates many clusters together.
         #[test]
         fn growth_evens_out_replicas_bytes_and_traffic(clusters in vec(vec(prop_oneof![3 => 1..10_u64, 1 => 20..40_u64], 40..120), 200)) {
             let mut misses = Vec::new();
             for sizes in &clusters {
                 let (placed, copied) = converged("     ", on_three_nodes(sizes.len()), sizes, &[]);
                 let [replicas, bytes, traffic] = [(&vec![1; sizes.len()], 3), (sizes, 3), (sizes, 1)].map(|(sizes, take)| deviation(&placed, sizes, take));
-                // A single partition may exceed the 20% tolerance on a node's traffic, so also tolerate a deviation the
-                // size of the largest one.
+                // A node's traffic may deviate by 20%, but a single partition may carry more traffic than that. So also
+                // allow a deviation as large as the largest partition's traffic.
                 let largest = 5.0 * *sizes.iter().max().unwrap() as f64 / sizes.iter().sum::<u64>() as f64;
-                // The two new nodes out of five should get 2/5 of each partition's three replicas: 1.2 copies per
-                // partition.
+                // Two of the five nodes are new, so they should get 2/5 of all replicas. Each partition has three
+                // replicas, so on average 1.2 replicas per partition must be copied.
                 let excess = copied as f64 / (1.2 * sizes.len() as f64) - 1.0;
                 let beyond = [replicas - 0.2, bytes - 0.2, traffic - largest.max(0.2), excess - 0.1];
                 prop_assert!(beyond.iter().all(|it| *it < 0.2), "{beyond:?} with {sizes:?}");
