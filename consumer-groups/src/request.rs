@@ -35,7 +35,7 @@ pub enum Request {
     OffsetDelete(OffsetDelete),
 }
 
-/// The response to the [`Request`] of the same name.
+/// Each variant is the response to the [`Request`] variant of the same name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     JoinGroup(Result<JoinedGroup, GroupError>),

@@ -949,7 +949,6 @@ impl Offsets {
     }
 }
 
-/// Called by the Raft log storage and state machine, on the partition's runtime.
 impl Marks {
     fn new(state: &GroupState, applied: Option<LogId>) -> Self {
         Self {

@@ -586,8 +586,8 @@ impl Enumeration {
     }
 
     /// Chooses the sets of unsynced changes that survive a simulated crash. Returns every combination if there are at
-    /// most `max`. Otherwise returns a sample in which the survivors are no change, all changes, a single change, all
-    /// but one change, or a random subset.
+    /// most `max`. Otherwise returns a sample of sets: the empty set, the full set, single changes, all changes but
+    /// one, and random subsets.
     fn choose(&mut self, arities: &[usize], max: usize) -> Vec<Vec<usize>> {
         let product = arities
             .iter()

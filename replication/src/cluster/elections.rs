@@ -144,9 +144,9 @@ impl Elections {
             return Some(ElectionReason::Leaderless);
         };
         if node == own {
-            // The vote names the local replica as leader. If the vote dates from before a restart, the replica no
-            // longer leads, so an election is needed. If the replica was just elected, no election is needed: it starts
-            // serving once its first entry is committed.
+            // openraft's stored `Vote` says that the local replica won the last election. If the vote dates from before
+            // a restart, the replica no longer leads, so an election is needed. If the replica was just elected, no
+            // election is needed: it starts serving once its first entry is committed.
             return (!partition.is_elected()).then_some(ElectionReason::Leaderless);
         }
         if self.membership.is_gone(node, nodes) {

@@ -391,7 +391,8 @@ impl HostedQueue {
         Err(end)
     }
 
-    /// Scans the log ranges that the queue needs, and wakes consumers and the other loops when they have work.
+    /// Reads record metadata from the log into the queue. Wakes waiting consumers, and this queue's other background
+    /// tasks, when they have work.
     async fn feed(&self, broker: &Broker) -> Result<Infallible, ServiceError> {
         self.partition.wait(&self.feeding);
         let (mut log_start, mut has_read) = (0, true);
