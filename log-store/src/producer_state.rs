@@ -6,6 +6,8 @@
 //!   producerId int64  epoch int16  lastSequence int32  lastOffset int64  offsetDelta int32
 //!   timestamp int64  coordinatorEpoch int32  currentTxnFirstOffset int64 (-1 = none)
 //! ```
+//! A producer with no batch in its current epoch has one row with lastSequence -1. The row's timestamp is 0 if the producer has written to the partition, and -1 if it is known only from a transaction marker.
+//!
 //! The first rows list the transactions aborted in the previous segment, with coordinatorEpoch -2, the marker's offset as lastOffset and the first record's offset as currentTxnFirstOffset. A read_committed fetch from a closed segment gets its aborted transactions from this file alone.
 //!
 //! The file format is identical to Kafka's. Kafka writes only one row per producer, which describes the producer's last
@@ -80,6 +82,7 @@ pub struct Producer {
     pub last_write_ms: i64,
     batches: [RecentBatch; RECENT_BATCHES],
     count: u8,
+    has_written: bool,
 }
 
 impl Producer {
@@ -91,6 +94,7 @@ impl Producer {
             last_write_ms: now_ms,
             batches: Default::default(),
             count: 0,
+            has_written: false,
         }
     }
 
@@ -113,10 +117,10 @@ impl Producer {
         self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
     }
 
-    /// Whether this producer is known only from a transaction marker: it has no batch to deduplicate and no open
-    /// transaction.
+    /// Whether this producer is known only from transaction markers. A producer that has written a batch is not, even
+    /// if that batch had no sequence number or belonged to an earlier epoch.
     pub fn is_marker_only(&self) -> bool {
-        self.count == 0 && self.transaction_start.is_none()
+        !self.has_written
     }
 
     fn remember(&mut self, batch: RecentBatch) {
@@ -176,6 +180,8 @@ pub struct EndedTransaction {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
     producers: HashMap<i64, Producer>,
+    /// How many of `producers` are not marker-only.
+    writers: usize,
     /// Open transactions as (first offset, producer ID).
     open: BTreeSet<(i64, i64)>,
     /// The producers whose ID is used for only one request, as (offset of first write, producer ID). Sorting by offset
@@ -198,6 +204,11 @@ impl ProducerState {
         self.producers.is_empty()
     }
 
+    /// The number of producers that have written a batch. The others are known only from transaction markers.
+    pub fn writers(&self) -> usize {
+        self.writers
+    }
+
     /// All producers with their IDs, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Producer)> {
         self.producers.iter().map(|(id, producer)| (*id, producer))
@@ -216,6 +227,7 @@ impl ProducerState {
             self.producers.entry(header.producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
         producer.last_write_ms = producer.last_write_ms.max(now_ms);
+        self.writers += usize::from(!std::mem::replace(&mut producer.has_written, true));
         if header.base_sequence >= 0 {
             producer.remember(RecentBatch::of(header));
         }
@@ -234,8 +246,9 @@ impl ProducerState {
         if self.single_use.len() >= MAX_SINGLE_USE
             && let Some((_, oldest)) = self.single_use.pop_first()
             && self.get(oldest).is_some_and(|it| it.transaction_start.is_none())
+            && let Some(evicted) = self.producers.remove(&oldest)
         {
-            self.producers.remove(&oldest);
+            self.writers -= usize::from(evicted.has_written);
         }
         self.single_use.insert((offset, producer_id));
     }
@@ -283,6 +296,7 @@ impl ProducerState {
     /// Keeps the producers that have an open transaction, and those for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(i64, &Producer) -> bool) {
         self.producers.retain(|id, producer| producer.transaction_start.is_some() || keep(*id, producer));
+        self.writers = self.producers.values().filter(|it| it.has_written).count();
         self.producers.shrink_to(self.producers.len() * 3 / 2);
         self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }
@@ -344,6 +358,9 @@ impl ProducerState {
             producer.enter_epoch(row.epoch);
             producer.coordinator_epoch = row.coordinator_epoch;
             producer.transaction_start = row.transaction_start;
+            if row.batch.last_sequence >= 0 || row.batch.timestamp >= 0 || row.transaction_start.is_some() {
+                state.writers += usize::from(!std::mem::replace(&mut producer.has_written, true));
+            }
             if row.batch.last_sequence >= 0 {
                 producer.remember(row.batch);
             }
@@ -357,7 +374,11 @@ impl ProducerState {
 /// A producer's batches for the `.snapshot` file, as (batch, is last). A producer with no batch in its current epoch
 /// gets one placeholder with sequence -1.
 fn rows_of(producer: &Producer) -> impl Iterator<Item = (RecentBatch, bool)> {
-    let batches = if producer.count == 0 { &[NO_BATCH] } else { producer.batches() };
+    let batches = match (producer.count, producer.has_written) {
+        (0, false) => &[NO_BATCH],
+        (0, true) => &[RecentBatch { timestamp: 0, ..NO_BATCH }],
+        _ => producer.batches(),
+    };
     batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len()))
 }
 

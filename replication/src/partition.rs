@@ -749,7 +749,7 @@ impl Partition {
         lock(&self.producers).committed()
     }
 
-    /// How many producers this replica keeps state for.
+    /// How many producers this replica keeps state for, except those known only from a transaction marker.
     pub fn producer_count(&self) -> usize {
         lock(&self.producers).count()
     }

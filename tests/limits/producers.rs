@@ -52,8 +52,10 @@ fn memory_limit_rejects_only_new_producers() {
         wire.call(&request, 5).topics[0].partitions[0].error_code
     };
     wire.call(&FindCoordinatorRequest { key: "group-0".into(), ..Default::default() }, 3);
-    let committer = Transactional::begin(&mut wire, "committer");
+    let mut committer = Transactional::begin(&mut wire, "committer");
     eventually("an offset is committed", || commit_offset(&mut wire, &committer, 0) == 0);
+    assert_eq!(committer.end(&mut wire, 5, true), 0);
+    committer.ended(&mut wire);
     let mut connection = Connection::open(&broker.bootstrap).expect("a connection");
     let mut produce = |producers, sequence| produce(&mut connection, 0, producers, sequence);
     let rejected =
@@ -71,6 +73,7 @@ fn memory_limit_rejects_only_new_producers() {
         (0..50).any(|group| commit_offset(&mut wire, &producer, group) == 15)
     };
     assert!((0..400).any(rejects_commit), "offset commits add producer state without a limit");
+    assert_eq!(commit_offset(&mut wire, &committer, 0), 0, "a running producer begins its next transaction");
     assert_eq!(produce(1000..1001, 0), (0, 0), "a retry is still recognized");
     assert_eq!(produce(1000..1001, 1).0, 0);
 }
@@ -99,8 +102,9 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
     eventually("the follower admits producers", || produce(&mut follower, 1, 1..5000, 0).0 == 0);
 }
 
-/// Empty transactions write 90,000 markers to node 3, which has memory for only 87,381 producer state entries. Node 3
-/// must still admit new producers. Node 1 coordinates the transactions and has no replica of the topic.
+/// Node 3 has memory for 87,381 producer state entries. One user fills its share of that, and then writes 90,000
+/// markers with empty transactions. Node 3 must still admit another user's new producers. Node 1 coordinates the
+/// transactions and has no replica of the topic.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
@@ -118,6 +122,11 @@ fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     };
     let create = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
     assert_eq!(wire.call(&create, 7).topics[0].error_code, 0);
+    let mut connection = Connection::open(&cluster.bootstrap[2]).expect("a connection");
+    eventually("node 3 leads", || produce(&mut connection, 0, 0..1, 0).0 == 0);
+    let is_rejected = |at: i64| produce(&mut connection, 0, at * 1000..(at + 1) * 1000, 0).0 == 56;
+    assert!((1000..1088).any(is_rejected), "the user's share has no limit");
+    let mut other_user = Connection::open_from("127.0.0.2", &cluster.bootstrap[2]);
     let mut ended = 0;
     for id in (0..).map(|number| format!("id-{number}")) {
         let find = FindCoordinatorRequest { key: id.as_str().into(), key_type: 1, ..Default::default() };
@@ -137,11 +146,12 @@ fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
         ended += 1;
         if ended % 20 == 0 {
             producer.ended(&mut wire);
+            let (code, _) = produce(&mut other_user, 1, 900_000 + ended..900_020 + ended, 0);
+            assert_eq!(code, 0, "another user's new producer is rejected after {ended} transactions");
         }
         if ended == 900 {
             break;
         }
     }
-    let mut connection = Connection::open(&cluster.bootstrap[2]).expect("a connection");
-    eventually("new producers are admitted", || produce(&mut connection, 0, 900_000..905_000, 0).0 == 0);
+    assert_eq!(produce(&mut connection, 0, 2_000_000..2_001_000, 0).0, 56, "markers renew the user's share");
 }

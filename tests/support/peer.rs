@@ -3,7 +3,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use kafka_protocol::{
         Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
     },
 };
+use rustix::net;
 
 /// The read timeout, longer than a healthy broker ever needs.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +43,25 @@ impl Connection {
     }
 
     pub(crate) fn open_with_timeout(bootstrap: &str, timeout: Duration) -> io::Result<Self> {
-        let stream = TcpStream::connect(bootstrap)?;
+        Self::over(TcpStream::connect(bootstrap)?, timeout)
+    }
+
+    /// Connects from another loopback address. Without authentication, the broker counts each address as one user.
+    pub(crate) fn open_from(source: &str, bootstrap: &str) -> Self {
+        let socket = net::socket_with(
+            net::AddressFamily::INET,
+            net::SocketType::STREAM,
+            net::SocketFlags::CLOEXEC,
+            None,
+        )
+        .expect("a socket");
+        let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        net::bind(&socket, &address(&format!("{source}:0"))).expect("a loopback address");
+        net::connect(&socket, &address(bootstrap)).expect("a connection");
+        Self::over(socket.into(), READ_TIMEOUT).expect("socket options")
+    }
+
+    fn over(stream: TcpStream, timeout: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         Ok(Self { stream, correlation: 0 })

@@ -10,8 +10,8 @@
 //! that is not enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
 //!
 //! A transaction marker cannot be rejected. It creates a producer entry even if the producer wrote nothing to the
-//! partition. Such marker-only entries are removed, regardless of age, when two conditions hold: they use more than a
-//! quarter of a `Pool`'s entry limit, and all entries together use more than half of that limit.
+//! partition. Such marker-only entries never count against admission, because one user could then lock out the others.
+//! They have an allowance of their own, a quarter of the limit, and are removed regardless of age when they exceed it.
 
 use std::{
     cmp::Reverse,
@@ -45,18 +45,6 @@ struct Pool {
 impl Pool {
     fn entries(&self) -> usize {
         self.replicas.iter().map(|it| it.producer_count()).sum()
-    }
-
-    fn expire_marker_only(&self) {
-        if self.entries() > self.limit / 2 {
-            let replicas = self.replicas.iter().collect();
-            expire_idle(
-                replicas,
-                self.limit / 4,
-                |it| it.marker_only_producers(),
-                |it, _| it.expire_marker_only_producers(),
-            );
-        }
     }
 }
 
@@ -105,10 +93,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     // Conservatively charge the new producer's entry as if it counted against the smallest quota. The next measurement
     // of memory usage replaces this estimate.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
-    let count = || {
-        pools(broker).iter().for_each(Pool::expire_marker_only);
-        (usage(broker) * limit as f64) as usize
-    };
+    let count = || (usage(broker) * limit as f64) as usize;
     if broker.producer_memory.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
@@ -153,17 +138,27 @@ fn expire_idle<P>(
     expired
 }
 
+fn expire_marker_only(broker: &Broker) {
+    let replicas = broker.node.partitions().into_iter().map(|(.., it)| it);
+    expire_idle(
+        replicas.filter(|it| it.marker_only_producers() > 0).collect(),
+        broker.producer_memory.limit() / ENTRY_BYTES / 4,
+        |it| it.marker_only_producers(),
+        |it, _| it.expire_marker_only_producers(),
+    );
+}
+
 /// Periodically checks each `Pool` of replicas. If a pool holds more than half its limit of producer entries, idle
 /// producers are expired before `producer.id.expiration.ms`.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
+        expire_marker_only(&broker);
         let now_ms = broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let expired: usize = pools(&broker)
             .into_iter()
-            .inspect(Pool::expire_marker_only)
             .map(|pool| expire_idle(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
             .sum();
         if expired > 0 {

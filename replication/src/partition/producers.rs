@@ -165,10 +165,6 @@ impl VerificationGuard {
 #[derive(Debug, Default)]
 pub(crate) struct Producers {
     committed: ProducerState,
-    /// Producers that wrote to this partition before a transaction marker bumped their epoch. The bump clears their
-    /// batches from `committed`. This set distinguishes them from producers that are known only from a marker. It is
-    /// not persisted, so it is empty after a restart.
-    bumped_writers: HashSet<i64>,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     entries: VerificationState,
     /// Rejected batches from producers that this partition does not know. Maps (producer ID, epoch) to the lowest
@@ -343,10 +339,6 @@ impl Producers {
 
     /// Applies a transaction marker.
     pub(crate) fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
-        let before = self.committed.get(header.producer_id);
-        if before.is_some_and(|it| !it.batches().is_empty() && it.epoch != header.producer_epoch) {
-            self.bumped_writers.insert(header.producer_id);
-        }
         self.committed.end_transaction(header, marker, now_ms);
         self.entries.ending.remove(&header.producer_id);
     }
@@ -414,8 +406,6 @@ impl Producers {
     /// Removes producers that appended nothing since `before_ms` (`producer.id.expiration.ms`).
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
-        self.bumped_writers.retain(|id| self.committed.get(*id).is_some());
-        self.bumped_writers.shrink_to_fit();
         self.rejected.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
         let VerificationState { verifications, next, forgotten, swept, .. } = &mut self.entries;
         if swept.is_none_or(|(at, _)| at.elapsed() >= VERIFICATION_TTL) {
@@ -425,27 +415,21 @@ impl Producers {
         }
     }
 
-    /// The number of producers with committed state or a pending transaction verification.
+    /// The number of producers that have written here, or have a pending transaction verification.
     pub(crate) fn count(&self) -> usize {
-        self.committed.len() + self.entries.verifications.len()
+        self.committed.writers() + self.entries.verifications.len()
     }
 
     pub(crate) fn marker_only_count(&self) -> usize {
-        self.committed
-            .iter()
-            .filter(|(id, it)| it.is_marker_only() && !self.bumped_writers.contains(id))
-            .count()
+        self.committed.len() - self.committed.writers()
     }
 
     pub(crate) fn expire_marker_only(&mut self) {
-        self.committed.retain(|id, it| {
-            !it.is_marker_only() || self.bumped_writers.contains(&id) || self.in_flight.contains_key(&id)
-        });
+        self.committed.retain(|id, it| !it.is_marker_only() || self.in_flight.contains_key(&id));
     }
 
     pub(crate) fn knows(&self, producer: i64) -> bool {
         self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
-            || self.bumped_writers.contains(&producer)
             || self.in_flight.contains_key(&producer)
     }
 
@@ -480,20 +464,26 @@ mod tests {
 
     #[test]
     fn a_marker_neither_makes_a_producer_known_nor_makes_a_writer_unknown() {
-        let (mut committed, mut batch) =
-            (ProducerState::default(), BatchBuilder::default().producer(1, 0, 0));
-        batch.append(0, None, None, &[]);
-        committed.apply(&batch.build().header(), 0);
-        let (mut producers, marker) =
-            (Producers::from_committed(committed), Marker { commits: true, coordinator_epoch: 0 });
-        for (id, epoch) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        let mut producers = Producers::default();
+        // Producer 1 writes records. Producer 2 commits offsets, which have no sequence numbers.
+        for (id, sequence) in [(1, 0), (2, -1)] {
+            let mut batch = BatchBuilder::default().producer(id, 0, sequence);
+            batch.append(0, None, None, &[]);
+            producers.apply(&batch.build().header(), 0);
+        }
+        let marker = Marker { commits: true, coordinator_epoch: 0 };
+        for (id, epoch) in [(1, 1), (1, 2), (2, 0), (3, 1), (3, 2)] {
             producers.end_transaction(&marker.into_batch(id, epoch, 0).header(), marker, 0);
         }
-        assert_eq!((producers.knows(1), producers.knows(2), producers.marker_only_count()), (true, false, 1));
-        producers.expire_marker_only();
-        assert_eq!((producers.knows(1), producers.count()), (true, 1));
-        producers.expire(1);
-        assert!(!producers.knows(1));
+        let restarted = ProducerState::from_snapshot(&producers.to_snapshot(), 0).expect("a snapshot");
+        for mut producers in [producers, Producers::from_committed(restarted)] {
+            assert_eq!([1, 2, 3].map(|id| producers.knows(id)), [true, true, false]);
+            assert_eq!((producers.count(), producers.marker_only_count()), (2, 1));
+            producers.expire_marker_only();
+            assert_eq!((producers.count(), producers.marker_only_count()), (2, 0));
+            producers.expire(1);
+            assert_eq!((producers.knows(1), producers.count()), (false, 0));
+        }
     }
 
     #[test]
@@ -502,7 +492,7 @@ mod tests {
         producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
         producers.rejected((7, 1), 0);
         producers.expire_marker_only();
-        assert_eq!(producers.count(), 0);
+        assert_eq!(producers.marker_only_count(), 0);
         let mut admit = |sequence| {
             let mut batch = BatchBuilder::default().producer(7, 1, sequence);
             batch.append(0, None, None, &[]);
