@@ -150,7 +150,7 @@ pub fn reason(error: &io::Error) -> String {
         }
         Some(rustls::Error::General(words)) => words.clone(),
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other)))
-            if format!("{other:?}").contains("CaUsedAsEndEntity") =>
+            if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
         {
             "the certificate is that of a CA, and the truststore does not list it: add it there, or issue it again with \
              openssl req -x509 -addext basicConstraints=CA:FALSE"

@@ -25,6 +25,7 @@ mod sources;
 mod template;
 #[cfg(test)]
 mod tests;
+mod toml_error;
 mod toml_file;
 mod validation;
 
@@ -32,7 +33,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 pub use environment::{UnknownVariable, environment_name, unknown_variables};
 pub use error::ConfigError;
-pub use file::{client_text, toml_error};
+pub use file::client_text;
 pub use listeners::Listener;
 use log_store::config::LogConfig;
 pub use logging::log_filter;
@@ -46,6 +47,7 @@ pub use settings::{
 };
 pub use sources::{Origin, Sources, config_files};
 pub use template::annotated;
+pub use toml_error::toml_error;
 
 use self::{
     listeners::listeners,

@@ -64,33 +64,6 @@ pub fn client_text(bytes: &[u8]) -> Result<String, String> {
     Ok(if is_properties(&text) { String::new() } else { text })
 }
 
-/// Formats a TOML syntax error with its position. Quotes the offending line unless the file may contain a secret.
-pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
-    const CAUSES: [(&str, &str); 10] = [
-        ("duplicate", "this name is set twice"),
-        ("cannot extend", "this name begins with that of another setting: put both names in quotes"),
-        ("escape", "a backslash begins an escape: write it twice, or use single quotes"),
-        ("unicode", "a backslash begins an escape: write it twice, or use single quotes"),
-        ("must be quoted", "a value other than a number, true or false needs quotes"),
-        ("string", "a quote is not closed"),
-        ("table", "a table's name needs [ and ], an inline table { and }"),
-        ("array", "a list needs commas and a closing ]"),
-        ("overflow", "the number is too large"),
-        ("key", "a line has the form name = \"value\""),
-    ];
-    let cause = CAUSES.iter().find(|(words, _)| error.message().contains(words)).unwrap_or(&CAUSES[4]).1;
-    let before = &text[..text.floor_char_boundary(error.span().map_or(0, |span| span.start))];
-    let (line, start) = (1 + before.matches('\n').count(), before.rfind('\n').map_or(0, |at| at + 1));
-    let place =
-        format!("line {line}, column {} is not valid TOML: {cause}", 1 + before[start..].chars().count());
-    match text[start..].lines().next() {
-        Some(quoted) if !["password", "token", "jaas"].iter().any(|word| text.contains(word)) => {
-            format!("{place}\n{quoted:.200}")
-        }
-        _ => place,
-    }
-}
-
 /// Whether the text is a Java properties file: it is not valid TOML, and all its names and values are unquoted.
 fn is_properties(text: &str) -> bool {
     text.parse::<toml::Table>().is_err()

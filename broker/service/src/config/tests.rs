@@ -373,6 +373,8 @@ fn toml_errors_report_cause_and_position() {
         ("[client", "table's name"),
         ("listeners = [\"a\" \"b\"]", "commas"),
         ("log.dir \"x\"", "the form"),
+        ("log.dir = \"a\" b", "after its closing quote"),
+        ("log.retention.ms = 99999999999999999999", "too large"),
     ] {
         let error =
             in_file("a.toml", format!("broker.rack = \"ä\"\n{line}").as_bytes()).unwrap_err().to_string();
