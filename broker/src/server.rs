@@ -43,6 +43,7 @@ use alluvium_service::{
     limits::Limits,
     metrics,
     metrics::Metrics,
+    operations::cluster::operator::Operator,
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -324,7 +325,7 @@ async fn serve(
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
     // Run the liveness tick on the main runtime, because that is the one `/livez` reports on.
     tokio::spawn(admin.clone().tick());
-    admin.started(Arc::clone(&broker));
+    admin.started(Operator::new(&broker, &node));
     tracing::info!(
         node_id = addresses.node_id,
         bootstrap = %addresses.bootstrap,

@@ -172,29 +172,15 @@ impl Client {
         bound: Bound,
         watermarks: &BTreeMap<TopicPartition, (i64, i64)>,
     ) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+        let mut by_time = BTreeMap::new();
         if let Bound::Time(time) = bound {
             let wanted: Vec<_> =
                 watermarks.keys().map(|partition| (partition.clone(), time.max(0))).collect();
-            let mut found = self.list_offsets(&wanted).await?;
-            for (partition, offset) in &mut found {
-                if *offset < 0 {
-                    *offset = watermarks.get(partition).map_or(0, |(_, end)| *end);
-                }
-            }
-            return Ok(found);
+            by_time = self.list_offsets(&wanted).await?;
         }
-        Ok(watermarks
-            .iter()
-            .map(|(partition, (start, end))| {
-                let offset = match bound {
-                    Bound::Start => *start,
-                    Bound::End | Bound::Time(_) => *end,
-                    Bound::Offset(offset) => offset,
-                    Bound::AfterStart(count) => start.saturating_add(count).min(*end),
-                    Bound::BeforeEnd(count) => end.saturating_sub(count).max(*start),
-                };
-                (partition.clone(), offset)
-            })
-            .collect())
+        let offsets = watermarks.iter().map(|(partition, range)| {
+            (partition.clone(), bound.resolve(*range, by_time.get(partition).copied().unwrap_or(-1)))
+        });
+        Ok(offsets.collect())
     }
 }

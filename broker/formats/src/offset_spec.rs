@@ -33,6 +33,21 @@ pub enum Bound {
     Time(i64),
 }
 
+impl Bound {
+    /// The offset in a log that holds `start..end`. `by_time` is the result of looking up a [`Bound::Time`], which is
+    /// negative if no record is that new. An exact offset is returned unchanged, even if it is out of range.
+    pub fn resolve(self, (start, end): (i64, i64), by_time: i64) -> i64 {
+        match self {
+            Self::Start => start,
+            Self::Time(_) if by_time >= 0 => by_time,
+            Self::End | Self::Time(_) => end,
+            Self::Offset(offset) => offset,
+            Self::AfterStart(count) => start.saturating_add(count).min(end),
+            Self::BeforeEnd(count) => end.saturating_sub(count).max(start),
+        }
+    }
+}
+
 /// A range to read, applied to each partition separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetSpec {

@@ -23,7 +23,7 @@ use std::{
 };
 
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::{broker::Broker, clock::Clock, metrics, operations::cluster::status};
+use alluvium_service::{clock::Clock, operations::cluster::operator::Operator};
 use axum::{
     Router,
     extract::{RawQuery, State},
@@ -44,11 +44,11 @@ const RUNTIME_STUCK: Duration = Duration::from_secs(30);
 /// `/livez` fails if the disk has completed no write for this long.
 const DISK_STUCK: Duration = Duration::from_secs(10);
 
-/// Shared state of the admin endpoints. `broker` is unset until startup completes.
+/// Shared state of the admin endpoints. `operator` is unset until startup completes.
 #[derive(Clone)]
 pub struct Admin {
     clock: Clock,
-    broker: Arc<OnceLock<Arc<Broker>>>,
+    operator: Arc<OnceLock<Operator>>,
     recovery: Arc<Mutex<Option<Progress>>>,
     ticked: Arc<Mutex<Option<Instant>>>,
     /// Whether all of this broker's replicas have been in sync at some point since startup.
@@ -60,7 +60,7 @@ impl Admin {
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,
-            broker: Arc::default(),
+            operator: Arc::default(),
             recovery: Arc::default(),
             ticked: Arc::default(),
             has_caught_up: Arc::default(),
@@ -68,9 +68,9 @@ impl Admin {
     }
 
     /// Called once the broker serves clients.
-    pub fn started(&self, broker: Arc<Broker>) {
+    pub fn started(&self, operator: Operator) {
         // This cannot fail, because a server starts only one broker.
-        let _ = self.broker.set(broker);
+        let _ = self.operator.set(operator);
     }
 
     /// Records a timestamp every `TICK`, to show that the calling runtime is responsive. Never returns.
@@ -108,9 +108,9 @@ impl Admin {
     }
 
     fn state(&self) -> &'static str {
-        match self.broker.get() {
+        match self.operator.get() {
             None => "starting",
-            Some(broker) if broker.stopping.is_set() => "stopping",
+            Some(operator) if operator.broker().stopping.is_set() => "stopping",
             Some(_) => "ready",
         }
     }
@@ -127,11 +127,11 @@ pub fn router(admin: Admin) -> Router {
 }
 
 async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
-    match admin.broker.get() {
-        Some(broker) => (
+    match admin.operator.get() {
+        Some(operator) => (
             StatusCode::OK,
             [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            metrics::render(broker).await,
+            operator.metrics().await,
         ),
         None => (
             StatusCode::SERVICE_UNAVAILABLE,
@@ -142,7 +142,7 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
 }
 
 async fn live(State(admin): State<Admin>) -> impl IntoResponse {
-    let stall = admin.broker.get().and_then(|broker| status::disk_stall(broker));
+    let stall = admin.operator.get().and_then(Operator::disk_stall);
     match admin.is_responsive() {
         true if stall.is_some_and(|stall| stall >= DISK_STUCK) => {
             (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
@@ -159,12 +159,12 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     }
     let has_param =
         |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
-    let behind = match admin.broker.get() {
-        Some(broker) if has_param("strict=1") => status::out_of_sync_partitions(broker),
+    let behind = match admin.operator.get() {
+        Some(operator) if has_param("strict=1") => operator.out_of_sync_partitions(),
         // After the caught-up check has passed once, it is not evaluated again. If it were, one broker's failure could
         // make this probe fail on all other brokers and take them out of service.
-        Some(broker) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
-            let behind = status::lagging_replicas(broker);
+        Some(operator) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
+            let behind = operator.lagging_replicas();
             admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);
             behind
         }
@@ -186,8 +186,8 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
         check("broker", state == "ready", state),
         check("runtime", is_responsive, if is_responsive { "it turns" } else { "it is stuck" }),
     ];
-    if let Some(broker) = admin.broker.get() {
-        checks.extend(status::health_checks(broker).await.iter().map(|it| check(it.name, it.ok, &it.reason)));
+    if let Some(operator) = admin.operator.get() {
+        checks.extend(operator.health_checks().await.iter().map(|it| check(it.name, it.ok, &it.reason)));
     } else {
         checks.push(check("recovery", false, &admin.recovery()));
     }
@@ -200,13 +200,13 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
 /// One line of JSON for each event, oldest first.
 async fn events(State(admin): State<Admin>) -> impl IntoResponse {
     let mut rows = Vec::new();
-    if let Some(broker) = admin.broker.get() {
-        let moves = status::events(broker).into_iter().map(|event| {
+    if let Some(operator) = admin.operator.get() {
+        let moves = operator.events().into_iter().map(|event| {
             let row = json!({ "event": event.what, "count": event.count, "partitions": event.partitions });
             (event.at_ms, row)
         });
         rows.extend(moves);
-        let rebalances = status::rebalances(broker).into_iter().map(|(group, rebalance)| {
+        let rebalances = operator.rebalances().into_iter().map(|(group, rebalance)| {
             let event = format!("a group rebalances: {}", rebalance.cause);
             (
                 rebalance.started_ms,

@@ -156,7 +156,7 @@ struct Streamed {
 type Stream = BoxStream<'static, Result<Streamed, ServiceError>>;
 
 fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
-    if cursor.reads_all && cursor.topic.info.partitions.len() > STREAMED_PARTITIONS {
+    if cursor.reads_all && cursor.topic.partition_count() > STREAMED_PARTITIONS {
         return Err(ServiceError::invalid(format!(
             "a stream can read at most {STREAMED_PARTITIONS} partitions: specify a partition"
         )));

@@ -11,7 +11,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use alluvium_protocol::ErrorCode;
+use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::{
     authorizer,
     authorizer::{Authorizer, Decision, Requester},
@@ -137,4 +137,35 @@ impl<'a> AccessCheck<'a> {
         }
         self.narrow(bits, CLUSTER);
     }
+}
+
+/// Splits `items` into the allowed and the denied ones, keeping their order.
+pub(crate) fn authorize_each<T>(
+    items: impl IntoIterator<Item = T>,
+    check: impl Fn(&T) -> Result<(), ErrorCode>,
+) -> (Vec<T>, Vec<(T, ErrorCode)>) {
+    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    for item in items {
+        match check(&item) {
+            Ok(()) => allowed.push(item),
+            Err(code) => denied.push((item, code)),
+        }
+    }
+    (allowed, denied)
+}
+
+/// For each topic, the index and result of each partition.
+pub(crate) type PartitionResults<T> = Vec<(Str, Vec<(i32, Result<T, ErrorCode>)>)>;
+
+/// Returns the topics that pass `check`, and an error result for each partition of the others.
+pub(crate) fn authorize_topics<P, T>(
+    topics: impl IntoIterator<Item = (Str, Vec<P>)>,
+    index: impl Fn(&P) -> i32,
+    check: impl Fn(&str) -> Result<(), ErrorCode>,
+) -> (Vec<(Str, Vec<P>)>, PartitionResults<T>) {
+    let (allowed, denied) = authorize_each(topics, |(name, _)| check(name));
+    let denied = denied.into_iter().map(|((name, partitions), code)| {
+        (name, partitions.iter().map(|it| (index(it), Err(code))).collect())
+    });
+    (allowed, denied.collect())
 }

@@ -91,17 +91,26 @@ impl Broker {
         }
     }
 
-    /// The host and port that `broker` advertises for a listener. `listener` is an index into the local broker's
-    /// listeners. On another broker, the listener with the same name is used. Returns `None` if `broker` has no
-    /// listener with that name.
-    pub(crate) fn reached(&self, broker: &BrokerInfo, listener: usize) -> Option<(Str, i32)> {
+    /// The address that `broker` advertises for a listener. `listener` is an index into the local broker's listeners.
+    /// On another broker, the listener with the same name is used. Returns `None` if `broker` has no such listener.
+    pub(crate) fn address_of(&self, broker: &BrokerInfo, listener: usize) -> Option<BrokerAddress> {
         let own = &self.endpoints[listener];
-        if broker.id == self.config.node_id {
-            return Some((Str::from(own.host.as_str()), i32::from(own.port)));
-        }
-        let (_, host, port) = broker.endpoints.iter().find(|(name, ..)| *name == own.listener)?;
-        Some((Str::from(host.as_str()), i32::from(*port)))
+        let (host, port) = match broker.id == self.config.node_id {
+            true => (&own.host, own.port),
+            false => broker.endpoints.iter().find(|it| it.0 == own.listener).map(|it| (&it.1, it.2))?,
+        };
+        let rack = broker.rack.as_deref().map(Str::from);
+        Some(BrokerAddress { node_id: broker.id, host: host.as_str().into(), port: port.into(), rack })
     }
+}
+
+/// A broker's advertised address for the listener that a client connected to.
+#[derive(Debug)]
+pub struct BrokerAddress {
+    pub node_id: i32,
+    pub host: Str,
+    pub port: i32,
+    pub rack: Option<Str>,
 }
 
 /// The address that a listener advertises to clients.

@@ -12,11 +12,18 @@ use replication::{ReplicationError, metadata::MetadataError};
 pub struct ServiceError {
     pub error: ErrorCode,
     pub reason: String,
+    /// Whether a Kafka response carries `reason`.
+    pub(crate) has_message: bool,
 }
 
 impl ServiceError {
     pub fn new(error: ErrorCode, reason: impl Into<String>) -> Self {
-        Self { error, reason: reason.into() }
+        Self { error, reason: reason.into(), has_message: true }
+    }
+
+    /// Creates an error that Kafka clients receive without a message, as they do when an ACL or a quota rejects them.
+    pub(crate) fn code_only(error: ErrorCode) -> Self {
+        Self { has_message: false, ..error.into() }
     }
 
     /// Creates an INVALID_REQUEST error.
@@ -28,14 +35,15 @@ impl ServiceError {
     pub fn check(code: i16, message: Option<&str>) -> Result<(), Self> {
         match (ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), message) {
             (ErrorCode::None, _) => Ok(()),
-            (error, None | Some("")) => Err(error.into()),
+            (error, None) => Err(Self::code_only(error)),
+            (error, Some("")) => Err(error.into()),
             (error, Some(reason)) => Err(Self::new(error, reason)),
         }
     }
 
     /// Converts the error to the `error_code` and `error_message` fields of a response.
     pub fn fields(self) -> (i16, Option<Str>) {
-        (self.error.number(), Some(self.reason.into()))
+        (self.error.number(), self.has_message.then(|| self.reason.into()))
     }
 
     /// Prefixes the error message with `subject`.

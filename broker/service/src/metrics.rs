@@ -316,7 +316,7 @@ impl SeriesBudget {
 }
 
 /// Renders the `/metrics` response.
-pub async fn render(broker: &Arc<Broker>) -> String {
+pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();

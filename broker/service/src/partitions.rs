@@ -32,7 +32,7 @@ pub enum TopicKey {
 
 /// Per-topic metric counters.
 #[derive(Debug, Default)]
-pub struct TopicCounters {
+pub(crate) struct TopicCounters {
     /// Records appended.
     pub messages_in: AtomicU64,
     /// Bytes of batches appended.
@@ -50,22 +50,34 @@ pub struct TopicCounters {
 }
 
 impl TopicCounters {
-    pub fn add(counter: &AtomicU64, amount: u64) {
+    pub(crate) fn add(counter: &AtomicU64, amount: u64) {
         counter.fetch_add(amount, Ordering::Relaxed);
     }
 }
 
-/// The request handlers' view of a topic.
+/// A handle to a topic. Outside this crate it reveals only what DESCRIBE allows.
 #[derive(Debug)]
 pub struct Topic {
-    pub info: Arc<TopicInfo>,
+    pub(crate) info: Arc<TopicInfo>,
     /// The effective configuration: broker defaults plus topic overrides.
-    pub config: LogConfig,
-    pub counters: Arc<TopicCounters>,
+    pub(crate) config: LogConfig,
+    pub(crate) counters: Arc<TopicCounters>,
     partitions: Vec<OnceLock<Arc<Partition>>>,
 }
 
 impl Topic {
+    pub fn name(&self) -> &Arc<str> {
+        &self.info.name
+    }
+
+    pub fn id(&self) -> Uuid {
+        self.info.id
+    }
+
+    pub fn partition_count(&self) -> usize {
+        self.info.partitions.len()
+    }
+
     /// Whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
         topics::is_internal(&self.info.name)

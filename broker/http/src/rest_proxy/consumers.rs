@@ -266,7 +266,7 @@ async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): 
     let mut wanted = BTreeSet::new();
     for entry in entries.partitions.into_iter().flatten() {
         let topic = find(&instance.caller, &entry.topic, false).await?;
-        wanted.insert((topic.info.id, topic.check_partition(entry.partition.0)?));
+        wanted.insert((topic.id(), topic.check_partition(entry.partition.0)?));
     }
     instance.auto_commit().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
@@ -274,7 +274,7 @@ async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): 
 
 async fn assignments(LockedInstance(instance, _): LockedInstance) -> Json<Value> {
     let all = instance.cursors.values().flat_map(|it| {
-        it.positions.keys().map(|index| json!({"topic": *it.topic.info.name, "partition": index}))
+        it.positions.keys().map(|index| json!({"topic": **it.topic.name(), "partition": index}))
     });
     Json(json!({"partitions": Value::from_iter(all)}))
 }
@@ -325,7 +325,7 @@ async fn seek(
         let Number(partition) = entry.partition;
         let cursor = cursors
             .values_mut()
-            .find(|it| *it.topic.info.name == entry.topic && it.positions.contains_key(&partition));
+            .find(|it| **it.topic.name() == entry.topic && it.positions.contains_key(&partition));
         let cursor = cursor.ok_or_else(|| {
             ServiceError::invalid(format!("the instance is not assigned {}-{}", entry.topic, partition))
         })?;

@@ -115,7 +115,7 @@ impl Instance {
             let topic = assigned_topic(&self.caller, topic_id)?;
             let mut positions = locate(&self.caller, &topic, None, self.reset).await?;
             positions.retain(|index, _| partitions.binary_search(index).is_ok());
-            let stored = stored.get(&*topic.info.name);
+            let stored = stored.get(&**topic.name());
             let mut first = Positions::new();
             for (index, position) in &mut positions {
                 match stored.and_then(|stored| stored.get(index)) {
@@ -126,8 +126,7 @@ impl Instance {
             // Commit the starting offsets of partitions that have no committed offset. Otherwise a partition's next
             // consumer would apply `auto.offset.reset` again, start at a later log end offset, and skip records.
             if self.commits && !first.is_empty() {
-                self.has_uncommitted |=
-                    self.commit(&topic.info.name, without_metadata(&first)).await.is_err();
+                self.has_uncommitted |= self.commit(topic.name(), without_metadata(&first)).await.is_err();
             }
             self.cursors
                 .entry(topic_id)
@@ -154,7 +153,7 @@ impl Instance {
 
     pub(super) async fn commit_all(&mut self) -> Result<(), ServiceError> {
         for cursor in self.cursors.values() {
-            self.commit(&cursor.topic.info.name, without_metadata(&cursor.positions)).await?;
+            self.commit(cursor.topic.name(), without_metadata(&cursor.positions)).await?;
         }
         self.has_uncommitted = false;
         Ok(())

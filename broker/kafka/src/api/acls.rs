@@ -14,7 +14,7 @@ use alluvium_service::{
 };
 use replication::metadata::access::acl::Acl;
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(super) async fn describe(
     broker: &Broker,
@@ -36,7 +36,7 @@ pub(super) async fn describe(
         DescribeAclsResource { resource_type, resource_name, pattern_type, acls: acls.collect() }
     });
     let resources = resources.collect();
-    let (error_code, error_message) = outcome(result.map(drop));
+    let (error_code, error_message) = error_fields(&result.map(drop));
     DescribeAclsResponse { throttle_time_ms: 0, error_code, error_message, resources }
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn create(
 ) -> CreateAclsResponse {
     let bindings: Vec<_> = request.creations.iter().map(AclBinding::from).collect();
     let results = match security::create_acls(broker, context, &bindings).await {
-        Ok(results) => results.into_iter().map(outcome),
+        Ok(results) => results.into_iter().map(|it| error_fields(&it)),
         Err(code) => return request.error_response(code.number()),
     };
     let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
@@ -67,7 +67,7 @@ pub(super) async fn delete(
     let results = results.into_iter().map(|result| {
         let deleted = result.iter().flatten().map(AclBinding::from);
         let matching_acls = deleted.map(|acl| DeleteAclsMatchingAcl::from(&acl)).collect();
-        let (error_code, error_message) = outcome(result.map(drop));
+        let (error_code, error_message) = error_fields(&result.map(drop));
         DeleteAclsFilterResult { error_code, error_message, matching_acls }
     });
     DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }

@@ -11,7 +11,7 @@ use alluvium_service::{
     operations::security::{self, QuotaAlteration},
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -28,7 +28,7 @@ pub(super) async fn handle(
         Err(code) => return request.error_response(code.number()),
     };
     let entries = request.entries.into_iter().zip(results).map(|(entry, result)| {
-        let (error_code, error_message) = outcome(result);
+        let (error_code, error_message) = error_fields(&result);
         QuotaAlterationResult { error_code, error_message, entity: entry.entity }
     });
     AlterClientQuotasResponse { throttle_time_ms: 0, entries: entries.collect() }

@@ -10,13 +10,12 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    ErrorCode, Str,
-    messages::alter_configs::{AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse},
+use super::error_response::error_fields;
+use alluvium_protocol::messages::alter_configs::{
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse,
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::ServiceError,
     operations::configs::{self, ConfigResource},
 };
 
@@ -40,21 +39,4 @@ pub(crate) async fn handle(
         }
     });
     AlterConfigsResponse { throttle_time_ms: 0, responses: responses.collect() }
-}
-
-/// Converts a result to the error code and message fields of a response.
-pub(crate) fn outcome(result: Result<(), ServiceError>) -> (i16, Option<Str>) {
-    match result {
-        Ok(()) => (ErrorCode::None.number(), None),
-        Err(error) => error.fields(),
-    }
-}
-
-/// Converts a result to the error code and message fields of a response. An empty message, as in an authorization
-/// failure, becomes null.
-pub(super) fn error_fields<T>(result: &Result<T, ServiceError>) -> (i16, Option<Str>) {
-    match result {
-        Ok(_) => (ErrorCode::None.number(), None),
-        Err(it) => (it.error.number(), (!it.reason.is_empty()).then(|| it.reason.as_str().into())),
-    }
 }

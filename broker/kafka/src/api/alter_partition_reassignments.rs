@@ -19,7 +19,7 @@ use alluvium_service::{
 };
 use replication::cluster::placement::Pinning;
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -45,7 +45,7 @@ pub(crate) async fn handle(
     };
     let responses = results.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {
-            let (error_code, error_message) = outcome(result);
+            let (error_code, error_message) = error_fields(&result);
             ReassignablePartitionResponse { partition_index, error_code, error_message }
         });
         ReassignableTopicResponse { name, partitions: partitions.collect() }

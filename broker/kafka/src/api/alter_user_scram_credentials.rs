@@ -12,7 +12,7 @@ use alluvium_service::{
     operations::security,
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -26,7 +26,7 @@ pub(super) async fn handle(
         Err(code) => return request.error_response(code.number()),
     };
     let results = results.into_iter().map(|(user, result)| {
-        let (error_code, error_message) = outcome(result);
+        let (error_code, error_message) = error_fields(&result);
         AlterUserScramCredentialsResult { user, error_code, error_message }
     });
     AlterUserScramCredentialsResponse { throttle_time_ms: 0, results: results.collect() }

@@ -22,7 +22,7 @@ use alluvium_service::{
     operations::topics::{self, CreatedTopic, MutationOptions, TopicSpec},
 };
 
-use super::alter_configs::error_fields;
+use super::error_response::error_fields;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,

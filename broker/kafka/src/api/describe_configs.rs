@@ -23,7 +23,7 @@ use alluvium_service::{
     operations::configs::{self, ConfigEntry, ConfigResource, DescribeOptions, Source},
 };
 
-use super::alter_configs::error_fields;
+use super::error_response::error_fields;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,

@@ -13,7 +13,7 @@ use alluvium_service::{
     operations::security,
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -31,7 +31,7 @@ pub(crate) async fn handle(
             iterations: iterations.cast_signed(),
         });
         let credential_infos = infos.collect();
-        let (error_code, error_message) = outcome(result.map(drop));
+        let (error_code, error_message) = error_fields(&result.map(drop));
         DescribeUserScramCredentialsResult { user, error_code, error_message, credential_infos }
     });
     DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() }

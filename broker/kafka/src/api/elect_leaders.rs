@@ -22,7 +22,7 @@ use alluvium_service::{
     operations::cluster::{self, ElectionResult, ElectionType},
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -61,6 +61,6 @@ fn partition_result((partition_id, result): (i32, ElectionResult)) -> PartitionR
         partition.end_offset = election.end_offset;
         partition.loss = Str::from_static(cluster::loss_name(election.loss));
     }
-    (partition.error_code, partition.error_message) = outcome(result.map(drop));
+    (partition.error_code, partition.error_message) = error_fields(&result.map(drop));
     partition
 }

@@ -22,9 +22,15 @@ mod groups;
 mod topics;
 mod transactions;
 
-use alluvium_protocol::Request;
+use alluvium_protocol::{Request, Str};
+use alluvium_service::error::ServiceError;
 
 pub(super) trait ErrorResponse: Request {
     /// Builds a response that fails every item of this request with `error_code`.
     fn error_response(&self, error_code: i16) -> Self::Response;
+}
+
+/// Converts a result to the `error_code` and `error_message` fields of a response.
+pub(super) fn error_fields<T>(result: &Result<T, ServiceError>) -> (i16, Option<Str>) {
+    result.as_ref().err().cloned().map(ServiceError::fields).unwrap_or_default()
 }

@@ -11,9 +11,9 @@ use alluvium_protocol::messages::find_coordinator::{
     Coordinator, FindCoordinatorRequest, FindCoordinatorResponse,
 };
 use alluvium_service::{
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
-    operations::groups::{CoordinatorAddress, CoordinatorType, OperationError, find_coordinators},
+    operations::groups::{CoordinatorType, find_coordinators},
 };
 
 /// The key type for group IDs.
@@ -32,11 +32,11 @@ pub async fn handle(
         TRANSACTION => find_coordinators(broker, context, CoordinatorType::Transaction, keys).await,
         other => {
             let error = ServiceError::invalid(format!("unsupported coordinator key type {other}"));
-            keys.into_iter().map(|key| (key, Err(OperationError::Failed(error.clone())))).collect()
+            keys.into_iter().map(|key| (key, Err(error.clone()))).collect()
         }
     };
     let mut coordinators = results.into_iter().map(|(key, result)| match result {
-        Ok(CoordinatorAddress { node_id, host, port }) => {
+        Ok(BrokerAddress { node_id, host, port, .. }) => {
             Coordinator { key, node_id, host, port, ..Default::default() }
         }
         Err(error) => {

@@ -14,7 +14,7 @@ use alluvium_service::{
     operations::configs::{self, ChangeKind, ConfigChange, ConfigResource},
 };
 
-use super::alter_configs::error_fields;
+use super::error_response::error_fields;
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,

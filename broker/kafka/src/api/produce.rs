@@ -28,11 +28,11 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     access::quotas::throttle_time_ms,
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     budget::Share,
     operations::{
         append::{AppendError, AppendOptions, PendingAppend, Submission, TopicKey, Transaction},
-        read::{NodeAddress, node_address},
+        read::node_address,
     },
 };
 use replication::{Acks, CompletionQueue};
@@ -223,7 +223,7 @@ pub(super) fn current_leader(leader: Option<(i32, i32)>) -> LeaderIdAndEpoch {
 /// Returns the advertised addresses of `nodes` on a listener, for the leader hints sent with NOT_LEADER_OR_FOLLOWER.
 pub fn node_endpoints(broker: &Broker, listener: usize, nodes: &BTreeSet<i32>) -> Vec<NodeEndpoint> {
     let endpoint = |node_id| {
-        let NodeAddress { host, port, rack } = node_address(broker, listener, node_id)?;
+        let BrokerAddress { host, port, rack, .. } = node_address(broker, listener, node_id)?;
         Some(NodeEndpoint { node_id, host, port, rack })
     };
     nodes.iter().copied().filter_map(endpoint).collect()

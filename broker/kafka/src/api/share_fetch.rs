@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::{
-    Str,
     messages::{
         share_acknowledge,
         share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse},
@@ -19,11 +18,9 @@ use alluvium_protocol::{
     primitive::Records,
 };
 use alluvium_service::{
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
-    operations::queues::{
-        self, AckRanges, FetchLimits, LeaderEndpoint, SessionRequest, SessionResponse, ShareConsumer,
-    },
+    operations::queues::{self, AckRanges, FetchLimits, SessionRequest, SessionResponse, ShareConsumer},
 };
 use consumer_groups::share::queue::{AckType, RecordMeta};
 use log_store::LogSlice;
@@ -109,7 +106,7 @@ async fn serve(
     match queues::share_fetch(broker, context, session).await {
         Ok(response) => encode(response, request.batch_size),
         Err(error) => {
-            let (error_code, error_message) = error_fields(Some(error));
+            let (error_code, error_message) = error.fields();
             ShareFetchResponse { error_code, error_message, ..Default::default() }
         }
     }
@@ -155,9 +152,10 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
     let mut responses = Vec::<TopicResponse>::new();
     for ((topic_id, partition_index), result) in response.partitions {
         let mut data = PartitionData { partition_index, ..Default::default() };
-        (data.error_code, data.error_message) = error_fields(result.fetch_error);
+        (data.error_code, data.error_message) =
+            result.fetch_error.map(ServiceError::fields).unwrap_or_default();
         (data.acknowledge_error_code, data.acknowledge_error_message) =
-            error_fields(result.acknowledge_error);
+            result.acknowledge_error.map(ServiceError::fields).unwrap_or_default();
         if let Some(acquired) = result.acquired {
             data.acquired_records = ranges(&acquired.records, batch_size);
             data.records = Records(vec![LogSlice::Bytes(acquired.batches.into())]);
@@ -170,7 +168,7 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
             _ => responses.push(TopicResponse { topic_id, partitions: vec![data] }),
         }
     }
-    let endpoint = |LeaderEndpoint { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
+    let endpoint = |BrokerAddress { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
     ShareFetchResponse {
         throttle_time_ms: response.throttle_time_ms,
         acquisition_lock_timeout_ms: response.lock_timeout_ms,
@@ -178,12 +176,6 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
         node_endpoints: response.leaders.into_iter().map(endpoint).collect(),
         ..Default::default()
     }
-}
-
-/// Converts an error to the error code and message fields of a response. An empty message is sent as null.
-fn error_fields(error: Option<ServiceError>) -> (i16, Option<Str>) {
-    let (code, message) = error.map(ServiceError::fields).unwrap_or_default();
-    (code, message.filter(|it| !it.is_empty()))
 }
 
 /// Groups consecutive offsets with the same delivery count into ranges. Once a range has `size` records, it ends at the

@@ -6,22 +6,20 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::{
-    Str,
-    messages::{
-        alter_share_group_offsets as alter,
-        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse},
-        delete_share_group_offsets as delete,
-        delete_share_group_offsets::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse},
-        describe_share_group_offsets::{
-            DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, RequestGroup, ResponseGroup,
-            ResponsePartition, ResponseTopic,
-        },
+use super::error_response::error_fields;
+use alluvium_protocol::messages::{
+    alter_share_group_offsets as alter,
+    alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse},
+    delete_share_group_offsets as delete,
+    delete_share_group_offsets::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse},
+    describe_share_group_offsets::{
+        DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, RequestGroup, ResponseGroup,
+        ResponsePartition, ResponseTopic,
     },
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::groups::{self, OperationError, ShareTopic},
+    operations::groups::{self, ShareTopic},
 };
 
 use super::error_response::ErrorResponse;
@@ -61,12 +59,12 @@ pub(super) async fn alter(
     };
     let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {
-            let (error_code, error_message) = error_fields(result);
+            let (error_code, error_message) = error_fields(&result);
             alter::ResponsePartition { partition_index, error_code, error_message }
         });
         alter::ResponseTopic { topic_name, topic_id, partitions: partitions.collect() }
     }));
-    let (error_code, error_message) = error_fields(changes.result.map_err(OperationError::Failed));
+    let (error_code, error_message) = error_fields(&changes.result);
     AlterShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }
 
@@ -81,10 +79,10 @@ pub(super) async fn delete(
         Err(code) => return request.error_response(code.number()),
     };
     let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, result)| {
-        let (error_code, error_message) = error_fields(result);
+        let (error_code, error_message) = error_fields(&result);
         delete::ResponseTopic { topic_name, topic_id, error_code, error_message }
     }));
-    let (error_code, error_message) = error_fields(changes.result.map_err(OperationError::Failed));
+    let (error_code, error_message) = error_fields(&changes.result);
     DeleteShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }
 
@@ -109,8 +107,4 @@ fn described(topic: ShareTopic) -> ResponseTopic {
         }
     });
     ResponseTopic { topic_name: topic.name, topic_id: topic.topic_id, partitions: partitions.collect() }
-}
-
-fn error_fields(result: Result<(), OperationError>) -> (i16, Option<Str>) {
-    result.err().map_or((0, None), OperationError::fields)
 }

@@ -11,7 +11,7 @@ use alluvium_service::{
     operations::cluster,
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -22,6 +22,6 @@ pub(crate) async fn handle(
         Ok(result) => result,
         Err(code) => return request.error_response(code.number()),
     };
-    let (error_code, error_message) = outcome(result);
+    let (error_code, error_message) = error_fields(&result);
     UnregisterBrokerResponse { error_code, error_message, ..UnregisterBrokerResponse::default() }
 }

@@ -13,7 +13,7 @@ use alluvium_service::{
     operations::cluster::{self, FeatureUpdate},
 };
 
-use super::{alter_configs::outcome, error_response::ErrorResponse};
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
         Ok(result) => result,
         Err(code) => return request.error_response(code.number()),
     };
-    let (error_code, error_message) = outcome(result);
+    let (error_code, error_message) = error_fields(&result);
     let results = updates.into_iter().map(|update| UpdatedFeature {
         feature: update.name,
         error_code,

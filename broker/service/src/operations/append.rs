@@ -45,8 +45,8 @@ pub fn authorize_append(caller: &Caller, topic: &str) -> Result<(), ServiceError
     Ok(AccessCheck::new(&caller.broker, &caller.context).writes(topic)?)
 }
 
-/// Sleeps until the caller is within `producer_byte_rate`. This is separate from `append`, so that a throttled client
-/// need not hold its records in memory.
+/// Sleeps until the caller is within `producer_byte_rate`. `append` does this too. A front end can call it before it
+/// reads a request, so that a throttled client holds no records in memory.
 pub async fn wait_for_quota(caller: &Caller) {
     quota::throttle(caller, Quota::Produce).await;
 }

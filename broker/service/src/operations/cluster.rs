@@ -7,6 +7,7 @@ mod elections;
 mod features;
 mod log_dirs;
 mod membership;
+pub mod operator;
 mod reassignments;
 mod remote;
 pub mod status;

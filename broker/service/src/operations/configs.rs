@@ -1,7 +1,6 @@
 //! The settings of topics, brokers and groups.
 //!
 //! When an operation covers several resources, those that the client is not authorized for come last in the results.
-//! Authorization errors have an empty message.
 
 mod alter;
 mod changes;

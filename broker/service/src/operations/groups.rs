@@ -27,7 +27,7 @@ pub use self::{
     },
     classic::{heartbeat, join, leave, sync},
     commit::{Commit, PartitionErrors, PartitionOffset, commit_offsets, delete_offsets},
-    discovery::{CoordinatorAddress, CoordinatorType, find_coordinators},
+    discovery::{CoordinatorType, find_coordinators},
     fetch::{FetchOptions, GroupOffsets, OffsetQuery, fetch_offsets},
     share_offsets::{
         PartitionResults, ShareOffsetChanges, alter_share_offsets, dead_letter_topic, delete_share_offsets,
@@ -36,7 +36,7 @@ pub use self::{
 };
 use crate::{
     broker::{Broker, Context},
-    error::{HasErrorCode, ServiceError},
+    error::HasErrorCode,
     topics::CONSUMER_OFFSETS,
 };
 pub use crate::{
@@ -50,53 +50,12 @@ pub use crate::{
 /// Per-partition items, grouped by topic name. A name may occur more than once.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;
 
-/// An error from a group operation. Authorization errors have their own variant, because an unauthorized client
-/// receives only the error code.
+/// An error from a group operation whose Kafka response differs in more than the error code if the client is not
+/// authorized.
 #[derive(Clone, Debug)]
-pub enum OperationError<E = ServiceError> {
+pub enum OperationError {
     Denied(ErrorCode),
-    Failed(E),
-}
-
-impl OperationError {
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::Denied(code) => *code,
-            Self::Failed(failure) => failure.error,
-        }
-    }
-
-    /// Converts the error to the `error_code` and `error_message` fields of a response.
-    pub fn fields(self) -> (i16, Option<Str>) {
-        match self {
-            Self::Denied(code) => (code.number(), None),
-            Self::Failed(error) => error.fields(),
-        }
-    }
-}
-
-impl From<OperationError> for ServiceError {
-    fn from(error: OperationError) -> Self {
-        match error {
-            OperationError::Denied(code) => code.into(),
-            OperationError::Failed(error) => error,
-        }
-    }
-}
-
-/// Splits `items` into the allowed and the denied ones, keeping their order.
-fn authorize_each<T>(
-    items: Vec<T>,
-    check: impl Fn(&T) -> Result<(), ErrorCode>,
-) -> (Vec<T>, Vec<(T, ErrorCode)>) {
-    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
-    for item in items {
-        match check(&item) {
-            Ok(()) => allowed.push(item),
-            Err(code) => denied.push((item, code)),
-        }
-    }
-    (allowed, denied)
+    Failed(GroupError),
 }
 
 fn code_of(result: &Result<(), GroupError>) -> ErrorCode {

@@ -11,9 +11,7 @@ mod sessionless;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
-pub use session::{
-    FetchLimits, LeaderEndpoint, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch,
-};
+pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},

@@ -10,7 +10,7 @@ mod positions;
 mod remote;
 mod routed;
 
-use alluvium_protocol::{ErrorCode, Str};
+use alluvium_protocol::ErrorCode;
 pub use cursor::{Cursor, rotate_randomly};
 pub use fetch::{FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch};
 pub use offsets::{
@@ -19,26 +19,16 @@ pub use offsets::{
 pub use positions::{Positions, format_cursor, locate};
 use replication::Isolation;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, BrokerAddress};
 pub use crate::{
     partitions::{Topic, TopicKey},
     topics::MAX_NAME,
 };
 
-#[derive(Debug)]
-pub struct NodeAddress {
-    pub host: Str,
-    pub port: i32,
-    pub rack: Option<Str>,
-}
-
 /// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
 /// responses, any client may see it.
-pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<NodeAddress> {
-    let image = broker.node.metadata();
-    let info = image.brokers.get(&node)?;
-    let (host, port) = broker.reached(info, listener)?;
-    Some(NodeAddress { host, port, rack: info.rack.as_deref().map(Str::from) })
+pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<BrokerAddress> {
+    broker.address_of(broker.node.metadata().brokers.get(&node)?, listener)
 }
 
 pub fn isolation(reads_committed: bool) -> Isolation {

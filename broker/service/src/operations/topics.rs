@@ -1,7 +1,6 @@
 //! Topic and cluster metadata, and the creation and deletion of topics, partitions and records.
 //!
-//! An operation on several topics lists the unauthorized topics last in its results. Their errors have an empty
-//! message.
+//! An operation on several topics lists the unauthorized topics last in its results.
 
 pub(super) mod batch;
 mod cluster;
@@ -19,8 +18,8 @@ use std::sync::Arc;
 use alluvium_protocol::{ErrorCode, Str};
 pub use batch::Results;
 pub use cluster::{
-    BrokerAddress, BrokerDescription, ClusterDescription, ClusterQuery, ClusterStatus, NodeStatus,
-    cluster_status, describe_cluster,
+    BrokerDescription, ClusterDescription, ClusterQuery, ClusterStatus, NodeStatus, cluster_status,
+    describe_cluster,
 };
 pub use create::{CreatedTopic, TopicDetails, TopicSpec, create, create_topics};
 pub use create_partitions::{NewPartitions, create_partitions};

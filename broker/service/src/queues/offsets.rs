@@ -58,7 +58,7 @@ pub(crate) async fn describe(
         (stored.await?, broker.node.metadata(), Caller::of(broker));
     for topic in initialized.iter().filter_map(|id| image.topics_by_id.get(id)) {
         let added = (0..topic.partitions.len() as i32).filter(|it| !states.contains_key(&(topic.id, *it)));
-        for (index, start) in caller.offsets(topic, added.collect(), START, false).await {
+        for (index, start) in caller.list_offsets(topic, added.collect(), START, false).await {
             states.insert(
                 (topic.id, index),
                 ShareProgressSummary { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
@@ -77,7 +77,7 @@ pub(crate) async fn describe(
     let topics = stream::iter(requested).map(|(name, partitions)| async move {
         let (mut topic_id, mut ends, mut counted) = Default::default();
         if let Some(topic) = image.topics.get(&*name) {
-            (topic_id, ends) = (topic.id, caller.offsets(topic, partitions.clone(), END, false).await);
+            (topic_id, ends) = (topic.id, caller.list_offsets(topic, partitions.clone(), END, false).await);
             if with_counts && initialized.contains(&topic.id) {
                 counted = counts::of(broker, group, topic, partitions.clone()).await;
             }

@@ -101,7 +101,7 @@ async fn starts(
         if is_older { vec![replica.index()] } else { (0..topic.partitions.len() as i32).collect() };
     let caller = Caller::of(broker);
     loop {
-        let offsets = |at| caller.offsets(topic, all.clone(), at, reads_committed);
+        let offsets = |at| caller.list_offsets(topic, all.clone(), at, reads_committed);
         let starts = match reset {
             Reset::Earliest => offsets(START).await,
             Reset::Latest => offsets(END).await,

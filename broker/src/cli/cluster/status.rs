@@ -15,7 +15,7 @@ use alluvium_protocol::{
         metadata::{MetadataPartition, MetadataResponse},
     },
 };
-use alluvium_service::operations::cluster::status::{CONTROLLER_CHECK, MAX_LISTED};
+use alluvium_service::operations::cluster::operator::{CONTROLLER_CHECK, MAX_LISTED};
 use clap::Args;
 use serde_json::json;
 

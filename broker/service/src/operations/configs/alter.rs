@@ -17,7 +17,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     groups::settings::COPIES_RECORDS,
-    operations::topics::batch::{Results, occurrences, remove_denied, single, truncated, with_api},
+    operations::topics::batch::{Results, occurrences, single, split_denied, truncated, with_api},
     routing::on_controller,
 };
 
@@ -51,14 +51,14 @@ pub async fn alter(
 pub async fn alter_configs(
     broker: &Arc<Broker>,
     context: &Context,
-    mut resources: Vec<Alteration>,
+    resources: Vec<Alteration>,
     validate_only: bool,
 ) -> Results<ConfigResource> {
     let access = AccessCheck::new(broker, context);
     let authorize = |(resource, changes): &Alteration| {
         access.alters(resource.acl_resource(), changes.iter().map(new_value))
     };
-    let denied = remove_denied(&mut resources, |(resource, _)| resource.clone(), authorize);
+    let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::alter(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, Configs::clone);
     let mut results = on_controller(broker, context, request, remote::altered, local).await;
@@ -74,7 +74,7 @@ pub async fn replace_configs(
     validate_only: bool,
 ) -> Results<ConfigResource> {
     let set = |(name, value)| ConfigChange { name, kind: SET, value };
-    let mut resources: Vec<Alteration> = resources
+    let resources: Vec<Alteration> = resources
         .into_iter()
         .map(|(resource, values)| (resource, values.into_iter().map(set).collect()))
         .collect();
@@ -84,7 +84,7 @@ pub async fn replace_configs(
         let omitted = changes.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
         access.alters(resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
-    let denied = remove_denied(&mut resources, |(resource, _)| resource.clone(), authorize);
+    let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, |_| Configs::new());
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;

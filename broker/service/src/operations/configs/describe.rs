@@ -14,7 +14,7 @@ use crate::{
     broker::{Broker, Context},
     caller::Caller,
     error::ServiceError,
-    operations::topics::batch::{Results, remove_denied, single, truncated, with_api},
+    operations::topics::batch::{Results, single, split_denied, truncated, with_api},
     topics,
 };
 
@@ -42,12 +42,12 @@ pub async fn describe(
 pub fn describe_configs(
     broker: &Broker,
     context: &Context,
-    mut resources: Vec<(ConfigResource, Vec<Str>)>,
+    resources: Vec<(ConfigResource, Vec<Str>)>,
     options: DescribeOptions,
 ) -> Results<ConfigResource, Vec<ConfigEntry>> {
     let access = AccessCheck::new(broker, context);
-    let denied = remove_denied(
-        &mut resources,
+    let (mut resources, denied) = split_denied(
+        resources,
         |(resource, _)| resource.clone(),
         |(resource, _)| access.require(DescribeConfigs, resource.acl_resource()),
     );

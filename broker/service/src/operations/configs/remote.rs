@@ -9,7 +9,7 @@ use alluvium_protocol::messages::{
 };
 
 use super::{ConfigChange, ConfigResource, alter::Alteration};
-use crate::operations::topics::batch::{Results, remote_result};
+use crate::{error::ServiceError, operations::topics::batch::Results};
 
 pub(super) fn alter(resources: &[Alteration], validate_only: bool) -> IncrementalAlterConfigsRequest {
     let config = |it: ConfigChange| incremental::AlterableConfig {
@@ -28,7 +28,7 @@ pub(super) fn alter(resources: &[Alteration], validate_only: bool) -> Incrementa
 pub(super) fn altered(response: IncrementalAlterConfigsResponse) -> Results<ConfigResource> {
     let results = response.responses.into_iter().map(|it| {
         let resource = ConfigResource::new(it.resource_type, it.resource_name);
-        (resource, remote_result(it.error_code, it.error_message))
+        (resource, ServiceError::check(it.error_code, it.error_message.as_deref()))
     });
     results.collect()
 }
@@ -47,7 +47,7 @@ pub(super) fn replace(resources: &[Alteration], validate_only: bool) -> AlterCon
 pub(super) fn replaced(response: AlterConfigsResponse) -> Results<ConfigResource> {
     let results = response.responses.into_iter().map(|it| {
         let resource = ConfigResource::new(it.resource_type, it.resource_name);
-        (resource, remote_result(it.error_code, it.error_message))
+        (resource, ServiceError::check(it.error_code, it.error_message.as_deref()))
     });
     results.collect()
 }

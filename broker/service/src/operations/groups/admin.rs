@@ -20,12 +20,9 @@ use replication::metadata::{
 };
 use uuid::Uuid;
 
-use super::{
-    OperationError::{self, Denied, Failed},
-    authorize_each, code_of, has_offsets_topic,
-};
+use super::{code_of, has_offsets_topic};
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{AccessCheck, CLUSTER, authorize_each},
     broker::{Broker, Context},
     error::{HasErrorCode, ServiceError},
     queues::calls::notify_leaders,
@@ -36,7 +33,7 @@ const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
 pub struct Described<T> {
     pub group_id: Str,
-    pub result: Result<T, OperationError>,
+    pub result: Result<T, ServiceError>,
     /// Bit set of the operations that the client may perform on the group (KIP-430), if requested.
     pub authorized_operations: Option<i32>,
 }
@@ -83,7 +80,7 @@ pub async fn describe_classic(
             Ok(Response::DescribeGroup(description)) => Ok(description),
             Ok(other) => unreachable!("unexpected response to DescribeGroup: {other:?}"),
             Err(GroupError::NotCoordinator) if !has_offsets_topic(broker) => Ok(None),
-            Err(error) => Err(Failed(error.into())),
+            Err(error) => Err(error.into()),
         };
         let authorized_operations = with_operations.then(|| authorized_operations(&access, &group_id));
         groups.push(Described { group_id, result, authorized_operations });
@@ -111,7 +108,7 @@ pub async fn describe_assigned(
         });
         let result = match description.await {
             Ok(description) => authorize_assignments(&access, &image, kind, description),
-            Err(error) => Err(Failed(ServiceError::from(error).of(format_args!("group '{group_id:.200}'")))),
+            Err(error) => Err(ServiceError::from(error).of(format_args!("group '{group_id:.200}'"))),
         };
         let authorized_operations =
             (with_operations && result.is_ok()).then(|| authorized_operations(&access, &group_id));
@@ -154,7 +151,7 @@ fn authorize_describe<T>(access: &AccessCheck<'_>, group_ids: Vec<Str>) -> (Vec<
     allowed.retain(|id| seen.insert(id.clone()));
     let denied = denied.into_iter().map(|(group_id, code)| Described {
         group_id,
-        result: Err(Denied(code)),
+        result: Err(ServiceError::code_only(code)),
         authorized_operations: None,
     });
     (allowed, denied.collect())
@@ -165,7 +162,7 @@ fn authorize_assignments(
     image: &MetadataImage,
     kind: Kind,
     mut description: Description,
-) -> Result<AssignedGroup, OperationError> {
+) -> Result<AssignedGroup, ServiceError> {
     if kind == Kind::Share {
         description.members.values_mut().for_each(|member| member.target.clear());
     }
@@ -174,7 +171,7 @@ fn authorize_assignments(
     let topics = topic_ids.into_iter().filter_map(|id| image.topics_by_id.get(id));
     let topic_names: HashMap<_, _> = topics.map(|it| (it.id, Str::from(&*it.name))).collect();
     if !topic_names.values().all(|name| access.may_describe_topic(name)) {
-        return Err(Denied(ErrorCode::TopicAuthorizationFailed));
+        return Err(ServiceError::code_only(ErrorCode::TopicAuthorizationFailed));
     }
     Ok(AssignedGroup { description, topic_names })
 }

@@ -10,10 +10,7 @@ use regex::Regex;
 use replication::metadata::features::{GROUPS, QUEUES};
 use uuid::Uuid;
 
-use super::{
-    OperationError::{self, Denied, Failed},
-    client_host,
-};
+use super::client_host;
 use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
@@ -63,11 +60,16 @@ pub async fn member_heartbeat(
     context: &Context,
     kind: Kind,
     update: MemberUpdate,
-) -> Result<MemberHeartbeatResponse, OperationError> {
+) -> Result<MemberHeartbeatResponse, ServiceError> {
     let access = AccessCheck::new(broker, context);
-    access.require_group_read(&update.group_id).map_err(Denied)?;
-    update.topics.iter().flatten().try_for_each(|name| access.describes(name)).map_err(Denied)?;
-    apply(broker, context, kind, update).await.map_err(Failed)
+    access.require_group_read(&update.group_id).map_err(ServiceError::code_only)?;
+    update
+        .topics
+        .iter()
+        .flatten()
+        .try_for_each(|name| access.describes(name))
+        .map_err(ServiceError::code_only)?;
+    apply(broker, context, kind, update).await
 }
 
 async fn apply(

@@ -23,7 +23,7 @@ pub async fn join(
     broker: &Broker,
     context: &Context,
     mut join: JoinGroup,
-) -> Result<JoinedGroup, OperationError<GroupError>> {
+) -> Result<JoinedGroup, OperationError> {
     let group_id = Arc::clone(&join.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id).map_err(Denied)?;
     join.client_id = Arc::from(&*context.client_id);

@@ -18,10 +18,10 @@ use replication::metadata::{
 use super::{
     ByTopic,
     OperationError::{self, Denied, Failed},
-    authorize_each, code_of, has_offsets_topic,
+    code_of, has_offsets_topic,
 };
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_each},
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Lookup,
@@ -88,7 +88,7 @@ pub async fn delete_offsets(
     context: &Context,
     group_id: &str,
     topics: ByTopic<i32>,
-) -> Result<PartitionErrors, OperationError<GroupError>> {
+) -> Result<PartitionErrors, OperationError> {
     let access = AccessCheck::new(broker, context);
     access.require(Delete, (Group, group_id)).map_err(Denied)?;
     let (mut errors, offsets) =

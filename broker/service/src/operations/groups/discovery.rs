@@ -10,13 +10,9 @@ use replication::metadata::{
     },
 };
 
-use super::{
-    OperationError::{self, Denied, Failed},
-    authorize_each,
-};
 use crate::{
-    access::AccessCheck,
-    broker::{Broker, Context},
+    access::{AccessCheck, authorize_each},
+    broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
     groups::create_offsets_topic,
     topics::{CONSUMER_OFFSETS, TRANSACTION_STATE},
@@ -28,13 +24,6 @@ pub enum CoordinatorType {
     Transaction,
 }
 
-/// A coordinator's advertised address for the listener that the client connected to.
-pub struct CoordinatorAddress {
-    pub node_id: i32,
-    pub host: Str,
-    pub port: i32,
-}
-
 /// Finds the coordinator of each group or transactional ID in `keys`. Requires DESCRIBE on each key. A missing offsets
 /// topic or transaction state topic is created, but only if at least one key is authorized.
 pub async fn find_coordinators(
@@ -42,7 +31,7 @@ pub async fn find_coordinators(
     context: &Context,
     kind: CoordinatorType,
     keys: Vec<Str>,
-) -> Vec<(Str, Result<CoordinatorAddress, OperationError>)> {
+) -> Vec<(Str, Result<BrokerAddress, ServiceError>)> {
     let resource_type = match kind {
         CoordinatorType::Group => Group,
         CoordinatorType::Transaction => TransactionalId,
@@ -59,10 +48,10 @@ pub async fn find_coordinators(
         let image = broker.node.metadata();
         for key in keys {
             let address = created.clone().and_then(|()| leader_of(broker, &image, context, topic, &key));
-            results.push((key, address.map_err(Failed)));
+            results.push((key, address));
         }
     }
-    results.extend(denied.into_iter().map(|(key, code)| (key, Err(Denied(code)))));
+    results.extend(denied.into_iter().map(|(key, code)| (key, Err(ServiceError::code_only(code)))));
     results
 }
 
@@ -72,7 +61,7 @@ fn leader_of(
     context: &Context,
     topic: &str,
     id: &str,
-) -> Result<CoordinatorAddress, ServiceError> {
+) -> Result<BrokerAddress, ServiceError> {
     let unknown = || {
         ServiceError::new(ErrorCode::CoordinatorNotAvailable, "the coordinator's partition has no leader yet")
     };
@@ -82,6 +71,5 @@ fn leader_of(
     // A dead broker stays listed as leader until a new leader is elected. Do not return the dead broker, because
     // clients would wait for it to respond.
     let info = image.brokers.get(&leader.node).filter(|info| broker.node.is_alive(info.id));
-    let (host, port) = info.and_then(|info| broker.reached(info, context.listener)).ok_or_else(unknown)?;
-    Ok(CoordinatorAddress { node_id: leader.node, host, port })
+    info.and_then(|info| broker.address_of(info, context.listener)).ok_or_else(unknown)
 }

@@ -12,9 +12,9 @@ use consumer_groups::{
 };
 use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
 
-use super::{ByTopic, PartitionOffset, authorize_each};
+use super::{ByTopic, PartitionOffset};
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_each},
     broker::{Broker, Context},
     error::HasErrorCode,
 };

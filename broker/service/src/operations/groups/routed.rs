@@ -98,7 +98,7 @@ async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<
     let Caller { broker, context } = &caller;
     let (state, members) = if let Some(kind) = kind {
         let described = only(super::describe_assigned(broker, context, kind, vec![group_id], false).await)?;
-        let group = described.result.map_err(|error| error.code())?.description;
+        let group = described.result.map_err(|it| it.error)?.description;
         let members = group.members.iter();
         (
             group.state,
@@ -106,7 +106,7 @@ async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<
         )
     } else {
         let described = only(super::describe_classic(broker, context, vec![group_id], false).await)?;
-        let group = described.result.map_err(|error| error.code())?.ok_or(ErrorCode::GroupIdNotFound)?;
+        let group = described.result.map_err(|it| it.error)?.ok_or(ErrorCode::GroupIdNotFound)?;
         let members =
             group.members.iter().map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host));
         (group.state, members.collect())
@@ -167,7 +167,7 @@ pub async fn lag(caller: &Caller, group: &str) -> Result<Vec<PartitionLag>, Serv
     let mut partitions = Vec::new();
     for (topic, commits) in committed(caller, group).await? {
         let Some(known) = caller.broker.partitions.topic(&topic) else { continue };
-        let ends = caller.offsets(&known.info, commits.keys().copied().collect(), END, false).await;
+        let ends = caller.list_offsets(&known.info, commits.keys().copied().collect(), END, false).await;
         for (partition, (committed, _)) in commits {
             let lag = ends.get(&partition).map(|end| (end - committed).max(0));
             partitions.push(PartitionLag { topic: topic.clone(), partition, committed, lag });
@@ -230,7 +230,7 @@ pub async fn alter_share_offsets(
         let changes = super::alter_share_offsets(&broker, &context, &group_id, topics).await?;
         changes.result?;
         let (_, _, partitions) = only(changes.topics)?;
-        partitions.into_iter().try_for_each(|(_, result)| result.map_err(|error| error.code().into()))
+        partitions.into_iter().try_for_each(|(_, result)| result.map_err(|error| error.error.into()))
     };
     let remote = |node| remote::alter_share_offsets(caller, node, group, topic, offsets);
     on_coordinator(caller, group, "AlterShareGroupOffsets", local, remote).await

@@ -16,13 +16,9 @@ use replication::metadata::{
 };
 use uuid::Uuid;
 
-use super::{
-    ByTopic,
-    OperationError::{self, Denied, Failed},
-    SharePartition, ShareTopic, authorize_each,
-};
+use super::{ByTopic, SharePartition, ShareTopic};
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_each},
     broker::{Broker, Context},
     caller::Caller,
     error::ServiceError,
@@ -39,7 +35,7 @@ pub struct ShareOffsetChanges<T> {
     pub topics: Vec<(Str, Uuid, T)>,
 }
 
-pub type PartitionResults = Vec<(i32, Result<(), OperationError>)>;
+pub type PartitionResults = Vec<(i32, Result<(), ServiceError>)>;
 
 /// Requires DESCRIBE on each group and topic. An unauthorized topic gets an error if it was requested by name, and is
 /// omitted if all topics were requested with `None`. A group listed twice is described once.
@@ -48,7 +44,7 @@ pub async fn describe_share_offsets(
     context: &Context,
     groups: Vec<(Str, Option<ByTopic<i32>>)>,
     with_counts: bool,
-) -> Vec<(Str, Result<Vec<ShareTopic>, OperationError>)> {
+) -> Vec<(Str, Result<Vec<ShareTopic>, ServiceError>)> {
     let access = AccessCheck::new(broker, context);
     let (mut groups, denied) = authorize_each(groups, |(id, _)| access.require(Describe, (Group, id)));
     let want_all: HashSet<_> =
@@ -67,9 +63,11 @@ pub async fn describe_share_offsets(
                 topic.partitions.iter_mut().for_each(|it| *it = SharePartition::unknown(it.partition));
             }
         }
-        results.push((group_id, result.map_err(Failed)));
+        results.push((group_id, result));
     }
-    results.extend(denied.into_iter().map(|((group_id, _), code)| (group_id, Err(Denied(code)))));
+    results.extend(
+        denied.into_iter().map(|((group_id, _), code)| (group_id, Err(ServiceError::code_only(code)))),
+    );
     results
 }
 
@@ -108,7 +106,7 @@ pub async fn alter_share_offsets(
                 starts.entry((topic_id, count)).or_default().insert(index, start_offset);
                 Ok(())
             };
-            (index, result.map_err(Failed))
+            (index, result)
         });
         topics.push((name, topic_id, partitions.collect()));
     }
@@ -117,7 +115,7 @@ pub async fn alter_share_offsets(
         topics.clear();
     }
     for ((name, partitions), code) in denied {
-        let partitions = partitions.into_iter().map(|(index, _)| (index, Err(Denied(code))));
+        let partitions = partitions.into_iter().map(|(index, _)| (index, Err(ServiceError::code_only(code))));
         topics.push((name, Uuid::nil(), partitions.collect()));
     }
     Ok(ShareOffsetChanges { result, topics })
@@ -132,7 +130,7 @@ pub async fn delete_share_offsets(
     context: &Context,
     group_id: &str,
     topics: Vec<Str>,
-) -> Result<ShareOffsetChanges<Result<(), OperationError>>, ErrorCode> {
+) -> Result<ShareOffsetChanges<Result<(), ServiceError>>, ErrorCode> {
     let access = AccessCheck::new(broker, context);
     access.require(Delete, (Group, group_id))?;
     let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
@@ -148,13 +146,15 @@ pub async fn delete_share_offsets(
                     "the group has not read this topic",
                 )),
             };
-            topics.push((name, topic_id, result.map_err(Failed)));
+            topics.push((name, topic_id, result));
         }
         Ok(())
     });
     let result = deleted.await.map_err(ServiceError::from);
     calls::notify_leaders(broker, group_id).await;
-    topics.extend(denied.into_iter().map(|(name, code)| (name, Uuid::nil(), Err(Denied(code)))));
+    topics.extend(
+        denied.into_iter().map(|(name, code)| (name, Uuid::nil(), Err(ServiceError::code_only(code)))),
+    );
     Ok(ShareOffsetChanges { result, topics })
 }
 

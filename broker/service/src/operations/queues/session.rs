@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_protocol::{ErrorCode, Str};
+use alluvium_protocol::ErrorCode;
 use consumer_groups::{assigned::PartitionId, share::queue::FetchLimit};
 use futures_util::future::join_all;
 use replication::metadata::{access::Quota, features::QUEUES};
@@ -17,7 +17,7 @@ use crate::{
         AccessCheck,
         quotas::{TokenBucket, throttle_time_ms},
     },
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
     features,
     groups::settings::{GroupSettings, Reset},
@@ -66,7 +66,7 @@ impl FetchLimits {
 pub struct SessionResponse {
     pub partitions: Results,
     /// The endpoints of the nodes named in `PartitionResult::current_leader`.
-    pub leaders: Vec<LeaderEndpoint>,
+    pub leaders: Vec<BrokerAddress>,
     pub lock_timeout_ms: i32,
     pub throttle_time_ms: i32,
 }
@@ -82,21 +82,15 @@ pub struct PartitionResult {
     pub current_leader: Option<(i32, i32)>,
 }
 
-pub struct LeaderEndpoint {
-    pub node_id: i32,
-    pub host: Str,
-    pub port: i32,
-    pub rack: Option<Str>,
-}
-
-/// Updates the share session, persists the acknowledgements, and then acquires records. Authorization errors may have
-/// an empty message.
+/// Updates the share session, persists the acknowledgements, and then acquires records.
 pub async fn share_fetch(
     broker: &Arc<Broker>,
     context: &Context,
     request: SessionRequest<impl FnOnce() -> Result<AckRanges, ServiceError>>,
 ) -> Result<SessionResponse, ServiceError> {
-    AccessCheck::new(broker, context).require_group_read(&request.member.group).map_err(without_message)?;
+    AccessCheck::new(broker, context)
+        .require_group_read(&request.member.group)
+        .map_err(ServiceError::code_only)?;
     validate(&request)?;
     features::raise(broker, (QUEUES, 1)).await?;
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
@@ -185,7 +179,9 @@ async fn acquire(
         partitions.retain(|id| {
             access
                 .shares(id.0)
-                .map_err(|code| results.entry(*id).or_default().fetch_error = Some(without_message(code)))
+                .map_err(|code| {
+                    results.entry(*id).or_default().fetch_error = Some(ServiceError::code_only(code))
+                })
                 .is_ok()
         });
     };
@@ -232,7 +228,7 @@ async fn acquire(
 }
 
 /// Adds the current leader to NOT_LEADER_OR_FOLLOWER errors, and returns the endpoints of those leaders.
-fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results) -> Vec<LeaderEndpoint> {
+fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results) -> Vec<BrokerAddress> {
     let (image, mut leaders) = (broker.node.metadata(), BTreeSet::new());
     for (&(topic, index), result) in results {
         let mut errors = result.fetch_error.iter().chain(&result.acknowledge_error);
@@ -243,14 +239,6 @@ fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results
             leaders.insert(leader.0);
         }
     }
-    let endpoints = leaders.into_iter().filter_map(|node_id| {
-        let info = image.brokers.get(&node_id)?;
-        let (host, port) = broker.reached(info, context.listener)?;
-        Some(LeaderEndpoint { node_id, host, port, rack: info.rack.as_deref().map(Str::from) })
-    });
-    endpoints.collect()
-}
-
-fn without_message(code: ErrorCode) -> ServiceError {
-    ServiceError::new(code, "")
+    let address = |node| broker.address_of(image.brokers.get(&node)?, context.listener);
+    leaders.into_iter().filter_map(address).collect()
 }

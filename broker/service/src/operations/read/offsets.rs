@@ -21,7 +21,7 @@ use replication::{
 
 use super::check_epoch;
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_topics},
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Topic,
@@ -75,12 +75,12 @@ impl ListedOffset {
 pub async fn list_offsets(
     broker: &Broker,
     context: &Context,
-    mut topics: ByTopic<PartitionQuery<OffsetQuery>>,
+    topics: ByTopic<PartitionQuery<OffsetQuery>>,
     isolation: Isolation,
 ) -> ByTopic<PartitionResult<ListedOffset>> {
     let access = AccessCheck::new(broker, context);
     let mut results = Vec::with_capacity(topics.len());
-    let denied = remove_denied(&mut topics, |name| access.describes(name));
+    let (topics, denied) = authorize_topics(topics, |it| it.partition, |name| access.describes(name));
     let mut duplicates = duplicate_partitions(&topics);
     for (name, mut partitions) in topics {
         let topic = broker.partitions.topic(&name);
@@ -108,12 +108,14 @@ pub async fn list_offsets(
 pub fn epoch_end_offsets(
     broker: &Broker,
     context: &Context,
-    mut topics: ByTopic<PartitionQuery<i32>>,
+    topics: ByTopic<PartitionQuery<i32>>,
 ) -> ByTopic<PartitionResult<Option<(i32, i64)>>> {
     let access = AccessCheck::new(broker, context);
-    let denied = remove_denied(&mut topics, |name| {
-        access.require_or_cluster(Describe, (ResourceType::Topic, name), ClusterAction)
-    });
+    let (topics, denied) = authorize_topics(
+        topics,
+        |it| it.partition,
+        |name| access.require_or_cluster(Describe, (ResourceType::Topic, name), ClusterAction),
+    );
     let results = topics.into_iter().map(|(name, partitions)| {
         let topic = broker.partitions.topic(&name);
         (
@@ -125,20 +127,6 @@ pub fn epoch_end_offsets(
         )
     });
     results.chain(denied).collect()
-}
-
-/// Removes the topics that fail `authorize`, and returns an error result for each of their partitions.
-fn remove_denied<Q, T>(
-    topics: &mut ByTopic<PartitionQuery<Q>>,
-    authorize: impl Fn(&str) -> Result<(), ErrorCode>,
-) -> ByTopic<PartitionResult<T>> {
-    let mut denied = Vec::new();
-    topics.retain(|(name, partitions)| {
-        let Err(code) = authorize(name) else { return true };
-        denied.push((name.clone(), partitions.iter().map(|it| (it.partition, Err(code))).collect()));
-        false
-    });
-    denied
 }
 
 /// Finds the partitions that a request lists more than once. The result holds a flag for each, initially false. The

@@ -58,20 +58,13 @@ pub(super) async fn locate_for(
     };
     let retries = RetryBackoff::new();
     loop {
-        let offsets = |at| caller.offsets(&topic.info, all.clone(), at, reads_committed);
+        let offsets = |at| caller.list_offsets(&topic.info, all.clone(), at, reads_committed);
         let (starts, ends) = (offsets(START).await, offsets(END).await);
         let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
         let position = |index: &i32| {
             let (start, end) = (*starts.get(index)?, *ends.get(index)?);
-            let offset = match from {
-                Bound::Start => start,
-                Bound::End => end,
-                Bound::Offset(offset) => offset,
-                Bound::AfterStart(count) => start.saturating_add(count),
-                Bound::BeforeEnd(count) => end.saturating_sub(count),
-                Bound::Time(_) => Some(*by_time.get(index)?).filter(|found| *found >= 0).unwrap_or(end),
-            };
-            Some((*index, offset.min(end).max(start)))
+            let found = if let Bound::Time(_) = from { *by_time.get(index)? } else { -1 };
+            Some((*index, from.resolve((start, end), found).min(end).max(start)))
         };
         if let Some(positions) = all.iter().map(position).collect() {
             return Ok(positions);

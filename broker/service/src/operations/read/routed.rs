@@ -15,12 +15,18 @@ use super::{
 use crate::{
     caller::{Caller, END, START, by_leader},
     error::ServiceError,
+    partitions::Topic,
 };
 
 impl Caller {
     /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
     /// fails are omitted.
-    pub async fn offsets(
+    pub async fn offsets(&self, topic: &Topic, partitions: Vec<i32>, timestamp: i64) -> BTreeMap<i32, i64> {
+        self.list_offsets(&topic.info, partitions, timestamp, false).await
+    }
+
+    /// Like `offsets`. If `reads_committed` is set, the last stable offset counts as the end of a partition.
+    pub(crate) async fn list_offsets(
         &self,
         topic: &TopicInfo,
         partitions: Vec<i32>,

@@ -6,26 +6,22 @@ use alluvium_protocol::{ErrorCode, Str};
 use tokio::time::Instant;
 
 use crate::{
+    access::authorize_each,
     caller::{Caller, only},
     error::ServiceError,
 };
 
-/// The key and result of each item. An item that ACLs or quotas rejected has an empty error message.
+/// The key and result of each item.
 pub type Results<K, T = ()> = Vec<(K, Result<T, ServiceError>)>;
 
-/// Removes the items that fail `check`, and returns their errors.
-pub(crate) fn remove_denied<I, K, T>(
-    items: &mut Vec<I>,
+/// Returns the items that pass `check`, and the results of the others.
+pub(crate) fn split_denied<I, K, T>(
+    items: Vec<I>,
     key: impl Fn(&I) -> K,
     check: impl Fn(&I) -> Result<(), ErrorCode>,
-) -> Results<K, T> {
-    let mut denied = Vec::new();
-    items.retain(|item| {
-        let Err(code) = check(item) else { return true };
-        denied.push((key(item), Err(ServiceError::new(code, ""))));
-        false
-    });
-    denied
+) -> (Vec<I>, Results<K, T>) {
+    let (allowed, denied) = authorize_each(items, check);
+    (allowed, denied.iter().map(|(item, code)| (key(item), Err(ServiceError::code_only(*code)))).collect())
 }
 
 pub(crate) fn occurrences<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> HashMap<K, usize> {
@@ -40,16 +36,9 @@ pub(super) fn deadline_after(timeout_ms: i32) -> Instant {
     Instant::now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0))
 }
 
-/// Converts the error fields of one item in the controller's response to a `Result`. Unlike `ServiceError::check`, it
-/// adds no default message.
-pub(crate) fn remote_result(code: i16, message: Option<Str>) -> Result<(), ServiceError> {
-    ServiceError::check(code, None)
-        .map_err(|it| ServiceError::new(it.error, message.as_deref().unwrap_or_default()))
-}
-
-/// The result of a single-item operation, with a default message if the error has none.
+/// The result of a single-item operation.
 pub(crate) fn single<K, T>(results: Results<K, T>) -> Result<T, ServiceError> {
-    only(results)?.1.map_err(|it| if it.reason.is_empty() { it.error.into() } else { it })
+    only(results)?.1
 }
 
 /// Returns a copy of `caller` with the given API name and version. The name appears in the audit log. The version is

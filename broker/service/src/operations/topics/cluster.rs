@@ -11,7 +11,7 @@ use replication::{
 
 use crate::{
     access::AccessCheck,
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     caller::Caller,
     error::ServiceError,
     health::{self, Check},
@@ -21,14 +21,6 @@ use crate::{
 /// Bit set of all cluster operations: CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS,
 /// IDEMPOTENT_WRITE.
 const CLUSTER_OPERATIONS: i32 = 1 << 5 | 1 << 7 | 1 << 8 | 1 << 9 | 1 << 10 | 1 << 11 | 1 << 12;
-
-/// A broker's advertised address for the listener that the caller connected to.
-pub struct BrokerAddress {
-    pub node_id: i32,
-    pub host: Str,
-    pub port: i32,
-    pub rack: Option<Str>,
-}
 
 #[derive(Clone, Copy)]
 pub struct ClusterQuery {
@@ -60,8 +52,9 @@ pub async fn describe_cluster(broker: &Broker, context: &Context, query: Cluster
     if query.include_fenced {
         let missing = image.brokers.values().filter(|info| listed.iter().all(|it| it.node_id != info.id));
         let missing = missing.filter(|it| !broker.node.is_alive(it.id)).map(|it| {
-            let (host, port) = broker.reached(it, context.listener).unwrap_or((Str::default(), -1));
-            BrokerAddress { node_id: it.id, host, port, rack: it.rack.as_deref().map(Str::from) }
+            let rack = it.rack.as_deref().map(Str::from);
+            let unknown = BrokerAddress { node_id: it.id, host: Str::default(), port: -1, rack };
+            broker.address_of(it, context.listener).unwrap_or(unknown)
         });
         listed.extend(missing.collect::<Vec<_>>());
         listed.sort_by_key(|it| it.node_id);
@@ -117,7 +110,7 @@ pub async fn cluster_status(caller: &Caller) -> Result<ClusterStatus, ServiceErr
     let partitions = || topics.iter().flat_map(|topic| &topic.partitions);
     let nodes = image.brokers.values().map(|info| NodeStatus {
         id: info.id,
-        address: broker.reached(info, context.listener),
+        address: broker.address_of(info, context.listener).map(|it| (it.host, it.port)),
         rack: info.rack.clone(),
         is_alive: broker.node.is_alive(info.id),
         state: health::state(broker, &image, info.id),
@@ -157,7 +150,7 @@ pub(super) fn live_brokers<'a>(
 /// omitted.
 pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context) -> Vec<BrokerAddress> {
     let others = live_brokers(broker, image).filter(|other| other.id != broker.config.node_id);
-    let others = others.filter_map(|other| address_of(broker, context, other));
+    let others = others.filter_map(|other| broker.address_of(other, context.listener));
     let own = &broker.endpoints[context.listener];
     let own = BrokerAddress {
         node_id: broker.config.node_id,
@@ -179,12 +172,7 @@ pub(super) fn add_recently_stopped(broker: &Broker, context: &Context, listed: &
     }
     let stopped =
         image.brokers.values().filter(|it| broker.node.ended_ago(it.id).is_some_and(|ago| ago < LISTED_FOR));
-    listed.extend(stopped.filter_map(|other| address_of(broker, context, other)));
+    listed.extend(stopped.filter_map(|other| broker.address_of(other, context.listener)));
     listed.sort_by_key(|it| it.node_id);
     listed.dedup_by_key(|it| it.node_id);
-}
-
-fn address_of(broker: &Broker, context: &Context, other: &BrokerInfo) -> Option<BrokerAddress> {
-    let (host, port) = broker.reached(other, context.listener)?;
-    Some(BrokerAddress { node_id: other.id, host, port, rack: other.rack.as_deref().map(Str::from) })
 }

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::{
     MutationOptions, Mutations, Results,
-    batch::{deadline_after, occurrences, remove_denied, single, truncated, with_api},
+    batch::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     mutation, remote,
 };
 use crate::{
@@ -69,7 +69,7 @@ pub async fn create(caller: &Caller, mut topic: TopicSpec) -> Result<CreatedTopi
 pub async fn create_topics(
     broker: &Arc<Broker>,
     context: &Context,
-    mut topics: Vec<TopicSpec>,
+    topics: Vec<TopicSpec>,
     validate_only: bool,
     options: MutationOptions,
 ) -> Mutations<Str, CreatedTopic> {
@@ -79,7 +79,7 @@ pub async fn create_topics(
         let is_new = !validate_only && access.partitions_of(&topic.name).is_none();
         mutation::charge(&access, is_new.then(|| requested_partitions(broker, topic)), options.strict_quota)
     };
-    let denied = remove_denied(&mut topics, |it| it.name.clone(), authorize);
+    let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
     let request = || remote::create_topics(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_topics, local).await;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     MutationOptions, Mutations, Results,
-    batch::{deadline_after, occurrences, remove_denied},
+    batch::{deadline_after, occurrences, split_denied},
     mutation, remote,
 };
 use crate::{
@@ -34,7 +34,7 @@ pub struct NewPartitions {
 pub async fn create_partitions(
     broker: &Arc<Broker>,
     context: &Context,
-    mut topics: Vec<NewPartitions>,
+    topics: Vec<NewPartitions>,
     validate_only: bool,
     options: MutationOptions,
 ) -> Mutations<Str> {
@@ -44,7 +44,7 @@ pub async fn create_partitions(
         let current = access.partitions_of(&topic.name).filter(|_| !validate_only);
         mutation::charge(&access, current.map(|it| i64::from(topic.count) - it), options.strict_quota)
     };
-    let denied = remove_denied(&mut topics, |it| it.name.clone(), authorize);
+    let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
     let request = || remote::create_partitions(&topics, validate_only, options.timeout_ms);
     let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_partitions, local).await;

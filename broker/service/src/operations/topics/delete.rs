@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{
     MutationOptions, Mutations, Results, TopicRef,
-    batch::{deadline_after, remove_denied, single, with_api},
+    batch::{deadline_after, single, split_denied, with_api},
     mutation, remote,
 };
 use crate::{
@@ -41,12 +41,12 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
 pub async fn delete_topics(
     broker: &Arc<Broker>,
     context: &Context,
-    mut topics: Vec<TopicRef>,
+    topics: Vec<TopicRef>,
     options: MutationOptions,
 ) -> Mutations<TopicRef> {
     let access = AccessCheck::new(broker, context);
-    let denied =
-        remove_denied(&mut topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
+    let (topics, denied) =
+        split_denied(topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
     let request = || remote::delete_topics(&topics, options.timeout_ms);
     let local = delete_locally(broker, &topics, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::batch::deadline_after;
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_topics},
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Topic,
@@ -24,16 +24,12 @@ pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
 pub async fn delete_records(
     broker: &Broker,
     context: &Context,
-    mut topics: Vec<(Str, Vec<(i32, i64)>)>,
+    topics: Vec<(Str, Vec<(i32, i64)>)>,
     timeout_ms: i32,
 ) -> Vec<(Str, LogStartOffsets)> {
     let access = AccessCheck::new(broker, context);
-    let mut denied = Vec::new();
-    topics.retain(|(name, partitions)| {
-        let Err(code) = access.require(Delete, (ResourceType::Topic, name)) else { return true };
-        denied.push((name.clone(), partitions.iter().map(|(index, _)| (*index, Err(code))).collect()));
-        false
-    });
+    let may_delete = |name: &str| access.require(Delete, (ResourceType::Topic, name));
+    let (topics, denied) = authorize_topics(topics, |(index, _)| *index, may_delete);
     let deadline = deadline_after(timeout_ms);
     let deletions = topics.into_iter().map(|(name, partitions)| async move {
         let topic = broker.partitions.topic(&name);
@@ -44,7 +40,7 @@ pub async fn delete_records(
         (name, join_all(partitions).await)
     });
     let mut results = join_all(deletions).await;
-    results.append(&mut denied);
+    results.extend(denied);
     results
 }
 

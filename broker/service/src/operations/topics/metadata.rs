@@ -7,10 +7,10 @@ use replication::metadata::{MetadataImage, TopicInfo, access::acl::ResourceType}
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{BrokerAddress, TopicRef, batch::with_api, cluster, mutation};
+use super::{TopicRef, batch::with_api, cluster, mutation};
 use crate::{
     access::AccessCheck,
-    broker::{Broker, Context},
+    broker::{Broker, BrokerAddress, Context},
     caller::{Caller, only},
     error::{HasErrorCode, ServiceError},
     topics,

@@ -16,7 +16,8 @@ use alluvium_protocol::{
     },
 };
 
-use super::{CreatedTopic, NewPartitions, Results, TopicDetails, TopicRef, TopicSpec, batch::remote_result};
+use super::{CreatedTopic, NewPartitions, Results, TopicDetails, TopicRef, TopicSpec};
+use crate::error::ServiceError;
 use crate::operations::configs::Source;
 
 pub(super) fn create_topics(
@@ -45,7 +46,7 @@ pub(super) fn created_topics(response: CreateTopicsResponse) -> Results<Str, Cre
             replication_factor: topic.replication_factor,
             configs: configs.map(|it| (it.name, it.value, Source::from_id(it.config_source))).collect(),
         });
-        let result = remote_result(topic.error_code, topic.error_message);
+        let result = ServiceError::check(topic.error_code, topic.error_message.as_deref());
         (topic.name, result.map(|()| CreatedTopic { id: topic.topic_id, details }))
     });
     results.collect()
@@ -66,7 +67,11 @@ pub(super) fn create_partitions(
 }
 
 pub(super) fn created_partitions(response: CreatePartitionsResponse) -> Results<Str> {
-    response.results.into_iter().map(|it| (it.name, remote_result(it.error_code, it.error_message))).collect()
+    response
+        .results
+        .into_iter()
+        .map(|it| (it.name, ServiceError::check(it.error_code, it.error_message.as_deref())))
+        .collect()
 }
 
 pub(super) fn delete_topics(topics: &[TopicRef], timeout_ms: i32) -> DeleteTopicsRequest {
@@ -80,7 +85,10 @@ pub(super) fn delete_topics(topics: &[TopicRef], timeout_ms: i32) -> DeleteTopic
 
 pub(super) fn deleted_topics(response: DeleteTopicsResponse) -> Results<TopicRef> {
     let results = response.responses.into_iter().map(|it| {
-        (TopicRef { name: it.name, id: it.topic_id }, remote_result(it.error_code, it.error_message))
+        (
+            TopicRef { name: it.name, id: it.topic_id },
+            ServiceError::check(it.error_code, it.error_message.as_deref()),
+        )
     });
     results.collect()
 }

@@ -13,7 +13,7 @@ use replication::metadata::access::acl::{
 
 use super::TopicResults;
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, authorize_each, authorize_topics},
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Topic,
@@ -26,17 +26,12 @@ use crate::{
 pub async fn describe(
     broker: &Broker,
     context: &Context,
-    mut ids: Vec<Str>,
+    ids: Vec<Str>,
 ) -> Vec<(Str, Result<Transaction, ErrorCode>)> {
     let access = AccessCheck::new(broker, context);
-    let (mut seen, mut denied) = (HashSet::new(), Vec::new());
-    ids.retain(|id| match access.require(Describe, (TransactionalId, id)) {
-        Ok(()) => seen.insert(id.clone()),
-        Err(code) => {
-            denied.push((id.clone(), Err(code)));
-            false
-        }
-    });
+    let (mut ids, denied) = authorize_each(ids, |id| access.require(Describe, (TransactionalId, id)));
+    let mut seen = HashSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
     let mut results = Vec::with_capacity(ids.len() + denied.len());
     for id in ids {
         let mut described =
@@ -50,7 +45,7 @@ pub async fn describe(
         }
         results.push((id, described));
     }
-    results.extend(denied);
+    results.extend(denied.into_iter().map(|(id, code)| (id, Err(code))));
     results
 }
 
@@ -133,12 +128,10 @@ pub fn describe_producers<T>(
     convert: impl Fn(i64, &Producer) -> T,
 ) -> TopicResults<Vec<T>> {
     let access = AccessCheck::new(broker, context);
-    let (mut results, mut denied, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+    let may_read = |name: &str| access.require(Read, (ResourceType::Topic, name));
+    let (topics, denied) = authorize_topics(topics, |index| *index, may_read);
+    let (mut results, mut seen) = (Vec::new(), HashSet::new());
     for (name, mut indexes) in topics {
-        if let Err(code) = access.require(Read, (ResourceType::Topic, &name)) {
-            denied.push((name, indexes.into_iter().map(|index| (index, Err(code))).collect()));
-            continue;
-        }
         let topic = broker.partitions.topic(&name);
         indexes.retain(|index| seen.insert((name.clone(), *index)));
         let partitions = indexes.into_iter().map(|index| {
