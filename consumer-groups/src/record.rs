@@ -559,7 +559,7 @@ mod tests {
 
         /// Corrupt input is rejected or decodes to another value, without a panic or a large allocation.
         #[test]
-        fn damage_is_an_error(group in a_group(), cut: prop::sample::Index, flip: prop::sample::Index, junk in raw()) {
+        fn corruption_is_an_error(group in a_group(), cut: prop::sample::Index, flip: prop::sample::Index, junk in raw()) {
             let mut bytes = group.encode().to_vec();
             let cut = cut.index(bytes.len());
             prop_assert!(GroupMetadata::decode(&bytes[..cut]).is_err());

@@ -18,7 +18,7 @@ pub enum LogStoreError {
         source: io::Error,
     },
     /// Data that was made durable is missing or corrupt.
-    #[error("{path} is damaged at byte {position}: {reason}")]
+    #[error("{path} is corrupt at byte {position}: {reason}")]
     Corrupt {
         path: PathBuf,
         /// Byte position in the file.
@@ -73,7 +73,7 @@ impl LogStoreError {
         Self::Corrupt { path: path.to_owned(), position: bytes, reason }
     }
 
-    /// Whether the disk, a quota or a file's size limit is exhausted. Nothing is damaged, and space may become free again.
+    /// Whether the disk, a quota or a file's size limit is exhausted. Nothing is corrupt, and space may become free again.
     pub fn is_out_of_space(&self) -> bool {
         matches!(self, Self::Io { source, .. } if matches!(
             source.kind(),
@@ -82,7 +82,7 @@ impl LogStoreError {
     }
 }
 
-/// A hint for the operator of a damaged data directory.
+/// A hint for the operator of a corrupt data directory.
 pub fn doctor(data: &Path) -> String {
     format!(
         "`alluvium doctor --data-dir {}` reports what is lost and how to repair the directory",

@@ -342,7 +342,7 @@ impl ProducerState {
     /// `now_ms`.
     ///
     /// # Errors
-    /// The bytes are not a complete, undamaged snapshot of a known version. The caller can use an earlier snapshot, because
+    /// The bytes are not a complete, intact snapshot of a known version. The caller can use an earlier snapshot, because
     /// these files are only caches.
     pub fn from_snapshot(bytes: &[u8], now_ms: i64) -> Result<Self, SnapshotError> {
         let mut state = Self::default();
@@ -428,7 +428,7 @@ impl SnapshotRow {
     /// Parses all rows, in file order.
     ///
     /// # Errors
-    /// The bytes are not a whole, undamaged snapshot of a known version.
+    /// The bytes are not a whole, intact snapshot of a known version.
     pub fn read_all(bytes: &[u8]) -> Result<impl Iterator<Item = Self> + '_, SnapshotError> {
         let size = |rows| SnapshotError::Size { bytes: bytes.len() as u64, rows };
         let head: &[u8; HEAD_BYTES] = bytes.first_chunk().ok_or(size(0))?;
@@ -640,14 +640,14 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_snapshot_is_rejected_at_every_bit() {
+    fn a_corrupt_snapshot_is_rejected_at_every_bit() {
         let mut state = ProducerState::default();
         state.apply(&header(7, 1, 0, 2, 0), NOW);
         let bytes = state.to_snapshot();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(ProducerState::from_snapshot(&damaged, NOW).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(ProducerState::from_snapshot(&corrupt, NOW).is_err(), "bit {bit}");
         }
         for length in 0..bytes.len() {
             assert!(ProducerState::from_snapshot(&bytes[..length], NOW).is_err());

@@ -76,7 +76,7 @@ use crate::{
     mutation::planted,
     wal::{
         self, WalOptions, WalPosition, WalReader, WalWriter,
-        checkpoint::{CHECKPOINT, Checkpoint, DamagedGroup},
+        checkpoint::{CHECKPOINT, Checkpoint, CorruptGroup},
         last_round::{LAST_ROUND, LastRound, RecordedRound},
     },
 };
@@ -136,7 +136,7 @@ pub struct Recovered {
     /// Replica states as of the last group commit in the WAL. They initialize the flusher's copy of the durable state.
     pub states: GroupStates,
     /// The unreadable state of the replicas in `lost`, as raw bytes. Later checkpoints include these bytes unchanged.
-    pub damaged: Vec<DamagedGroup>,
+    pub corrupt: Vec<CorruptGroup>,
     /// The segments that hold batches that are still in the WAL. These segments must be synced before the next
     /// checkpoint.
     pub dirty: Vec<Arc<Segment>>,
@@ -182,9 +182,9 @@ pub fn recover(
     if let Some(recorded_round) = recorded_round {
         check_no_rounds_missing(directory, history.last_round, recorded_round)?;
     }
-    let damaged = before.map(|checkpoint| checkpoint.damaged).unwrap_or_default();
+    let corrupt = before.map(|checkpoint| checkpoint.corrupt).unwrap_or_default();
     let mut redo = Redo::new(disk, &data, &history);
-    if damaged.is_empty() && !planted!(mutation, ForeignDirectoriesKept) {
+    if corrupt.is_empty() && !planted!(mutation, ForeignDirectoriesKept) {
         redo.clear_data_directory()?;
     }
     let different = match &mut rounds {
@@ -205,9 +205,9 @@ pub fn recover(
     let mut wal_options = WalOptions::new(directory.wal_dir().to_owned(), options.wal_file_bytes, free_bytes);
     let mut states = GroupStates::default();
     groups.iter().for_each(|group| states.insert(group.state.clone()));
-    let lost = damaged.iter().map(|it| it.replica).collect();
+    let lost = corrupt.iter().map(|it| it.replica).collect();
     if let Some(rounds) = &mut rounds
-        && damaged.is_empty()
+        && corrupt.is_empty()
         && !history.marked
         && redo.is_ordinary(&groups)
         && Checkpoint::matches_its_copy(disk, &data)?
@@ -224,7 +224,7 @@ pub fn recover(
             let touched =
                 history.replicas.keys().copied().filter(|replica| history.in_wal.contains(replica)).collect();
             let last_round = history.last_round;
-            return Ok(Recovered { groups, lost, states, damaged, dirty, touched, last_round, wal });
+            return Ok(Recovered { groups, lost, states, corrupt, dirty, touched, last_round, wal });
         }
     }
     if let Some(rounds) = &mut rounds {
@@ -238,13 +238,13 @@ pub fn recover(
         salt: options.salt,
         position: WalPosition { round: history.last_round, file: 0, position: 0 },
         groups: states,
-        damaged,
+        corrupt,
     };
     let mut wal = redo.end(directory, wal_options, checkpoint.clone(), &mut options)?;
     record_rounds(disk, directory, &mut wal);
-    let Checkpoint { groups: states, damaged, .. } = checkpoint;
+    let Checkpoint { groups: states, corrupt, .. } = checkpoint;
     let (dirty, touched, last_round) = (Vec::new(), HashSet::new(), history.last_round);
-    Ok(Recovered { groups, lost, states, damaged, dirty, touched, last_round, wal })
+    Ok(Recovered { groups, lost, states, corrupt, dirty, touched, last_round, wal })
 }
 
 /// The result of a recovery dry run.
@@ -252,7 +252,7 @@ pub fn recover(
 pub struct Examination {
     /// The state of every replica. If recovering a replica's log would fail, the entry also holds the error.
     pub groups: Vec<(GroupState, Option<LogStoreError>)>,
-    /// Replicas whose state is damaged in the checkpoint and in its copy: only their ids are known.
+    /// Replicas whose state is corrupt in the checkpoint and in its copy: only their ids are known.
     pub lost: Vec<ReplicaId>,
     /// Set if startup would fail because group commits are missing from the WAL.
     pub rejected: Option<LogStoreError>,
@@ -278,7 +278,7 @@ pub fn examine(
         check_no_rounds_missing(directory, history.last_round, recorded_round).err()
     });
     let groups = Redo::new(disk, directory.path(), &history).examine(pool, &mut rounds, &mut options)?;
-    let lost = checkpoint.damaged.iter().map(|group| group.replica).collect();
+    let lost = checkpoint.corrupt.iter().map(|group| group.replica).collect();
     Ok(Examination { groups, lost, rejected })
 }
 
@@ -371,11 +371,11 @@ fn check_required_replica(
     checkpoint: &Checkpoint,
     (replicas, what): &(Range<u64>, &str),
 ) -> Result<(), LogStoreError> {
-    if checkpoint.damaged.iter().all(|group| !replicas.contains(&group.replica.0)) {
+    if checkpoint.corrupt.iter().all(|group| !replicas.contains(&group.replica.0)) {
         return Ok(());
     }
     Err(LogStoreError::Rejected(format!(
-        "{} and its copy are both damaged in the state of {what}, without which nothing can be served. Nothing was \
+        "{} and its copy are both corrupt in the state of {what}, without which nothing can be served. Nothing was \
          changed: restore the data directory from a backup. In a cluster, move it aside and start the node with a new \
          one; the node catches up from the other replicas",
         data.join(CHECKPOINT).display()

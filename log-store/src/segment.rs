@@ -88,7 +88,7 @@ pub struct Segment {
     /// created the segment, or if an earlier read already triggered the verification.
     checked: AtomicBool,
     /// Positions of the corrupt batches found by the last scrub.
-    damaged: Mutex<Vec<u64>>,
+    corrupt: Mutex<Vec<u64>>,
 }
 
 /// Extensions of the files that can be rebuilt from the `.log`.
@@ -125,7 +125,7 @@ impl Segment {
             found: Mutex::default(),
             persisted: Mutex::default(),
             checked: AtomicBool::new(false),
-            damaged: Mutex::default(),
+            corrupt: Mutex::default(),
         })
     }
 
@@ -170,13 +170,13 @@ impl Segment {
     }
 
     /// Records the positions of the corrupt batches found by a scrub.
-    pub(crate) fn set_damaged(&self, positions: Vec<u64>) {
-        *lock(&self.damaged) = positions;
+    pub(crate) fn set_corrupt(&self, positions: Vec<u64>) {
+        *lock(&self.corrupt) = positions;
     }
 
     /// The position of the first corrupt batch at or after `position`.
-    pub(crate) fn damaged_from(&self, position: u64) -> Option<u64> {
-        lock(&self.damaged).iter().copied().find(|damaged| *damaged >= position)
+    pub(crate) fn corrupt_from(&self, position: u64) -> Option<u64> {
+        lock(&self.corrupt).iter().copied().find(|corrupt| *corrupt >= position)
     }
 
     /// The paths of all files that the segment may have.

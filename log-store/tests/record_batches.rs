@@ -1,5 +1,5 @@
 //! Compares record batches with an independent reader and writer of the same format (crate `kafka-protocol`), and checks
-//! that damage in files of batches is found.
+//! that corruption in files of batches is found.
 
 use std::collections::BTreeMap;
 

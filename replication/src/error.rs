@@ -50,7 +50,7 @@ pub enum ReplicationError {
         /// The latest known coordinator epoch.
         current: i32,
     },
-    /// The partition's storage failed, is full, or is damaged.
+    /// The partition's storage failed, is full, or is corrupt.
     #[error("storage: {0}")]
     Storage(String),
     /// The disk is nearly full, so appends are rejected.

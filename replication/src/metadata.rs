@@ -503,7 +503,7 @@ impl MetadataImage {
             // Reject corrupt batches: a topic missing from the image would count as deleted, and its files would be
             // removed
             if !batch.is_crc_valid() {
-                return Err(unreadable(format!("the batch at offset {} is damaged", batch.base_offset())));
+                return Err(unreadable(format!("the batch at offset {} is corrupt", batch.base_offset())));
             }
             self.apply_batch(&batch)?;
         }

@@ -144,7 +144,7 @@ impl Node {
         let (repaired, unclean_elections) = (self.repair.repaired_count(), self.unclean.held_count());
         let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
         for (topic, index, partition) in self.partitions() {
-            stats.resting += u64::from(partition.is_waiting() && partition.raft_handle().is_none());
+            stats.hibernating += u64::from(partition.is_waiting() && partition.raft_handle().is_none());
             if partition.offsets().is_ok() && topic.is_moving(index) {
                 stats.moving += 1;
                 stats.joint += u64::from(partition.voter_sets().len() > 1);

@@ -262,7 +262,7 @@ pub struct Partition {
     /// The Raft handle. Unlike `submit`, it is set whether or not this replica leads. It is `None` while no Raft task
     /// is running.
     raft_handle: Mutex<Option<RaftHandle>>,
-    rest: Hibernation,
+    hibernation: Hibernation,
     producers: Arc<Mutex<Producers>>,
     marks: Mutex<Marks>,
     waiters: Mutex<Vec<Weak<FetchWaiter>>>,
@@ -326,7 +326,7 @@ pub(crate) enum Health {
     /// No known corruption.
     Healthy,
     /// Offline, or some records are unreadable.
-    Damaged,
+    Corrupt,
     /// Stopped, deleted, or waiting for disk space.
     Inactive,
 }
@@ -701,7 +701,7 @@ impl Partition {
     }
 
     /// Describes the read errors and corruption found since startup, if any.
-    pub fn damage(&self) -> Option<String> {
+    pub fn corruption(&self) -> Option<String> {
         let unreadable = lock(&self.unreadable);
         (!unreadable.is_empty())
             .then(|| unreadable.values().map(|it| it.reason.as_str()).collect::<Vec<_>>().join("; "))

@@ -872,7 +872,7 @@ async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
         node.shutdown().await;
     }
     let checkpoint = Checkpoint::load(&RealDisk, dir.path()).unwrap().unwrap();
-    assert!(checkpoint.damaged.is_empty(), "what was deleted is forgotten");
+    assert!(checkpoint.corrupt.is_empty(), "what was deleted is forgotten");
 }
 
 /// Proves: fault D25: if the metadata Raft group's state is corrupt, startup fails, deletes nothing, and reports how to

@@ -364,7 +364,7 @@ fn a_corrupt_commit_does_not_rewind_groups() {
     let broker = Broker::on(data.path(), &arguments);
     let found = peer::committed(&mut connect(&broker), "group", "topic");
     assert!(!matches!(found, Ok((0, _))), "{found:?}");
-    eventually("the corruption is logged", || broker.log().contains("damaged"));
+    eventually("the corruption is logged", || broker.log().contains("is corrupt"));
 }
 
 /// If a partition's directory is missing after kill -9, the partition goes offline and its WAL records are preserved.

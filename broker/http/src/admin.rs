@@ -184,7 +184,7 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
     let is_responsive = admin.is_responsive();
     let mut checks = vec![
         check("broker", state == "ready", state),
-        check("runtime", is_responsive, if is_responsive { "it turns" } else { "it is stuck" }),
+        check("runtime", is_responsive, if is_responsive { "responsive" } else { "stuck" }),
     ];
     if let Some(operator) = admin.operator.get() {
         checks.extend(operator.health_checks().await.iter().map(|it| check(it.name, it.ok, &it.reason)));
@@ -256,7 +256,7 @@ mod tests {
             let body: Value = serde_json::from_str(&body).unwrap();
             let checks = [
                 check("broker", false, "starting"),
-                check("runtime", true, "it turns"),
+                check("runtime", true, "responsive"),
                 check("recovery", false, message),
             ];
             assert_eq!((code, body), (503, json!({ "healthy": false, "checks": checks })));

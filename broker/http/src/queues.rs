@@ -100,16 +100,16 @@ struct Receipts {
 
 impl Receipts {
     fn settlement(&mut self, verb: &Verb) -> Result<Settlement, ServiceError> {
-        let verdict = match verb {
+        let ack_type = match verb {
             Verb::Ack => AckType::Accept,
             Verb::Release => AckType::Release,
             Verb::Reject => AckType::Reject,
             Verb::Renew => AckType::Renew,
         };
-        if self.delay.is_some() && verdict != AckType::Release {
+        if self.delay.is_some() && ack_type != AckType::Release {
             return Err(ServiceError::invalid("only release takes a delay"));
         }
-        if self.reason.is_some() && !matches!(verdict, AckType::Release | AckType::Reject) {
+        if self.reason.is_some() && !matches!(ack_type, AckType::Release | AckType::Reject) {
             return Err(ServiceError::invalid("only reject and release take a reason"));
         }
         let delay_ms = self.delay.as_ref().map(|json| {
@@ -125,7 +125,11 @@ impl Receipts {
                     ))
                 })
         });
-        Ok(Settlement { verdict: Some(verdict), delay_ms: delay_ms.transpose()?, reason: self.reason.take() })
+        Ok(Settlement {
+            ack_type: Some(ack_type),
+            delay_ms: delay_ms.transpose()?,
+            reason: self.reason.take(),
+        })
     }
 }
 

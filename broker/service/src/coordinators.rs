@@ -788,7 +788,7 @@ impl<M: StateMachine> Host<M> {
                 // Fail the load on a bad CRC. Skipping the batch would lose commits, and groups would resume from older
                 // offsets.
                 if !batch.is_crc_valid() {
-                    return Err(corrupt(format!("the batch at offset {offset} is damaged")));
+                    return Err(corrupt(format!("the batch at offset {offset} is corrupt")));
                 }
                 self.replay(&mut machine, &batch, &mut decompressor);
                 offset = batch.next_offset();

@@ -12,7 +12,8 @@ use replication::{ReplicationError, metadata::MetadataError};
 pub struct ServiceError {
     pub error: ErrorCode,
     pub reason: String,
-    /// Whether a Kafka response carries `reason`.
+    /// Whether a Kafka response carries `reason`. For some APIs, a node that forwarded the request takes an error
+    /// without a message as a rejection of the whole request (see `controller_result`).
     pub(crate) has_message: bool,
 }
 
@@ -35,8 +36,7 @@ impl ServiceError {
     pub fn check(code: i16, message: Option<&str>) -> Result<(), Self> {
         match (ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), message) {
             (ErrorCode::None, _) => Ok(()),
-            (error, None) => Err(Self::code_only(error)),
-            (error, Some("")) => Err(error.into()),
+            (error, None | Some("")) => Err(Self::code_only(error)),
             (error, Some(reason)) => Err(Self::new(error, reason)),
         }
     }

@@ -499,7 +499,7 @@ fn moves(broker: &Broker, families: &mut Families) {
     add(
         "alluvium_raft_resting_followers",
         "Followers of idle partitions that are hibernating to save memory",
-        stats.resting,
+        stats.hibernating,
     );
     let help = "Corrupt replicas that were replaced, reported by the controller";
     families.add("alluvium_raft_repaired_replicas_total", "counter", help, &[], stats.repaired);

@@ -2,15 +2,14 @@
 //! partition.
 //!
 //! Only a partition's leader can reject a new producer, but the followers must store the producer's entry too. Each
-//! node therefore groups its partitions by preferred leader, and gives each group a quota of its memory limit. The
-//! group whose preferred leader is this node gets one third. The rest is split equally among the other nodes' groups.
-//! Failovers do not change these quotas.
+//! node therefore splits its limit into shares by preferred leader: a third for the partitions that prefer this node,
+//! and the rest equally among the other nodes. Failovers do not change these shares.
 //!
 //! Under memory pressure, idle producers expire early, starting with the partitions that have the most producers. If
 //! that is not enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
 //!
 //! A transaction marker cannot be rejected. It creates a producer entry even if the producer wrote nothing to the
-//! partition. Such marker-only entries never count against admission, because one user could then lock out the others.
+//! partition. Such marker-only entries never count against the limit, because one user could then lock out the others.
 //! They have an allowance of their own, a quarter of the limit, and are removed regardless of age when they exceed it.
 
 use std::{

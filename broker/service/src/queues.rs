@@ -198,7 +198,7 @@ impl Queues {
         acks: &AckRanges,
     ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
         let queue = self.open(broker, &consumer.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
-        let renewals = acks.iter().filter(|(_, verdict)| *verdict == AckType::Renew).count();
+        let renewals = acks.iter().filter(|(_, ack_type)| *ack_type == AckType::Renew).count();
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
                 true => Err(no_renewals()),
@@ -220,13 +220,13 @@ impl Queues {
         settlement: &Settlement,
     ) -> Result<Vec<i64>, ServiceError> {
         let Some(queue) = self.open(broker, &consumer.group, id, Absent::Leave)? else { return Ok(offsets) };
-        let renews = settlement.verdict == Some(AckType::Renew);
+        let renews = settlement.ack_type == Some(AckType::Renew);
         let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
             true => Err(no_renewals()),
             false => Ok(queue.settle(&consumer.member, &offsets, settlement, now_ms)),
         });
         let Some(ended) = settled?.transpose()? else { return Ok(offsets) };
-        if ended.len() < offsets.len() && !renews && settlement.verdict.is_some() {
+        if ended.len() < offsets.len() && !renews && settlement.ack_type.is_some() {
             queue.stored().await?;
         }
         Ok(ended)

@@ -39,7 +39,7 @@ use crate::cli::error::CommandError;
 #[derive(Args)]
 #[command(
     after_help = "Without --repair nothing is changed. With it, the broker serves the intact records of a corrupt partition from \
-     its next start, and replaced or unusable files are kept in DIR/damaged. On a cluster node, only partitions \
+     its next start, and replaced or unusable files are kept in DIR/corrupt. On a cluster node, only partitions \
      without other replicas are repaired."
 )]
 pub(super) struct DoctorArgs {
@@ -189,7 +189,7 @@ fn lost_records(partition: &doctor::PartitionFindings) -> i64 {
 }
 
 /// Builds a report with one row per partition, per index that will be rebuilt, and per unrecognized file.
-fn report(found: &Found, damaged: &str, with_faults: bool) -> Report {
+fn report(found: &Found, corrupt: &str, with_faults: bool) -> Report {
     let mut report = Report::new("doctor", &COLUMNS);
     for partition in &found.partitions {
         let lost: Vec<Value> = partition.lost.iter().map(|lost| json!([lost.start, lost.end])).collect();
@@ -197,7 +197,7 @@ fn report(found: &Found, damaged: &str, with_faults: bool) -> Report {
             "path": partition.dir.to_string_lossy(),
             "topic": partition.topic,
             "partition": partition.partition,
-            "state": if partition.faults.is_empty() { "whole" } else { damaged },
+            "state": if partition.faults.is_empty() { "whole" } else { corrupt },
             "start_offset": partition.offsets.start,
             "end_offset": partition.offsets.end,
             "lost_records": lost_records(partition),

@@ -108,12 +108,12 @@ impl World {
         &mut self,
         owner: &str,
         offsets: &[i64],
-        verdict: AckType,
+        ack_type: AckType,
     ) -> Result<(), GroupError> {
         self.queue.tick(self.now_ms);
         self.queue.acknowledge(
             owner,
-            &offsets.iter().map(|it| (*it..=*it, verdict)).collect::<Vec<_>>(),
+            &offsets.iter().map(|it| (*it..=*it, ack_type)).collect::<Vec<_>>(),
             self.now_ms,
         )
     }

@@ -635,16 +635,16 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_an_error_or_other_bytes_but_never_a_panic() {
+    fn corruption_is_an_error_or_other_bytes_but_never_a_panic() {
         let input = text(3000);
         for codec in COMPRESSING {
             let whole = compress(codec, None, &input);
             let mut decompressor = RecordDecompressor::default();
             for position in 0..whole.len() {
                 for flip in [0x01, 0x80, 0xff] {
-                    let mut damaged = whole.clone();
-                    damaged[position] ^= flip;
-                    if let Ok(bytes) = decompressor.decompress(codec, &damaged, 1 << 20) {
+                    let mut corrupt = whole.clone();
+                    corrupt[position] ^= flip;
+                    if let Ok(bytes) = decompressor.decompress(codec, &corrupt, 1 << 20) {
                         assert!(bytes.len() <= 1 << 20);
                     }
                 }

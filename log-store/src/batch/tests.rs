@@ -638,9 +638,9 @@ fn every_truncation_and_bit_flip_is_detected() {
             assert!(validate(whole.slice(..length), &rules(), NOW).is_err(), "cut to {length}");
         }
         for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let taken = validate(Bytes::from(damaged), &rules(), NOW);
+            let mut corrupt = whole.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let taken = validate(Bytes::from(corrupt), &rules(), NOW);
             // The broker overwrites the leader epoch, so the client's value is ignored.
             assert_eq!(taken.is_ok(), (EPOCH_AT..MAGIC_AT).contains(&(bit / 8)), "bit {bit}");
         }

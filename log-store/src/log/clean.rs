@@ -376,7 +376,7 @@ fn each_batch(
         match take(&RecordBatch { head: found.head, records }, &found.header) {
             Ok(true) => {}
             Ok(false) => return Ok(Some(false)),
-            Err(BatchFailure::Batch(error)) => return Err(walk.damaged(&error.to_string())),
+            Err(BatchFailure::Batch(error)) => return Err(walk.corrupt(&error.to_string())),
             Err(BatchFailure::Store(error)) => return Err(error),
         }
     }

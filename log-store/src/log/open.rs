@@ -42,7 +42,7 @@ struct Target {
     unchecked: u64,
 }
 
-/// A segment that has been verified against the durable state.
+/// A segment that has been verified against the partition's saved state (`GroupState`).
 struct Opened {
     slot: Slot,
     /// File length in bytes.
@@ -266,7 +266,7 @@ impl Log {
         target: Target,
         sealed: Option<SegmentStats>,
     ) -> Result<(), LogStoreError> {
-        let damaged =
+        let corrupt =
             |reason| LogStoreError::Corrupt { path: path.to_owned(), position: found.bytes, reason };
         if let Some(sealed) = sealed.filter(|sealed| sealed.bytes > len) {
             return Err(LogStoreError::cut_short(path, len, sealed.bytes));
@@ -278,13 +278,13 @@ impl Log {
         }
         if found.end_offset != target.end_offset || target.bytes.is_some_and(|bytes| bytes != found.bytes) {
             let bytes = target.bytes.map_or_else(String::new, |bytes| format!(" and byte {bytes}"));
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "its batches end there, at offset {}, and should end at {}{bytes}",
                 found.end_offset, target.end_offset
             )));
         }
         match sealed {
-            Some(sealed) if sealed.content() != found.content() => Err(damaged(BATCH_MISMATCH.to_owned())),
+            Some(sealed) if sealed.content() != found.content() => Err(corrupt(BATCH_MISMATCH.to_owned())),
             _ => Ok(()),
         }
     }
@@ -446,6 +446,6 @@ fn check_last_batches(
         {
             Ok(())
         }
-        _ => Err(walk.damaged(BATCH_MISMATCH)),
+        _ => Err(walk.corrupt(BATCH_MISMATCH)),
     }
 }

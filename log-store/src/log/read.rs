@@ -564,8 +564,8 @@ impl Log {
         if stop <= start {
             return Ok(None);
         }
-        let (stop, stop_offset) = match view.segment.damaged_from(start) {
-            Some(position) if position == start => return Err(damaged(&view, position).into()),
+        let (stop, stop_offset) = match view.segment.corrupt_from(start) {
+            Some(position) if position == start => return Err(corrupt(&view, position).into()),
             Some(position) if position < stop => {
                 read.is_cut_short = true;
                 (position, None)
@@ -805,7 +805,7 @@ impl Log {
             .expecting(base_offset)
             .reading(1 << 20);
         let mut headers = crc32fast::Hasher::new();
-        let (mut damaged, mut first) = (Vec::new(), None);
+        let (mut corrupt, mut first) = (Vec::new(), None);
         let mut keep_going = true;
         while keep_going {
             let position = walk.position();
@@ -827,18 +827,18 @@ impl Log {
             match checked {
                 Ok(()) => {}
                 Err(error @ LogStoreError::Corrupt { .. }) => {
-                    damaged.push(position);
+                    corrupt.push(position);
                     first.get_or_insert(error);
                 }
                 Err(error) => return Err(error),
             }
         }
-        view.segment.set_damaged(damaged);
+        view.segment.set_corrupt(corrupt);
         if let Some(error) = first {
             return Err(error);
         }
         if view.written == view.stats.bytes && headers.finalize() != view.stats.headers_crc {
-            return Err(walk.damaged("its batches are not those that were written"));
+            return Err(walk.corrupt("its batches are not those that were written"));
         }
         Ok(())
     }
@@ -929,14 +929,14 @@ fn first_record(
     upper_bound: i64,
     wanted: impl Fn(i64) -> bool,
 ) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
-    let damaged = |reason: String| LogStoreError::Corrupt {
+    let corrupt = |reason: String| LogStoreError::Corrupt {
         path: view.segment.path(),
         position: 0,
         reason: format!("the batch at offset {}: {reason}", batch.base_offset()),
     };
-    let mut records = batch.stream().map_err(|error| damaged(error.to_string()))?;
+    let mut records = batch.stream().map_err(|error| corrupt(error.to_string()))?;
     while let Some(record) = records.next_offset_and_timestamp() {
-        let record = record.map_err(|error| damaged(error.to_string()))?;
+        let record = record.map_err(|error| corrupt(error.to_string()))?;
         if record.offset >= upper_bound {
             return Ok(None);
         }
@@ -983,7 +983,7 @@ impl IndexRun {
                         match found {
                             Some(found) if found.ordinal + (found.header.entries() - 1) < ordinal => {}
                             Some(found) => break found,
-                            None => return Err(walk.damaged(&format!("entry {index} is missing"))),
+                            None => return Err(walk.corrupt(&format!("entry {index} is missing"))),
                         }
                     };
                     let at = ordinal - found.ordinal;
@@ -1017,7 +1017,7 @@ fn handle<'a>(view: &View, open: &'a mut Option<Arc<OpenSegment>>) -> Result<&'a
     Ok(open.as_deref().expect("it was opened just now"))
 }
 
-fn damaged(view: &View, position: u64) -> LogStoreError {
+fn corrupt(view: &View, position: u64) -> LogStoreError {
     LogStoreError::Corrupt {
         path: view.segment.path(),
         position,

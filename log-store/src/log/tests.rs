@@ -710,7 +710,7 @@ fn leftovers_do_not_stop_a_log_from_opening() {
 ///
 /// Proves: fault D16 (the log fails to open). `tests/CODES.md` defines this requirement ID.
 #[test]
-fn a_missing_segment_is_damage() {
+fn a_missing_segment_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let node = stopped(dir.path(), small_segments(), 30);
     let segments = node.log.segments();

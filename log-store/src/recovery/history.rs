@@ -79,7 +79,7 @@ impl History {
             let known = ReplicaHistory { unchecked: Some(state.end), ..ReplicaHistory::default() };
             history.replicas.insert(state.replica, known);
         }
-        let damaged: HashSet<_> = checkpoint.damaged.iter().map(|group| group.replica).collect();
+        let corrupt: HashSet<_> = checkpoint.corrupt.iter().map(|group| group.replica).collect();
         let mut number = 0;
         let mut bytes = 0;
         while let Some(round) = rounds.next_round()? {
@@ -92,7 +92,7 @@ impl History {
                 {
                     uncovered += BatchHeader::decode(head).size() as u64;
                 }
-                if !damaged.contains(&record.replica()) {
+                if !corrupt.contains(&record.replica()) {
                     history.fold(number, &record, held.is_some());
                 }
             }

@@ -159,19 +159,19 @@ impl<'a> Redo<'a> {
         // A log that fails the check may still be recoverable: startup rewrites its batches from the WAL and retries.
         let mut repairable = BTreeSet::new();
         for state in self.history.states.iter() {
-            let damage = match self.failed.remove(&state.replica) {
+            let corruption = match self.failed.remove(&state.replica) {
                 Some(error) => Some(error),
                 None if rescued.contains(&state.replica) => None,
                 None => {
                     let unchecked = self.unchecked(state, options.mutation);
                     let (dir, config) = (&self.dirs[&state.replica], (options.config)(state));
-                    let damage =
+                    let corruption =
                         Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms).err();
-                    repairable.extend(damage.is_some().then_some(state.replica));
-                    damage
+                    repairable.extend(corruption.is_some().then_some(state.replica));
+                    corruption
                 }
             };
-            groups.push((state.clone(), damage));
+            groups.push((state.clone(), corruption));
         }
         let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
         repairable.retain(|replica| held.contains(replica));
@@ -183,8 +183,8 @@ impl<'a> Redo<'a> {
             }
             Ok(())
         })?;
-        for (_, damage) in groups.iter_mut().filter(|(state, _)| repairable.contains(&state.replica)) {
-            *damage = None;
+        for (_, corruption) in groups.iter_mut().filter(|(state, _)| repairable.contains(&state.replica)) {
+            *corruption = None;
         }
         Ok(groups)
     }

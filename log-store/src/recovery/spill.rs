@@ -39,20 +39,20 @@ pub(crate) fn write(disk: &dyn Disk, path: &Path, records: &[WalRecord]) -> Resu
 pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<WalRecord>, LogStoreError> {
     let file = disk.open(path, Access::Read).map_err(LogStoreError::io("open", path))?;
     let mut bytes = Bytes::from(file.read_all().map_err(LogStoreError::io("read", path))?);
-    let damaged = |position: usize, reason: &str| LogStoreError::Corrupt {
+    let corrupt = |position: usize, reason: &str| LogStoreError::Corrupt {
         path: path.to_owned(),
         position: position as u64,
         reason: reason.to_owned(),
     };
     let mut sum = bytes.split_off(bytes.len().saturating_sub(4));
     if sum.try_get_u32().ok() != Some(crc32fast::hash(&bytes)) {
-        return Err(damaged(bytes.len(), "the checksum does not match"));
+        return Err(corrupt(bytes.len(), "the checksum does not match"));
     }
     let len = bytes.len();
     let mut records = Vec::new();
     while !bytes.is_empty() {
         let position = len - bytes.len();
-        records.push(WalRecord::decode(&mut bytes).ok_or_else(|| damaged(position, "invalid record"))?);
+        records.push(WalRecord::decode(&mut bytes).ok_or_else(|| corrupt(position, "invalid record"))?);
     }
     Ok(records)
 }

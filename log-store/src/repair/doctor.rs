@@ -6,7 +6,7 @@
 //!             -> rebuilds each corrupt log from its intact batches (`salvage`)
 //!             -> writes a checkpoint of the repaired logs
 //! ```
-//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The checkpoint is written last, so an interrupted repair can be rerun.
+//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/corrupt`. The checkpoint is written last, so an interrupted repair can be rerun.
 //!
 //! A repair renumbers a replica's Raft entries and makes the replica the only voter of its Raft group. In a multi-node
 //! cluster, a partition is therefore repaired only if it has a single replica. If a corrupt replica has peers, the
@@ -249,11 +249,11 @@ impl DurableState {
                 self.held.insert(state.replica, (*segment, *position, batch.base_offset()));
             }
         }
-        let damaged: HashSet<_> = checkpoint.damaged.iter().map(|group| group.replica).collect();
+        let corrupt: HashSet<_> = checkpoint.corrupt.iter().map(|group| group.replica).collect();
         while let Some(round) = rounds.next_round()? {
             for record in round.records() {
                 let (record, held) = record?;
-                if damaged.contains(&record.replica()) {
+                if corrupt.contains(&record.replica()) {
                     continue;
                 }
                 if let (WalRecord::Placed { replica, segment, position, head, .. }, Some(_)) = (&record, held)
@@ -264,10 +264,10 @@ impl DurableState {
                 self.states.fold(&record)?;
             }
         }
-        match damaged.iter().min() {
+        match corrupt.iter().min() {
             Some(replica) => Err(LogStoreError::Rejected(format!(
-                "the checkpoint and its copy are both damaged in the state of {} partitions (replica {replica})",
-                damaged.len()
+                "the checkpoint and its copy are both corrupt in the state of {} partitions (replica {replica})",
+                corrupt.len()
             ))),
             None => Ok(()),
         }
@@ -318,11 +318,11 @@ fn examine_partition(
     let end = held.map_or(end, |held| end.min(*held));
     let start = state.log_start.max(state.floor.map_or(0, |(_, offset)| offset));
     found.lost = scan.lost(start, end.2);
-    for damage in &scan.damages {
-        if (damage.file, damage.position) < (end.0, end.1) {
-            let (path, position, bytes) = (damage.path.display(), damage.position, damage.bytes);
+    for corruption in &scan.corruptions {
+        if (corruption.file, corruption.position) < (end.0, end.1) {
+            let (path, position, bytes) = (corruption.path.display(), corruption.position, corruption.bytes);
             found.faults.push(format!(
-                "{path} is damaged at byte {position}: {bytes} bytes are not a valid batch for that position"
+                "{path} is corrupt at byte {position}: {bytes} bytes are not a valid batch for that position"
             ));
         }
     }
@@ -412,7 +412,7 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         }
         return finish_repair(
             target,
-            Checkpoint { salt, position, groups: repaired, damaged: Vec::new() },
+            Checkpoint { salt, position, groups: repaired, corrupt: Vec::new() },
             backup_dir,
         );
     }
@@ -456,7 +456,7 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         Some(position) => position,
         None => create_empty_wal(target, &backup_dir)?,
     };
-    finish_repair(target, Checkpoint { salt, position, groups: repaired, damaged: Vec::new() }, backup_dir)
+    finish_repair(target, Checkpoint { salt, position, groups: repaired, corrupt: Vec::new() }, backup_dir)
 }
 
 fn finish_repair(
@@ -570,11 +570,11 @@ fn restore_rescued(
 
 /// Makes a new folder for the files that this repair moves aside.
 fn create_backup_dir(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreError> {
-    let damaged = data.join(DAMAGED);
-    disk.create_dir(&damaged).map_err(LogStoreError::io("make", &damaged))?;
+    let corrupt = data.join(DAMAGED);
+    disk.create_dir(&corrupt).map_err(LogStoreError::io("make", &corrupt))?;
     let mut number = 1;
     loop {
-        let backup_dir = damaged.join(number.to_string());
+        let backup_dir = corrupt.join(number.to_string());
         if !disk.exists(&backup_dir).map_err(LogStoreError::io("look for", &backup_dir))? {
             disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
             return Ok(backup_dir);

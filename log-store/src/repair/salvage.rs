@@ -47,7 +47,7 @@ pub struct Run {
 
 /// A corrupt byte range in a segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// Base offset of the segment file.
     pub file: i64,
     pub path: PathBuf,
@@ -63,7 +63,7 @@ pub struct SegmentScan {
     /// The intact batches, in order.
     pub runs: Vec<Run>,
     /// The corrupt ranges.
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     /// File lengths by base offset.
     files: BTreeMap<i64, u64>,
 }
@@ -101,7 +101,7 @@ impl SegmentScan {
         let mut reader = Reader { file, path, len: self.files[&base], buffer: Vec::new(), at: 0 };
         let mut position = 0;
         let mut expected = Some(base);
-        let mut damaged_from = None;
+        let mut corrupt_from = None;
         while position < reader.len {
             let ended = self.runs.last().map_or(i64::MIN, |run| run.offsets.end);
             let epoch = self.runs.last().and_then(|run| run.epochs.last()).map_or(0, |(epoch, ..)| *epoch);
@@ -111,13 +111,13 @@ impl SegmentScan {
                 follows && in_place && header.last_offset_delta >= 0 && header.partition_leader_epoch >= epoch
             });
             let Some(header) = header else {
-                damaged_from.get_or_insert(position);
+                corrupt_from.get_or_insert(position);
                 expected = None;
                 position = reader.next_candidate(position + 1)?;
                 continue;
             };
-            if let Some(from) = damaged_from.take() {
-                self.damages.push(Damage {
+            if let Some(from) = corrupt_from.take() {
+                self.corruptions.push(Corruption {
                     file: base,
                     path: reader.path.clone(),
                     position: from,
@@ -128,9 +128,14 @@ impl SegmentScan {
             self.add(base, position..end, &header);
             (position, expected) = (end, Some(header.next_offset()));
         }
-        if let Some(from) = damaged_from {
+        if let Some(from) = corrupt_from {
             let bytes = reader.len - from;
-            self.damages.push(Damage { file: base, path: reader.path.clone(), position: from, bytes });
+            self.corruptions.push(Corruption {
+                file: base,
+                path: reader.path.clone(),
+                position: from,
+                bytes,
+            });
         }
         Ok(())
     }
@@ -185,7 +190,7 @@ impl SegmentScan {
             let place = (run.file, run.positions.end, run.offsets.end);
             place == (state.end.segment, state.end.position, state.end.next_offset)
         });
-        self.damages.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
+        self.corruptions.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
     }
 
     /// Builds a log from the intact batches. The log ends at offset `end` or after the last intact batch, whichever is
@@ -403,7 +408,7 @@ fn copy(disk: &dyn Disk, from: &Path, range: &Range<u64>, to: &Path) -> Result<(
     disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
 }
 
-/// Reads a `.log` file that may be damaged anywhere.
+/// Reads a `.log` file that may be corrupt anywhere.
 struct Reader {
     file: Arc<dyn DiskFile>,
     path: PathBuf,
@@ -534,7 +539,7 @@ mod tests {
             let state = repaired.state(&before, Bytes::new());
             assert_eq!(state.end.next_offset, END, "no offset is reused");
             let again = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
-            assert!(again.damages.is_empty() && again.matches_state(&state), "{again:?} {state:?}");
+            assert!(again.corruptions.is_empty() && again.matches_state(&state), "{again:?} {state:?}");
             let disk: Arc<dyn Disk> = Arc::new(RealDisk);
             let pool = SegmentPool::new(disk, PoolLimits::default());
             let log = Log::open(&pool, &self.dir(), &state, None, LogConfig::default(), 0).unwrap();
@@ -566,7 +571,7 @@ mod tests {
     fn every_whole_batch_is_served_whatever_is_lost_around_it() {
         let partition = Partition::new();
         let scan = SegmentScan::read(&RealDisk, &partition.dir()).unwrap();
-        assert_eq!((scan.runs.len(), scan.damages.len(), scan.lost(6, END).len()), (3, 0, 0));
+        assert_eq!((scan.runs.len(), scan.corruptions.len(), scan.lost(6, END).len()), (3, 0, 0));
         assert_eq!(partition.repaired(), without(&[]));
 
         // The operator deleted the oldest segment to free space.

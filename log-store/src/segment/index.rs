@@ -184,7 +184,7 @@ impl Segment {
         };
         let head = match RaftHead::decode(&bytes) {
             Ok(head) => head,
-            Err(RaftFileError::Damaged) => return Ok(RaftFile::default()),
+            Err(RaftFileError::Corrupt) => return Ok(RaftFile::default()),
             Err(RaftFileError::Version(_)) => {
                 return Err(LogStoreError::Rejected(format!(
                     "{} was written by a newer version; start that version, or restore a backup made with this version",

@@ -159,9 +159,9 @@ impl RaftHead {
     /// # Errors
     /// The header is corrupt or has an unsupported version.
     pub fn decode(file: &[u8]) -> Result<Self, RaftFileError> {
-        let bytes: &[u8; RAFT_HEAD_BYTES] = file.first_chunk().ok_or(RaftFileError::Damaged)?;
+        let bytes: &[u8; RAFT_HEAD_BYTES] = file.first_chunk().ok_or(RaftFileError::Corrupt)?;
         if bytes[..8] != MAGIC {
-            return Err(RaftFileError::Damaged);
+            return Err(RaftFileError::Corrupt);
         }
         check(bytes)?;
         let mut fields = Fields(&bytes[8..]);
@@ -242,8 +242,8 @@ impl RaftSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftFileError {
     /// The header is too short, lacks the magic bytes, or has a wrong checksum. Such a file is rewritten.
-    #[error("damaged")]
-    Damaged,
+    #[error("corrupt")]
+    Corrupt,
     /// The file was written by a newer version.
     #[error("it has format version {0}, but this version supports {VERSION}")]
     Version(u16),
@@ -258,8 +258,8 @@ fn seal<const N: usize>(mut bytes: Vec<u8>) -> [u8; N] {
 
 /// Compares the CRC-32 in the last four bytes with that of the bytes before.
 fn check(bytes: &[u8]) -> Result<(), RaftFileError> {
-    let (body, crc) = bytes.split_last_chunk().ok_or(RaftFileError::Damaged)?;
-    if crc32fast::hash(body) == u32::from_be_bytes(*crc) { Ok(()) } else { Err(RaftFileError::Damaged) }
+    let (body, crc) = bytes.split_last_chunk().ok_or(RaftFileError::Corrupt)?;
+    if crc32fast::hash(body) == u32::from_be_bytes(*crc) { Ok(()) } else { Err(RaftFileError::Corrupt) }
 }
 
 /// A cursor over fixed-size fields. The caller must have checked the total length.

@@ -93,20 +93,20 @@ impl<'a> HeaderWalk<'a> {
             return Ok(None);
         }
         if self.position + HEADER_BYTES as u64 > self.end {
-            return Err(self.damaged("it ends inside of a header").into());
+            return Err(self.corrupt("it ends inside of a header").into());
         }
         let mut head = [0; HEADER_BYTES];
         head.copy_from_slice(self.slice(HEADER_BYTES)?);
-        let header = BatchHeader::parse(&head).map_err(|error| self.damaged(&error.to_string()))?;
+        let header = BatchHeader::parse(&head).map_err(|error| self.corrupt(&error.to_string()))?;
         if let Some(expected) = self.expected_offset
             && header.base_offset != expected
         {
             return Err(self
-                .damaged(&format!("a batch begins at offset {}, expected {expected}", header.base_offset))
+                .corrupt(&format!("a batch begins at offset {}, expected {expected}", header.base_offset))
                 .into());
         }
         if header.last_offset_delta < 0 || self.position + header.size() as u64 > self.end {
-            return Err(self.damaged("its last batch is incomplete").into());
+            return Err(self.corrupt("its last batch is incomplete").into());
         }
         let found = ScannedBatch { position: self.position, ordinal: self.ordinal, head, header };
         self.position += header.size() as u64;
@@ -119,7 +119,7 @@ impl<'a> HeaderWalk<'a> {
     pub(crate) fn next_waiting(&mut self) -> Result<Option<ScannedBatch>, LogStoreError> {
         self.next().map_err(|error| match error {
             WalkError::Failed(error) => error,
-            WalkError::WouldWait => self.damaged("a blocking header scan returned WouldWait"),
+            WalkError::WouldWait => self.corrupt("a blocking header scan returned WouldWait"),
         })
     }
 
@@ -133,7 +133,7 @@ impl<'a> HeaderWalk<'a> {
             Err(WalkError::Failed(error)) => return Err(error),
             Err(WalkError::WouldWait) => false,
         };
-        let error = (!checked).then(|| self.damaged("the checksum of a batch does not match"));
+        let error = (!checked).then(|| self.corrupt("the checksum of a batch does not match"));
         // Restore the position even on error, so the scan can continue with the next batch.
         self.position = after;
         if let Some(error) = error {
@@ -164,14 +164,14 @@ impl<'a> HeaderWalk<'a> {
             let read = read.map_err(LogStoreError::io("read", &self.path))?;
             self.buffer.truncate(read);
             if read < len {
-                return Err(self.damaged("durably written bytes are missing").into());
+                return Err(self.corrupt("durably written bytes are missing").into());
             }
         }
         let at = (start - self.buffer_at) as usize;
         Ok(&self.buffer[at..at + len])
     }
 
-    pub(crate) fn damaged(&self, reason: &str) -> LogStoreError {
+    pub(crate) fn corrupt(&self, reason: &str) -> LogStoreError {
         LogStoreError::Corrupt { path: self.path.clone(), position: self.position, reason: reason.to_owned() }
     }
 }

@@ -13,8 +13,8 @@
 //!                                                                          log start 8, committed, snapshot
 //!   names and payloads are length-prefixed (2 or 4 bytes); log ids are term 8, index 8; big-endian
 //! ```
-//! Each group has its own CRC, and there is a copy of the whole file. So a damaged page affects only one group, which is
-//! then read from the copy. If both are damaged, this group stays offline and all others start.
+//! Each group has its own CRC, and there is a copy of the whole file. So a corrupt page affects only one group, which is
+//! then read from the copy. If both are corrupt, this group stays offline and all others start.
 //!
 //! # Order
 //! ```text
@@ -69,12 +69,12 @@ pub struct Checkpoint {
     pub groups: GroupStates,
     /// Raft groups whose state is corrupt in both the checkpoint and its copy. The corrupt bytes are copied into each
     /// later checkpoint, so that these groups' files are not deleted.
-    pub damaged: Vec<DamagedGroup>,
+    pub corrupt: Vec<CorruptGroup>,
 }
 
 /// A Raft group whose checkpointed state fails its CRC check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DamagedGroup {
+pub struct CorruptGroup {
     pub replica: ReplicaId,
     /// The expected checksum.
     crc: u32,
@@ -135,7 +135,7 @@ impl Checkpoint {
             (_, File::Whole(copy)) => (copy, None),
             _ => {
                 return Err(LogStoreError::Rejected(format!(
-                    "{} and its copy are both damaged. Nothing was changed: restore them from a backup. {}",
+                    "{} and its copy are both corrupt. Nothing was changed: restore them from a backup. {}",
                     data.join(CHECKPOINT).display(),
                     doctor(data)
                 )));
@@ -148,7 +148,7 @@ impl Checkpoint {
             salt: main.salt,
             position: main.position,
             groups: GroupStates::default(),
-            damaged: Vec::new(),
+            corrupt: Vec::new(),
         };
         for (row, group) in main.table.iter().zip(main.groups) {
             let twin =
@@ -156,7 +156,7 @@ impl Checkpoint {
             match row.decode(&group).or_else(|| row.decode(&twin()?)) {
                 Some(state) => loaded.groups.insert(state),
                 None => {
-                    loaded.damaged.push(DamagedGroup { replica: row.replica, crc: row.crc, bytes: group });
+                    loaded.corrupt.push(CorruptGroup { replica: row.replica, crc: row.crc, bytes: group });
                 }
             }
         }
@@ -164,7 +164,7 @@ impl Checkpoint {
     }
 
     /// Whether the checkpoint and its copy are equal. They differ after a crash between the two writes, or if one is
-    /// damaged.
+    /// corrupt.
     pub(crate) fn matches_its_copy(disk: &dyn Disk, data: &Path) -> Result<bool, LogStoreError> {
         let read = |name| {
             let path = data.join(name);
@@ -191,9 +191,9 @@ impl Checkpoint {
             encode_group(state, &mut groups);
             add(state.replica, groups.len() - begin, crc32fast::hash(&groups[begin..]));
         }
-        for damaged in &self.damaged {
-            groups.extend_from_slice(&damaged.bytes);
-            add(damaged.replica, damaged.bytes.len(), damaged.crc);
+        for corrupt in &self.corrupt {
+            groups.extend_from_slice(&corrupt.bytes);
+            add(corrupt.replica, corrupt.bytes.len(), corrupt.crc);
         }
         let mut bytes = Vec::with_capacity(HEADER + table.len() + 4 + groups.len());
         bytes.put_slice(&MAGIC);
@@ -202,7 +202,7 @@ impl Checkpoint {
         bytes.put_u64(self.position.round);
         bytes.put_u32(self.position.file);
         bytes.put_u64(self.position.position);
-        bytes.put_u32((self.groups.len() + self.damaged.len()) as u32);
+        bytes.put_u32((self.groups.len() + self.corrupt.len()) as u32);
         bytes.put_slice(&table);
         let crc = crc32fast::hash(&bytes);
         bytes.put_u32(crc);
@@ -263,7 +263,7 @@ struct Parsed {
 
 enum File {
     Missing,
-    Damaged,
+    Corrupt,
     Whole(Parsed),
 }
 
@@ -280,7 +280,7 @@ impl File {
                 "{} has format {version}, but this version of Alluvium supports format {VERSION}: start the version that wrote it",
                 path.display()
             ))),
-            None => Ok(Self::Damaged),
+            None => Ok(Self::Corrupt),
         }
     }
 }

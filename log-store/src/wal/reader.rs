@@ -430,7 +430,7 @@ impl WalReader {
                 {
                     let file = self.dir.join(file_name(self.files[index].number));
                     return Err(LogStoreError::Rejected(format!(
-                        "round {} of the write-ahead log is damaged or missing, but round {} is there ({} at byte \
+                        "round {} of the write-ahead log is corrupt or missing, but round {} is there ({} at byte \
                          {position}): acknowledged records would be lost. Restore the files of {} from a backup, or \
                          start from an empty data directory and let the other replicas fill it",
                         self.expected,

@@ -371,7 +371,7 @@ fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
 }
 
 #[test]
-fn a_lost_file_in_the_middle_is_damage() {
+fn a_lost_file_in_the_middle_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = writer(dir.path(), SALT, 0);
     for _ in 0..3 {

@@ -731,7 +731,7 @@ impl Node {
                     salt: self.wal.salt(),
                     position: running.position,
                     groups: running.states.clone(),
-                    damaged: Vec::new(),
+                    corrupt: Vec::new(),
                 };
                 checkpoint.write(&*self.dyn_disk, data)?;
             }

@@ -424,7 +424,7 @@ impl RecordingDisk {
         self.state().denied = path.map(Path::to_owned);
     }
 
-    /// From now on, silently damages what is written to this file.
+    /// From now on, silently corrupts what is written to this file.
     pub(crate) fn garble(&self, path: Option<&Path>) {
         self.state().garbled = path.map(Path::to_owned);
     }

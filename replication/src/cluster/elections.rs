@@ -488,7 +488,7 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
                 continue;
             };
             let place =
-                if partition.health() == Health::Damaged { place + nodes.len() as u32 } else { place };
+                if partition.health() == Health::Corrupt { place + nodes.len() as u32 } else { place };
             let backoff = 2_u32.saturating_pow(terms).min(MAX_BACKOFF);
             let delay = match need {
                 ElectionReason::Gone => ELECTION_STAGGER * place,

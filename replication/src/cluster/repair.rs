@@ -39,11 +39,11 @@ use crate::{
 pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A corrupt replica: (topic ID, partition, replica ID).
-type Damaged = (Uuid, i32, ReplicaId);
+type Corrupt = (Uuid, i32, ReplicaId);
 
-fn put_damaged(damaged: &[Damaged]) -> Bytes {
+fn put_corrupt(corrupt: &[Corrupt]) -> Bytes {
     let mut out = BytesMut::new();
-    for (topic, partition, replica) in damaged {
+    for (topic, partition, replica) in corrupt {
         out.put_slice(topic.as_bytes());
         out.put_i32(*partition);
         out.put_u64(replica.0);
@@ -51,13 +51,13 @@ fn put_damaged(damaged: &[Damaged]) -> Bytes {
     out.freeze()
 }
 
-fn get_damaged(mut bytes: Bytes) -> std::io::Result<Vec<Damaged>> {
-    let mut damaged = Vec::new();
+fn get_corrupt(mut bytes: Bytes) -> std::io::Result<Vec<Corrupt>> {
+    let mut corrupt = Vec::new();
     while !bytes.is_empty() {
         let topic = Uuid::from_u128(bytes.try_get_u128()?);
-        damaged.push((topic, bytes.try_get_i32()?, ReplicaId(bytes.try_get_u64()?)));
+        corrupt.push((topic, bytes.try_get_i32()?, ReplicaId(bytes.try_get_u64()?)));
     }
-    Ok(damaged)
+    Ok(corrupt)
 }
 
 /// Reports corrupt local replicas and, on the controller, assigns their replacements.
@@ -157,32 +157,32 @@ impl Repair {
     /// Transfers leadership away from corrupt local replicas. Returns all corrupt local replicas.
     async fn demote_corrupt(&self) -> Vec<Arc<Partition>> {
         let image = self.context.metadata();
-        let mut damaged = self.context.replicas.partitions();
-        damaged.retain(|partition| partition.health() == Health::Damaged);
-        let led = damaged.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
+        let mut corrupt = self.context.replicas.partitions();
+        corrupt.retain(|partition| partition.health() == Health::Corrupt);
+        let led = corrupt.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             Some((Arc::clone(partition), self.elections.any_successors(partition, topic).collect()))
         });
         self.elections.transfer_leaders(led.collect(), "the local replicas are corrupt").await;
-        damaged
+        corrupt
     }
 
     /// Asks the controller to replace corrupt local replicas.
     async fn request_repairs(&self) {
-        let (mut damaged, image) = (self.demote_corrupt().await, self.context.metadata());
-        damaged.retain(|it| {
+        let (mut corrupt, image) = (self.demote_corrupt().await, self.context.metadata());
+        corrupt.retain(|it| {
             image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
         });
-        let requested: Vec<Damaged> =
-            damaged.iter().map(|it| (it.topic_id(), it.index(), it.replica())).collect();
+        let requested: Vec<Corrupt> =
+            corrupt.iter().map(|it| (it.topic_id(), it.index(), it.replica())).collect();
         if requested.is_empty() {
             return;
         }
         let result = match self.context.is_metadata_leader() {
-            true => self.renew(put_damaged(&requested)).await,
+            true => self.renew(put_corrupt(&requested)).await,
             false => self
                 .controller_client
-                .request_controller_with_retry(NodeRequest::Renew, put_damaged(&requested), TIMEOUT)
+                .request_controller_with_retry(NodeRequest::Renew, put_corrupt(&requested), TIMEOUT)
                 .await
                 .map(drop),
         };
@@ -193,8 +193,8 @@ impl Repair {
 
     /// Runs on the controller and assigns replacements for corrupt replicas. A replica is replaced only if enough other
     /// replicas of its partition are in sync.
-    pub(crate) async fn renew(&self, damaged: Bytes) -> Result<(), ReplicationError> {
-        let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
+    pub(crate) async fn renew(&self, corrupt: Bytes) -> Result<(), ReplicationError> {
+        let corrupt = get_corrupt(corrupt).map_err(|error| ReplicationError::Storage(error.to_string()))?;
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         if image.moves_are_paused() {
@@ -203,11 +203,11 @@ impl Repair {
             return Ok(());
         }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
-        let known = damaged
+        let known = corrupt
             .iter()
             .filter_map(|(topic, partition, _)| Some((&**image.topics_by_id.get(topic)?, *partition)));
         let survey = self.membership.survey_partitions(&known.collect::<Vec<_>>()).await;
-        for (topic, partition, replica) in damaged {
+        for (topic, partition, replica) in corrupt {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
             let Some(leader) = self.membership.leader(topic, partition) else { continue };
@@ -272,13 +272,13 @@ mod tests {
     proptest! {
         #[test]
         fn repair_requests_round_trip(
-            damaged in proptest::collection::vec((any::<u128>(), any::<i32>(), any::<u64>()), 0..5),
+            corrupt in proptest::collection::vec((any::<u128>(), any::<i32>(), any::<u64>()), 0..5),
             noise in proptest::collection::vec(any::<u8>(), 0..60),
         ) {
-            let damaged: Vec<Damaged> =
-                damaged.into_iter().map(|(id, index, it)| (Uuid::from_u128(id), index, ReplicaId(it))).collect();
-            prop_assert_eq!(&get_damaged(put_damaged(&damaged)).unwrap(), &damaged);
-            let _ = get_damaged(noise.into());
+            let corrupt: Vec<Corrupt> =
+                corrupt.into_iter().map(|(id, index, it)| (Uuid::from_u128(id), index, ReplicaId(it))).collect();
+            prop_assert_eq!(&get_corrupt(put_corrupt(&corrupt)).unwrap(), &corrupt);
+            let _ = get_corrupt(noise.into());
         }
     }
 }

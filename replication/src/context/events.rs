@@ -31,7 +31,7 @@ pub struct GroupStats {
     /// Raft groups led by this node that are in joint consensus.
     pub joint: u64,
     /// Hibernating followers, whose Raft tasks are stopped until needed.
-    pub resting: u64,
+    pub hibernating: u64,
     /// The number of corrupt replicas that this node has replaced while acting as controller, counted since startup.
     pub repaired: u64,
     /// Unclean elections that this node has held since its start, as the controller.

@@ -212,7 +212,7 @@ impl Membership {
             node.is_some_and(|it| !self.faults_of(it).contains(&NodeFault::OfflineReplicas))
         };
         // A controller with a corrupt log cannot replicate the metadata to a new node.
-        let is_corrupt = self.context.metadata.health() == Health::Damaged
+        let is_corrupt = self.context.metadata.health() == Health::Corrupt
             && self.context.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
         let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
         if self.context.is_metadata_leader() && !is_unfit {

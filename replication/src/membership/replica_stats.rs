@@ -119,7 +119,7 @@ impl Membership {
             out.put_i64(offsets.start);
             out.put_i64(offsets.end);
             out.put_u64(log.size());
-            out.put_i64(if partition.health() == Health::Damaged {
+            out.put_i64(if partition.health() == Health::Corrupt {
                 CORRUPT
             } else {
                 compacted_upto.max(offsets.start)

@@ -133,7 +133,7 @@ impl Unopened {
         let flusher = Flusher::start(FlusherSetup {
             wal: recovered.wal,
             states: recovered.states,
-            damaged: recovered.damaged,
+            corrupt: recovered.corrupt,
             dirty: recovered.dirty,
             touched: recovered.touched,
             disk: Arc::clone(&options.disk),

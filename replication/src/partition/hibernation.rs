@@ -56,14 +56,14 @@ impl Deref for Awake<'_> {
 impl Partition {
     /// Returns the Raft handle, waking the replica from hibernation if needed.
     pub(crate) async fn awake(self: &Arc<Self>) -> Option<Awake<'_>> {
-        self.rest.users.fetch_add(1, SeqCst);
-        let user = User(&self.rest);
+        self.hibernation.users.fetch_add(1, SeqCst);
+        let user = User(&self.hibernation);
         if let Some(raft_handle) = self.raft_handle() {
             return Some(Awake { raft_handle, _user: user });
         }
         let this = Arc::clone(self);
         let starts = self.lane.runtime().spawn(async move {
-            let mut next = this.rest.next.lock().await;
+            let mut next = this.hibernation.next.lock().await;
             let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
             match setup.open(&this).await {
                 Ok(()) => *next = None,
@@ -79,7 +79,9 @@ impl Partition {
     /// Whether this replica is a follower that is not hibernating and has been idle since the previous call of this
     /// method.
     pub(crate) fn was_idle(&self) -> bool {
-        self.rest.is_idle.swap(true, SeqCst) && self.raft_handle().is_some() && self.has_nothing_to_do()
+        self.hibernation.is_idle.swap(true, SeqCst)
+            && self.raft_handle().is_some()
+            && self.has_nothing_to_do()
     }
 
     /// Whether this is a follower whose whole log is durable and applied.
@@ -94,10 +96,11 @@ impl Partition {
 
     /// Hibernates this replica by stopping its Raft task. Does nothing if the task has been used since the last call to
     /// `Partition::was_idle`.
-    pub(crate) async fn rest(&self, setup: RaftSetup) {
-        let mut next = self.rest.next.lock().await;
-        let is_unused =
-            |_: &mut RaftHandle| self.rest.users.load(SeqCst) == 0 && self.rest.is_idle.load(SeqCst);
+    pub(crate) async fn hibernate(&self, setup: RaftSetup) {
+        let mut next = self.hibernation.next.lock().await;
+        let is_unused = |_: &mut RaftHandle| {
+            self.hibernation.users.load(SeqCst) == 0 && self.hibernation.is_idle.load(SeqCst)
+        };
         let Some(raft_handle) = lock(&self.raft_handle).take_if(is_unused) else { return };
         // The Raft task may have exited already.
         let _ = raft_handle.shutdown().await;
@@ -108,7 +111,7 @@ impl Partition {
 
     /// Shuts down the Raft task after the replica has been stopped. Later requests cannot restart the task.
     pub(crate) async fn stop_raft_task(&self) {
-        let mut next = self.rest.next.lock().await;
+        let mut next = self.hibernation.next.lock().await;
         *next = None;
         let raft_handle = lock(&self.raft_handle).take();
         if let Some(raft_handle) = raft_handle {

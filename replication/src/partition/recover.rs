@@ -73,7 +73,7 @@ impl Partition {
             restart_requests,
             submit: Mutex::new(None),
             raft_handle: Mutex::new(None),
-            rest: Default::default(),
+            hibernation: Default::default(),
             producers: Arc::new(Mutex::new(producers)),
             marks: Mutex::new(marks),
             waiters: Mutex::default(),
@@ -121,7 +121,7 @@ fn recovered(
     files: &Files,
     now_ms: i64,
 ) -> Result<(Marks, Producers), ReplicationError> {
-    let snapshot = SnapshotContents::decode(&state.snapshot).map_err(damaged)?;
+    let snapshot = SnapshotContents::decode(&state.snapshot).map_err(corrupt)?;
     let floor = state.floor.map(|(floor, _)| floor);
     // A snapshot covers only applied entries, so every entry that it covers is committed.
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.log_id);
@@ -137,7 +137,7 @@ fn recovered(
     let mut voters: BTreeSet<u64> = marks.membership.voter_ids().collect();
     for control in &state.controls {
         let is_applied = Some(control.log_id) <= applied;
-        match Payload::decode_control(&control.payload).map_err(damaged)? {
+        match Payload::decode_control(&control.payload).map_err(corrupt)? {
             Payload::Membership(entry) => {
                 voters = entry.voter_ids().collect();
                 if is_applied {
@@ -215,7 +215,7 @@ pub(super) fn producers_at(
         if offset > at.next_offset || offset == 0 {
             continue;
         }
-        // Producer snapshots are only caches. If a crash left the newest one missing or damaged, use an earlier one.
+        // Producer snapshots are only caches. If a crash left the newest one missing or corrupt, use an earlier one.
         let bytes = files.producer_snapshot(directory, offset);
         if let Some(known) = bytes.and_then(|bytes| ProducerState::from_snapshot(&bytes, now_ms).ok()) {
             (producers, next) = (known, first_index);
@@ -256,6 +256,6 @@ fn replayed(
     Ok(producers)
 }
 
-fn damaged(error: std::io::Error) -> ReplicationError {
+fn corrupt(error: std::io::Error) -> ReplicationError {
     ReplicationError::Storage(error.to_string())
 }

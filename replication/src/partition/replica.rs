@@ -485,7 +485,7 @@ impl Partition {
 
     /// Stops the partition because a segment is shorter than it should be, so appending would leave a hole in the file.
     /// The partition does not restart automatically, although it would after a full disk.
-    pub(crate) fn damaged(&self, reason: &str) {
+    pub(crate) fn corrupt(&self, reason: &str) {
         if self.stop_writing(Role::Failed(reason.to_owned())) {
             tracing::error!(partition = ?self, reason, "partition is offline: nothing more is written to it");
         }
@@ -516,7 +516,7 @@ impl Partition {
         }
     }
 
-    /// Converts the error of a read that found a damaged or unreadable file. Logs it once for each file.
+    /// Converts the error of a read that found a corrupt or unreadable file. Logs it once for each file.
     pub(crate) fn read_failed(&self, error: LogStoreError) -> ReplicationError {
         if let LogStoreError::Corrupt { path, .. } | LogStoreError::Io { path, .. } = &error {
             let reason = error.to_string();
@@ -699,7 +699,7 @@ mod tests {
     };
 
     /// If the disk cannot return some records, only the clients that ask for these records get an error. All others are
-    /// served, in this partition too, and the health check reports the damage.
+    /// served, in this partition too, and the health check reports the corruption.
     ///
     /// Proves: fault D03. `tests/CODES.md` defines this requirement ID.
     #[tokio::test]
@@ -719,7 +719,7 @@ mod tests {
             partition.read(offset, 1 << 20, true, isolation, Waiting::ForDisk).map(|read| read.bytes)
         };
         assert!(read(&bad, 1).unwrap() > 0);
-        assert_eq!(bad.damage(), None);
+        assert_eq!(bad.corruption(), None);
         bad.append_committed(batch(&["three"])).await.unwrap();
         disk.fail_reads("bad-0/00000000000000000000.log");
         for _ in 0..2 {
@@ -727,9 +727,9 @@ mod tests {
         }
         assert!(read(&good, 1).unwrap() > 0);
         assert_eq!(bad.append_committed(batch(&["four"])).await.unwrap().base_offset, 3);
-        let damage = bad.damage().unwrap();
-        assert_eq!(damage.matches("bad-0/00000000000000000000.log").count(), 1, "{damage}");
-        assert_eq!(good.damage(), None);
+        let corruption = bad.corruption().unwrap();
+        assert_eq!(corruption.matches("bad-0/00000000000000000000.log").count(), 1, "{corruption}");
+        assert_eq!(good.corruption(), None);
         node.abandon();
     }
 }

@@ -299,7 +299,7 @@ impl Replicas {
                 Err(error) => {
                     tracing::error!(
                         topic = state.topic, partition = state.partition, %error,
-                        "partition is offline: acknowledged data is damaged; nothing was removed: restore its \
+                        "partition is offline: acknowledged data is corrupt; nothing was removed: restore its \
                          directory from a backup or delete the topic"
                     );
                     // Requests to the offline partition will fail with `Storage(reason)`. If `error` is already a
@@ -330,7 +330,7 @@ impl Replicas {
             .as_ref()
             .ok()
             .and_then(|log| Partition::new(self.setup(state, self.lane()), Arc::clone(log)).ok());
-        whole.unwrap_or_else(|| Partition::offline(self.setup(state, self.lane()), "it is damaged"))
+        whole.unwrap_or_else(|| Partition::offline(self.setup(state, self.lane()), "it is corrupt"))
     }
 
     /// Makes the replicas and their configs match the image. The caller must hold the metadata change lock.
@@ -437,7 +437,7 @@ impl Replicas {
     /// Creates an offline partition for a replica whose state is corrupt in both copies of the checkpoint. None of its
     /// files may be changed.
     fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Arc<Partition> {
-        let reason = "this partition's state is damaged in both the checkpoint and its copy";
+        let reason = "this partition's state is corrupt in both the checkpoint and its copy";
         tracing::error!(
             topic = %topic.name, partition, reason,
             "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
@@ -476,7 +476,7 @@ impl Replicas {
             // Otherwise the metadata does not know the replica. Keep such a replica in the checkpoints, so that its
             // files are not removed.
             if image.is_replica_id_allocated(replica) {
-                self.flusher.files().forget_damaged(replica);
+                self.flusher.files().forget_corrupt(replica);
             }
         }
     }
@@ -581,7 +581,7 @@ impl Replicas {
         idle.retain(|partition| partition.was_idle());
         // Hibernate a few partitions at a time, so that clients are served in between.
         for some in idle.chunks(32) {
-            join_all(some.iter().map(|partition| partition.rest(self.raft_setup(partition)))).await;
+            join_all(some.iter().map(|partition| partition.hibernate(self.raft_setup(partition)))).await;
         }
         idle.len()
     }

@@ -114,10 +114,10 @@ mod tests {
         drop((first, node));
         let path = dir.path().join("orders-0").join(SAVED_PRODUCERS);
         let whole = std::fs::read(&path).unwrap();
-        let mut damaged = whole.clone();
-        damaged[23] ^= 1;
+        let mut corrupt = whole.clone();
+        corrupt[23] ^= 1;
         for (bytes, taken) in
-            [(&whole[..], saved), (&whole, saved), (&damaged, 0), (&whole[..9], 0), (&[], 0)]
+            [(&whole[..], saved), (&whole, saved), (&corrupt, 0), (&whole[..9], 0), (&[], 0)]
         {
             std::fs::write(&path, bytes).unwrap();
             let node = start().await;

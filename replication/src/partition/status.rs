@@ -234,9 +234,9 @@ impl Partition {
 
     pub(crate) fn health(&self) -> Health {
         match lock(&self.marks).role {
-            Role::Failed(_) => Health::Damaged,
+            Role::Failed(_) => Health::Corrupt,
             Role::Serving | Role::Waiting if lock(&self.unreadable).values().any(|it| it.is_lost) => {
-                Health::Damaged
+                Health::Corrupt
             }
             Role::Serving | Role::Waiting => Health::Healthy,
             _ => Health::Inactive,
@@ -253,7 +253,7 @@ impl Partition {
             .collect()
     }
 
-    /// Queues a background CRC check of a segment. Reads of a corrupt batch then fail, and `Partition::damage` reports
+    /// Queues a background CRC check of a segment. Reads of a corrupt batch then fail, and `Partition::corruption` reports
     /// it.
     pub(crate) fn schedule_segment_check(self: &Arc<Self>, segment: i64) {
         self.files.check(self, crate::storage::background::Check::Segment(segment));

@@ -320,9 +320,9 @@ mod tests {
             assert!(get_append(bytes.slice(..len)).is_err(), "cut to {len}");
         }
         for at in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[at] ^= 1;
-            assert!(get_append(damaged.into()).is_err(), "byte {at}");
+            let mut corrupt = bytes.to_vec();
+            corrupt[at] ^= 1;
+            assert!(get_append(corrupt.into()).is_err(), "byte {at}");
         }
 
         let vote = vote_to_raft(Vote { term: 5, node: 3, committed: false });

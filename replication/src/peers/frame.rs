@@ -56,7 +56,7 @@ pub(crate) struct Hello {
     pub(crate) node: i32,
     /// The data directory ID.
     pub(crate) directory: Uuid,
-    /// The metadata replica ID.
+    /// The ID of the node's replica in the metadata Raft group, which is not its node ID.
     pub(crate) replica: ReplicaId,
     /// The advertised peer address.
     pub(crate) address: String,
@@ -444,7 +444,7 @@ mod tests {
 
     /// Proves: fault N05. `tests/CODES.md` defines this requirement ID.
     #[test]
-    fn damaged_messages_are_rejected() {
+    fn corrupt_messages_are_rejected() {
         let body = [Bytes::from_static(b"body")];
         let request = [&request_head(7, 1, ReplicaId(2), &body).unwrap()[4..], b"body"].concat();
         let response = [&response_head(0, 1, &body).unwrap()[4..], b"body"].concat();
@@ -453,14 +453,14 @@ mod tests {
                 && decode_response(response.clone().into()).is_ok()
         );
         for at in 0..request.len() {
-            let mut damaged = request.clone();
-            damaged[at] ^= 1;
-            assert!(Request::decode(damaged.into()).is_err(), "byte {at} of a request");
+            let mut corrupt = request.clone();
+            corrupt[at] ^= 1;
+            assert!(Request::decode(corrupt.into()).is_err(), "byte {at} of a request");
         }
         for at in 0..response.len() {
-            let mut damaged = response.clone();
-            damaged[at] ^= 1;
-            assert!(decode_response(damaged.into()).is_err(), "byte {at} of a response");
+            let mut corrupt = response.clone();
+            corrupt[at] ^= 1;
+            assert!(decode_response(corrupt.into()).is_err(), "byte {at} of a response");
         }
     }
 }

@@ -27,7 +27,7 @@ use log_store::{
     sync_directory,
     wal::{
         NewWalFile, WalFile, WalPosition,
-        checkpoint::{Checkpoint, DamagedGroup, sync_segments},
+        checkpoint::{Checkpoint, CorruptGroup, sync_segments},
     },
 };
 
@@ -246,7 +246,7 @@ pub(crate) struct Files {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
     /// Raft groups whose state was unreadable during recovery.
-    damaged: Mutex<Vec<DamagedGroup>>,
+    corrupt: Mutex<Vec<CorruptGroup>>,
     fatal: Fatal,
     syncing: Mutex<Syncing>,
     sync: Condvar,
@@ -274,18 +274,18 @@ impl fmt::Debug for Files {
 
 impl Files {
     /// Starts the background threads. `damaged` lists the Raft groups whose state was unreadable during recovery.
-    /// Checkpoints preserve the raw bytes of that state until `Files::forget_damaged` is called.
+    /// Checkpoints preserve the raw bytes of that state until `Files::forget_corrupt` is called.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
-        damaged: Vec<DamagedGroup>,
+        corrupt: Vec<CorruptGroup>,
         idle_after: Duration,
         fatal: Fatal,
     ) -> std::io::Result<Arc<Self>> {
         let files = Arc::new(Self {
             disk,
             data_dir,
-            damaged: Mutex::new(damaged),
+            corrupt: Mutex::new(corrupt),
             fatal,
             syncing: Mutex::new(Syncing::new(idle_after)),
             sync: Condvar::new(),
@@ -309,8 +309,8 @@ impl Files {
 
     /// Drops the unreadable checkpoint state of a replica that is no longer needed. Returns whether the replica had
     /// such state.
-    pub(crate) fn forget_damaged(&self, replica: ReplicaId) -> bool {
-        lock(&self.damaged).extract_if(.., |group| group.replica == replica).count() > 0
+    pub(crate) fn forget_corrupt(&self, replica: ReplicaId) -> bool {
+        lock(&self.corrupt).extract_if(.., |group| group.replica == replica).count() > 0
     }
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
@@ -466,7 +466,7 @@ impl Files {
         soon: bool,
         done: impl FnOnce(bool) + Send + 'static,
     ) {
-        let checkpoint = Checkpoint { salt, position, groups, damaged: lock(&self.damaged).clone() };
+        let checkpoint = Checkpoint { salt, position, groups, corrupt: lock(&self.corrupt).clone() };
         let mut syncing = lock(&self.syncing);
         syncing.pause = if soon { SHORT_WRITE_BACK_PAUSE } else { WRITE_BACK_PAUSE };
         syncing.request = Some(Request { checkpoint, touched, done: Box::new(done) });

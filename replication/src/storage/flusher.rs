@@ -54,7 +54,7 @@ use std::{
 use log_store::{
     GroupState, GroupStates, ReplicaId, Segment,
     disk::Disk,
-    wal::{WalWriter, checkpoint::DamagedGroup},
+    wal::{WalWriter, checkpoint::CorruptGroup},
 };
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ pub(crate) struct FlusherSetup {
     pub(crate) wal: WalWriter,
     pub(crate) states: GroupStates,
     /// Raft groups whose state was unreadable during recovery.
-    pub(crate) damaged: Vec<DamagedGroup>,
+    pub(crate) corrupt: Vec<CorruptGroup>,
     /// The segments and replicas affected by the WAL records that recovery replayed.
     pub(crate) dirty: Vec<Arc<Segment>>,
     pub(crate) touched: HashSet<ReplicaId>,
@@ -163,7 +163,7 @@ impl Flusher {
         let FlusherSetup {
             wal,
             states,
-            damaged,
+            corrupt,
             dirty,
             touched,
             disk,
@@ -196,7 +196,7 @@ impl Flusher {
             space_available: Condvar::new(),
             lanes: Mutex::default(),
             partitions: Mutex::default(),
-            files: Files::start(disk, data_dir, damaged, tuning.idle_after, Arc::clone(&faults.fatal))?,
+            files: Files::start(disk, data_dir, corrupt, tuning.idle_after, Arc::clone(&faults.fatal))?,
             space,
             monotonic,
             synced,

@@ -1336,7 +1336,7 @@ async fn a_raft_task_that_crashes_is_restarted() {
         orders.append_committed(one_record_batch()).await.unwrap_err();
         assert!(matches!(orders.offsets(), Err(ReplicationError::Storage(_))));
     }
-    assert_eq!(orders.health(), crate::partition::Health::Damaged);
+    assert_eq!(orders.health(), crate::partition::Health::Corrupt);
     bench.node.abandon();
 }
 

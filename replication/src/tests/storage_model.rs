@@ -128,7 +128,7 @@ impl Storage {
         let flusher = Flusher::start(FlusherSetup {
             wal: recovered.wal,
             states: recovered.states,
-            damaged: Vec::new(),
+            corrupt: Vec::new(),
             dirty: recovered.dirty,
             touched: recovered.touched,
             disk: Arc::clone(&options.disk),

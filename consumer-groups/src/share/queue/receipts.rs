@@ -16,7 +16,7 @@ const MAX_REASONS: usize = 2_000;
 pub struct Settlement {
     /// The acknowledgement type. `None` is for records that never reached the consumer: they are unlocked, and the
     /// delivery attempt is not counted.
-    pub verdict: Option<AckType>,
+    pub ack_type: Option<AckType>,
     /// How long a released record waits before it is redelivered. Overrides the share group's backoff.
     pub delay_ms: Option<i64>,
     /// Failure reason to include in the dead-letter record, if one is written.
@@ -27,7 +27,7 @@ impl Queue {
     /// Acknowledges records individually. Returns the offsets that failed because `owner` no longer holds their locks.
     pub fn settle(&mut self, owner: &str, offsets: &[i64], settlement: &Settlement, now_ms: i64) -> Vec<i64> {
         let reason: Option<Arc<str>> = settlement.reason.as_deref().map(Arc::from);
-        let accepts = settlement.verdict == Some(AckType::Accept);
+        let accepts = settlement.ack_type == Some(AckType::Accept);
         let mut ended = Vec::new();
         for &offset in offsets {
             let Some(lock) = self.locked.get(&offset).filter(|lock| *lock.owner == *owner) else {
@@ -38,8 +38,8 @@ impl Queue {
             if accepts && self.accepted.insert(offset, Arc::clone(&lock.owner)).is_none() {
                 self.accepted_order.push_back(offset);
             }
-            match settlement.verdict {
-                Some(verdict) => self.apply(offset, verdict, settlement.delay_ms, now_ms),
+            match settlement.ack_type {
+                Some(ack_type) => self.apply(offset, ack_type, settlement.delay_ms, now_ms),
                 None => self.give_back(owner, [offset].into_iter(), now_ms),
             }
             if self.dead.contains(&offset) && self.reasons.len() < MAX_REASONS {

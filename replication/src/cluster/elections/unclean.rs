@@ -225,7 +225,7 @@ impl UncleanElections {
             else {
                 continue;
             };
-            let (log, is_corrupt) = (partition.log(), partition.health() == Health::Damaged);
+            let (log, is_corrupt) = (partition.log(), partition.health() == Health::Corrupt);
             let mut voter_sets = partition.voter_sets();
             voter_sets.retain(|voters| !voters.is_empty());
             put_log_end(

@@ -152,7 +152,7 @@ impl Leaving {
             // The receiver may have been dropped.
             let _ = sender.send(clear(disk, &data_dir, &name, &to, disposition, replaced));
         });
-        if self.flusher.files().forget_damaged(replica) {
+        if self.flusher.files().forget_corrupt(replica) {
             // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable.
             self.flusher.files().add(Job::Run(rename));
         } else {

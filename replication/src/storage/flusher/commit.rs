@@ -129,7 +129,7 @@ impl Flusher {
         round.after.retain(|(_, replica, _)| replica.is_none_or(|replica| !rejected.contains_key(&replica)));
         for (replica, reason) in rejected {
             match self.partition(replica) {
-                Some(partition) => partition.damaged(&reason),
+                Some(partition) => partition.corrupt(&reason),
                 None => {
                     tracing::error!(%replica, reason, "dropped an invalid WAL record of a replica that is not open")
                 }

@@ -189,7 +189,7 @@ impl Flusher {
             self.space.mark_full();
         }
         match error {
-            LogStoreError::Corrupt { .. } => partition.damaged(&error.to_string()),
+            LogStoreError::Corrupt { .. } => partition.corrupt(&error.to_string()),
             _ => partition.stop_after_write_error(&error.to_string()),
         }
     }

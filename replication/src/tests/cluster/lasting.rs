@@ -861,7 +861,7 @@ fn a_replica_that_diverged_keeps_its_files() {
         sleep_ms(2000).await;
         assert_eq!(
             cluster.node(witness).partition(cluster.topics[0].id, 0).unwrap().health(),
-            Health::Damaged
+            Health::Corrupt
         );
         cluster.recover().await;
         sleep_ms(20_000).await;

@@ -133,11 +133,11 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> HealthCheck {
         .filter_map(|(topic, index, partition)| {
             let reason = match partition.offsets() {
                 Err(_) if partition.has_remote_leader() => match broker.node.leader(topic, *index) {
-                    Some(_) => partition.damage()?,
+                    Some(_) => partition.corruption()?,
                     None => "no replica leads".to_owned(),
                 },
                 Err(error) => error.to_string(),
-                Ok(_) => partition.damage()?,
+                Ok(_) => partition.corruption()?,
             };
             Some(format!("{}-{index}: {reason}", topic.name))
         })

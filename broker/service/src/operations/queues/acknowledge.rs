@@ -115,8 +115,8 @@ pub(super) async fn acknowledge_partition(
     };
     match settle.send_to(&caller.broker, leader).await {
         Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
-            let verdict = settlement.verdict.unwrap_or(AckType::Release);
-            let acks = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
+            let ack_type = settlement.ack_type.unwrap_or(AckType::Release);
+            let acks = offsets.into_iter().map(|offset| (offset..=offset, ack_type)).collect();
             Call::Acknowledge { consumer, partition, acks }
                 .send_to(&caller.broker, leader)
                 .await

@@ -177,7 +177,7 @@ async fn deliveries(
     let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
     let too_large =
         format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
-    for (offsets, verdict, reason) in [
+    for (offsets, ack_type, reason) in [
         // Any offset still in `counts` belongs to a record that compaction has removed. There is nothing to deliver, so
         // acknowledge these offsets with `Accept`.
         (counts.into_keys().collect(), Some(AckType::Accept), None),
@@ -186,7 +186,7 @@ async fn deliveries(
     ] {
         if !offsets.is_empty() {
             // If this fails, the records are redelivered when their locks expire.
-            let settlement = Settlement { verdict, delay_ms: None, reason };
+            let settlement = Settlement { ack_type, delay_ms: None, reason };
             let _ =
                 acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), offsets, &settlement)
                     .await;
