@@ -10,7 +10,7 @@ use super::{SMALL_BUDGET, run_ok};
 use crate::{
     conformance::transactions::{Transactional, retry_coordinator_errors},
     support::{
-        broker::Broker,
+        broker::{Broker, http_get},
         cluster::Cluster,
         peer::{self, Connection},
         wait::eventually,
@@ -154,4 +154,28 @@ fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
         }
     }
     assert_eq!(produce(&mut connection, 0, 2_000_000..2_001_000, 0).0, 56, "markers renew the user's share");
+}
+
+/// A known producer is admitted without a charge, whatever epoch it claims.
+#[test]
+fn rejected_transactional_writes_do_not_use_up_producer_state() {
+    let broker = Broker::ephemeral_with(&SMALL_BUDGET);
+    run_ok(&broker, "topic create t", "");
+    let mut wire = Wire::open(&broker.bootstrap);
+    let mut producer = Transactional::begin(&mut wire, "committer");
+    wire.call(&FindCoordinatorRequest { key: "t".into(), ..Default::default() }, 3);
+    let mut commit =
+        |it: &Transactional| wire.call(&it.offset_request("t", 0), 5).topics[0].partitions[0].error_code;
+    eventually("an offset is committed", || commit(&producer) == 0);
+    let usage = || {
+        let metrics = http_get(&broker.admin, "/metrics");
+        let line = metrics.lines().find(|line| line.starts_with("alluvium_producer_state_usage_ratio"));
+        line.expect("the metric").to_owned()
+    };
+    let before = usage();
+    for epoch in 1..200 {
+        producer.epoch = epoch;
+        assert_ne!(commit(&producer), 0);
+    }
+    assert_eq!(usage(), before);
 }

@@ -44,6 +44,9 @@ const ELECTION_GRACE: Duration = Duration::from_secs(1);
 const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
 const VERIFICATION_TTL: Duration = Duration::from_secs(60);
+/// The number of epochs in which one producer may have a pending verification: its current one, and that of a delayed
+/// batch. A client chooses the epoch, so without a limit it could add 32,767 entries for each producer.
+const MAX_PENDING_EPOCHS: usize = 2;
 /// A partition remembers the producers whose first batch it rejected. This is the maximum number that it remembers.
 const MAX_REJECTED_PRODUCERS: usize = 1024;
 
@@ -185,8 +188,7 @@ impl Producers {
         // Track rejections only for unknown producers. If this partition has seen only a transaction marker for a
         // producer, that producer counts as unknown too. Its state may expire at any time, so sequence checks cannot
         // rely on that state.
-        if producer < 0 || sequence < 0 || self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
-        {
+        if producer < 0 || sequence < 0 || self.has_written(producer) {
             return;
         }
         let now = Instant::now();
@@ -207,7 +209,15 @@ impl Producers {
         if is_open(committed, in_flight, epoch) && !self.entries.ending.contains(&producer) {
             return None;
         }
-        let VerificationState { verifications, next, .. } = &mut self.entries;
+        let VerificationState { verifications, next, forgotten, .. } = &mut self.entries;
+        let pending = || verifications.range((producer, i16::MIN)..=(producer, i16::MAX));
+        if !verifications.contains_key(&(producer, epoch))
+            && pending().count() >= MAX_PENDING_EPOCHS
+            && let Some((&oldest, &number)) = pending().min_by_key(|(_, number)| **number)
+        {
+            verifications.remove(&oldest);
+            *forgotten = number.max(*forgotten);
+        }
         let number = *verifications.entry((producer, epoch)).or_insert_with(|| {
             *next += 1;
             *next
@@ -415,9 +425,16 @@ impl Producers {
         }
     }
 
-    /// The number of producers that have written here, or have a pending transaction verification.
+    /// The number of producers that have written here, plus the entries of new producers whose first batch is being
+    /// verified or is in flight. Only a producer that `knows` does not know can raise this number.
     pub(crate) fn count(&self) -> usize {
-        self.committed.writers() + self.entries.verifications.len()
+        let pending =
+            self.entries.verifications.keys().map(|(producer, _)| producer).chain(self.in_flight.keys());
+        self.committed.writers() + pending.filter(|producer| !self.has_written(**producer)).count()
+    }
+
+    fn has_written(&self, producer: i64) -> bool {
+        self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
     }
 
     pub(crate) fn marker_only_count(&self) -> usize {
@@ -429,8 +446,7 @@ impl Producers {
     }
 
     pub(crate) fn knows(&self, producer: i64) -> bool {
-        self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
-            || self.in_flight.contains_key(&producer)
+        self.has_written(producer) || self.in_flight.contains_key(&producer)
     }
 
     /// Starts with the committed state of a recovered log.
@@ -484,6 +500,23 @@ mod tests {
             producers.expire(1);
             assert_eq!((producers.knows(1), producers.count()), (false, 0));
         }
+    }
+
+    #[test]
+    fn verifications_in_ever_new_epochs_add_no_state_and_leave_a_retriable_error() {
+        let (mut producers, mut batch) = (Producers::default(), BatchBuilder::default().producer(1, 0, 0));
+        batch.append(0, None, None, &[]);
+        producers.apply(&batch.build().header(), 0);
+        let guards = Vec::from_iter((1..1000).map(|epoch| producers.start_verification(1, epoch)));
+        assert_eq!((producers.count(), producers.entries.verifications.len()), (1, MAX_PENDING_EPOCHS));
+        let mut admit = |epoch: i16| {
+            let mut batch =
+                BatchBuilder::default().producer(1, epoch, 0).attributes(log_store::batch::TRANSACTIONAL_BIT);
+            batch.append(0, None, None, &[]);
+            producers.admit(&batch.build().header(), &mut Completion::Discard, guards[epoch as usize - 1])
+        };
+        assert!(matches!(admit(1), Err(ReplicationError::NotLeader)));
+        assert!(matches!(admit(999), Ok(Admission::New)));
     }
 
     #[test]
