@@ -39,7 +39,7 @@ use crate::cli::error::CommandError;
 #[derive(Args)]
 #[command(
     after_help = "Without --repair nothing is changed. With it, the broker serves the intact records of a corrupt partition from \
-     its next start, and replaced or unusable files are kept in DIR/corrupt. On a cluster node, only partitions \
+     its next start, and replaced or unusable files are kept in DIR/damaged. On a cluster node, only partitions \
      without other replicas are repaired."
 )]
 pub(super) struct DoctorArgs {

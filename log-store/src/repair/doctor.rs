@@ -6,7 +6,7 @@
 //!             -> rebuilds each corrupt log from its intact batches (`salvage`)
 //!             -> writes a checkpoint of the repaired logs
 //! ```
-//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/corrupt`. The checkpoint is written last, so an interrupted repair can be rerun.
+//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The checkpoint is written last, so an interrupted repair can be rerun.
 //!
 //! A repair renumbers a replica's Raft entries and makes the replica the only voter of its Raft group. In a multi-node
 //! cluster, a partition is therefore repaired only if it has a single replica. If a corrupt replica has peers, the
