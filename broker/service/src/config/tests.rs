@@ -373,12 +373,28 @@ fn toml_errors_report_cause_and_position() {
         ("[client", "table's name"),
         ("listeners = [\"a\" \"b\"]", "commas"),
         ("log.dir \"x\"", "the form"),
-        ("log.dir = \"a\" b", "after its closing quote"),
+        ("log.dir = \"a\" b", "after the closing quote"),
         ("log.retention.ms = 99999999999999999999", "too large"),
     ] {
         let error =
             in_file("a.toml", format!("broker.rack = \"ä\"\n{line}").as_bytes()).unwrap_err().to_string();
         assert!(["line 2, column", cause, line].iter().all(|it| error.contains(it)), "{cause}: {error}");
+    }
+}
+
+#[test]
+fn toml_errors_in_values_that_span_lines_have_their_own_causes() {
+    for (text, cause) in [
+        ("listeners = [\n\"a\",\n]\nlisteners = [\"b\"]", "set twice"),
+        ("listeners = [\"b\"]\nlisteners = [\n\"a\",\n]", "set twice"),
+        ("listeners = [\n\"C:\\data\",\n]", "backslash"),
+        ("log.dir = \"\"\"\nC:\\data\n\"\"\"", "backslash"),
+        ("log.dir = \"\"\"\nx\n", "not closed"),
+        ("a = \"\"\nlog.retention.ms = 99_999_999_999_999_999_999 # big", "too large"),
+        ("log = {\ndir = \"x\"\nlevel = \"y\"\n}", "inline table"),
+    ] {
+        let error = in_file("a.toml", text.as_bytes()).unwrap_err().to_string();
+        assert!(error.contains(cause), "{cause}: {error}");
     }
 }
 

@@ -8,64 +8,70 @@ pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let (number, start) = (1 + before.matches('\n').count(), before.rfind('\n').map_or(0, |at| at + 1));
     let (line, column) =
         (text[start..].lines().next().unwrap_or_default(), 1 + before[start..].chars().count());
-    let place = format!("line {number}, column {column} is not valid TOML: {}", cause(&text[..start], line));
+    let place = format!("line {number}, column {column} is not valid TOML: {}", cause(text, start, line));
     match line.is_empty() || ["password", "token", "jaas"].iter().any(|word| text.contains(word)) {
         true => place,
         false => format!("{place}\n{line:.200}"),
     }
 }
 
-/// Why `line` is invalid after the text `earlier`.
-fn cause(earlier: &str, line: &str) -> &'static str {
-    const TABLE: &str = "a table's name needs [ and ], an inline table { and }";
-    const LIST: &str = "a list needs commas, quotes around each item and a closing ]";
-    const UNCLOSED: &str = "a quote is not closed";
-    if earlier.parse::<Table>().is_err() {
-        // The line continues a value that began on an earlier line.
-        let is_in_text = ["\"\"\"", "'''"].iter().any(|quotes| earlier.matches(quotes).count() % 2 == 1);
-        return if is_in_text { UNCLOSED } else { LIST };
+/// How many lines back to look for the beginning of a value that spans lines.
+const MAX_VALUE_LINES: usize = 200;
+
+/// The position of the first syntax error in `text`.
+fn error_at(text: &str) -> Option<usize> {
+    text.parse::<Table>().err().map(|error| error.span().map_or(0, |span| span.start))
+}
+
+/// Why `line`, which begins at byte `start` of `text`, is invalid.
+fn cause(text: &str, start: usize, line: &str) -> &'static str {
+    const TABLE: &str = "a table's name needs [ and ], an inline table commas, { and }";
+    let end = start + line.len();
+    let with_slashes = format!("{}{}{}", &text[..start], line.replace('\\', "/"), &text[end..]);
+    if line.contains('\\') && error_at(&with_slashes).is_none_or(|at| at > end) {
+        return "a backslash begins an escape: write it twice, or use single quotes";
     }
-    if let Ok(alone) = line.parse::<Table>() {
+    let line_starts = text[..start].rmatch_indices('\n').map(|(at, _)| at + 1).chain([0]);
+    let start =
+        line_starts.take(MAX_VALUE_LINES).find(|at| error_at(&text[..*at]).is_none()).unwrap_or(start);
+    let (earlier, first) = (&text[..start], text[start..].lines().next().unwrap_or_default().trim());
+    if first.starts_with('[') {
+        return if error_at(first).is_none() { "this table is defined twice" } else { TABLE };
+    }
+    let Some((name, value)) = assignment(first) else { return "a line has the form name = \"value\"" };
+    if error_at(&format!("{earlier}{name} = 0")).is_some() {
         let table = earlier.rfind("\n[").map_or(earlier, |at| &earlier[at..]);
-        let mut lines = table.lines().filter(|it| !it.starts_with('[') || line.starts_with('['));
-        return match lines.any(|it| it.parse().is_ok_and(|other| name(&other) == name(&alone))) {
+        return match table.lines().filter_map(assignment).any(|(other, _)| parts(other) == parts(name)) {
             true => "this name is set twice",
-            false if line.trim_start().starts_with('[') => "this table is defined twice",
             false => {
                 "this name begins with that of another setting, or the reverse: put both names in quotes"
             }
         };
     }
-    if line.trim_start().starts_with('[') {
-        return TABLE;
-    }
-    let has_valid_name = |(name, _): &(&str, &str)| format!("{name} = 0").parse::<Table>().is_ok();
-    let Some((_, value)) = line.split_once('=').filter(has_valid_name) else {
-        return "a line has the form name = \"value\"";
-    };
-    let value = value.trim();
+    let digits = value.split('#').next().unwrap_or_default().trim().replace('_', "");
     match value.chars().next() {
-        Some('"' | '[') if value.contains('\\') && line.replace('\\', "/").parse::<Table>().is_ok() => {
-            "a backslash begins an escape: write it twice, or use single quotes"
-        }
-        Some(quote @ ('"' | '\'')) if value.matches(quote).count() % 2 == 1 => UNCLOSED,
-        Some('"' | '\'') => {
-            "the value continues after its closing quote: use the other kind of quotes around it"
-        }
-        Some('[') => LIST,
+        Some(quote @ ('"' | '\'')) if value.matches(quote).count() % 2 == 1 => "a quote is not closed",
+        Some('"' | '\'') => "the line continues after the closing quote; a comment begins with #",
+        Some('[') => "a list needs commas, quotes around each item and a closing ]",
         Some('{') => TABLE,
-        _ if value.parse::<i128>().is_ok_and(|it| i64::try_from(it).is_err()) => "the number is too large",
+        _ if digits.parse::<i128>().is_ok_and(|it| i64::try_from(it).is_err()) => "the number is too large",
         _ => "a value other than a number, true or false needs quotes",
     }
 }
 
-/// The parts of the dotted name that a one-line document sets.
-fn name(mut table: &Table) -> Vec<&str> {
-    let mut parts = Vec::new();
-    while let Some((part, value)) = table.iter().next() {
-        parts.push(part.as_str());
-        let Value::Table(inner) = value else { break };
-        table = inner;
+/// Splits a line into a valid name and the text of its value.
+fn assignment(line: &str) -> Option<(&str, &str)> {
+    let (name, value) = line.split_once('=')?;
+    (!parts(name).is_empty()).then(|| (name, value.trim()))
+}
+
+/// The parts of a dotted name, or none if it is invalid.
+fn parts(name: &str) -> Vec<String> {
+    let (mut value, mut parts) = (format!("{name} = 0").parse().ok().map(Value::Table), Vec::new());
+    while let Some(Value::Table(table)) = value {
+        let (part, inner) = table.into_iter().next().unzip();
+        parts.extend(part);
+        value = inner;
     }
     parts
 }
