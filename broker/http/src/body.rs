@@ -130,14 +130,15 @@ pub(super) struct Sent<T>(pub(super) T);
 
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError> {
     let text = decode_text(body).map_err(|reason| ServiceError::invalid(reason).of("the body"))?;
-    serde_json::from_str(if text.trim().is_empty() { "{}" } else { &text }).map_err(|error| {
+    let text = if text.trim().is_empty() { "{}" } else { &text };
+    serde_json::from_str(text).map_err(|error| {
         let is_a_name = !text.contains(['{', '[', '\n']) && text.contains('.');
         let advice = if is_a_name {
             "; if that is the name of a file, curl sends it with --data-binary @FILE"
         } else {
             ""
         };
-        ServiceError::invalid(format!("the body: {}{advice}", explain(&error)))
+        ServiceError::invalid(format!("the body: {}{advice}", explain::<T>(text, &error)))
     })
 }
 

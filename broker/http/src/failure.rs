@@ -1,6 +1,5 @@
 //! Maps errors to HTTP status codes and JSON bodies.
 
-use alluvium_formats::records::json_errors::reword_error;
 use alluvium_protocol::ErrorCode;
 use alluvium_service::error::ServiceError;
 use axum::{
@@ -106,7 +105,7 @@ pub(super) async fn with_error_body(response: Response, path: &str) -> Response 
             "{path}: {}; see /v1/openapi.json for the available endpoints",
             head.status
         )),
-        (None, words) => ServiceError::invalid(reword_error(&String::from_utf8_lossy(&words))),
+        (None, words) => ServiceError::invalid(String::from_utf8_lossy(&words)),
     };
     head.headers.remove(header::CONTENT_TYPE);
     head.headers.remove(header::CONTENT_LENGTH);

@@ -13,7 +13,7 @@ use alluvium_service::{
         topics::find,
     },
 };
-use axum::{Json, extract::Path, http::StatusCode};
+use axum::{Json, http::StatusCode};
 use consumer_groups::assigned::Kind;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -21,6 +21,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
 use crate::failure::HttpError;
+use crate::parameters::Path;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()

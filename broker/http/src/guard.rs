@@ -178,13 +178,10 @@ impl Guard {
         // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
         // body is read, and after the body's memory is released.
         let payer = (content == Content::Records).then(|| user.caller.clone());
-        let wait_for_quota = async || {
-            if let Some(payer) = &payer {
-                append::wait_for_quota(payer).await;
-            }
-        };
         head.extensions.insert(user);
-        wait_for_quota().await;
+        if let Some(payer) = &payer {
+            head.extensions.insert(append::wait_for_quota(payer).await);
+        }
         let max_bytes = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
         let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
         if body.is_empty() && !budget.has_capacity() {
@@ -195,7 +192,9 @@ impl Guard {
         let response =
             charge_response(next.run(Request::from_parts(head, Body::from(body))).await, &budget).await;
         drop(memory);
-        wait_for_quota().await;
+        if let Some(payer) = &payer {
+            append::wait_for_quota(payer).await;
+        }
         Ok(response)
     }
 }

@@ -14,6 +14,7 @@ mod console;
 mod failure;
 mod groups;
 mod guard;
+mod parameters;
 mod producing;
 mod queues;
 mod reading;

@@ -10,13 +10,12 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        append::{MAX_RECORDS, RecordResults, append, single_use_producer_id},
+        append::{MAX_RECORDS, RecordResults, WithinQuota, append, single_use_producer_id},
         topics::find,
     },
 };
 use axum::{
-    Json,
-    extract::{Path, Query},
+    Extension, Json,
     http::{HeaderMap, StatusCode, header},
 };
 use bytes::Bytes;
@@ -30,6 +29,7 @@ use super::{
     body::{bounded, parse},
     failure::{Cause, status_of},
 };
+use crate::parameters::{Path, Query};
 use crate::{admin::pages::text, failure::HttpError};
 
 pub(super) fn routes() -> OpenApiRouter {
@@ -102,6 +102,7 @@ async fn produce(
     user: User,
     Path(topic): Path<String>,
     Query(defaults): Query<Defaults>,
+    Extension(within_quota): Extension<WithinQuota>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Produced>), HttpError> {
@@ -160,7 +161,7 @@ async fn produce(
             (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
     }
     let producer = producer_id(&user, &headers, &body, key.as_deref(), format);
-    append(&user, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
+    append(&user, within_quota, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
         .await
         .map(|results| Produced::of(results, warnings))
         .map_err(HttpError)

@@ -7,11 +7,7 @@ use alluvium_service::{
     error::ServiceError,
     operations::queues::{self, AckFailure, Receipt, ReceiveOptions},
 };
-use axum::{
-    Json,
-    extract::{Path, Query},
-    http::StatusCode,
-};
+use axum::{Json, http::StatusCode};
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -23,6 +19,7 @@ use super::{
     failure::{Cause, HttpError, status_of},
     reading::{Record, limit_of, wait_of},
 };
+use crate::parameters::{Path, Query};
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle))

@@ -17,7 +17,7 @@ use alluvium_service::{
 use axum::{
     Json,
     extract::{
-        Path, Query, WebSocketUpgrade,
+        WebSocketUpgrade,
         ws::{CloseFrame, Message, WebSocket, close_code},
     },
     http::HeaderMap,
@@ -40,6 +40,7 @@ use super::{
     body::{BODY_BYTES, estimate_working_memory},
     producing::{Produced, from_json, warnings_of},
 };
+use crate::parameters::{Path, Query};
 use crate::{admin::pages::text, failure::HttpError};
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -281,10 +282,10 @@ fn close_frame(error: axum::Error) -> Option<CloseFrame> {
 
 async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, ServiceError> {
     authorize_append(user, topic)?;
-    let message = message.into_data();
+    let (within_quota, message) = (wait_for_quota(user).await, message.into_data());
     let memory = user.budget().reserve(estimate_working_memory(&message)).await?;
     let records = from_json(&message)?;
-    let results = append(user, &*find(user, topic, false).await?, &records, None).await?;
+    let results = append(user, within_quota, &*find(user, topic, false).await?, &records, None).await?;
     let (_, Json(produced)) = Produced::of(results, warnings_of(&records));
     drop((memory, records));
     wait_for_quota(user).await;

@@ -4,12 +4,13 @@ use alluvium_service::{
     error::ServiceError,
     operations::queues::redrive::{self, Selection, Totals},
 };
-use axum::{Json, extract::Path};
+use axum::Json;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
+use crate::parameters::Path;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(redrive))

@@ -10,11 +10,14 @@ use alluvium_formats::records::{
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
-    operations::{append::append, configs, topics, topics::find},
+    operations::{
+        append::{WithinQuota, append},
+        configs, topics,
+        topics::find,
+    },
 };
 use axum::{
     Extension, Json, Router,
-    extract::Path,
     http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
     middleware,
     response::{IntoResponse, Response},
@@ -35,6 +38,7 @@ use super::{
     settings,
     topics::{Partition, partitions_of},
 };
+use crate::parameters::Path;
 use crate::{admin::pages::text, failure::HttpError};
 
 pub(super) fn routes(scheme: &'static str) -> Router {
@@ -236,6 +240,7 @@ struct NewRecord {
 async fn produce(
     user: User,
     Path(target): Path<Target>,
+    Extension(within_quota): Extension<WithinQuota>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Rejection> {
@@ -269,7 +274,7 @@ async fn produce(
     for index in records.iter().filter_map(|it| it.partition) {
         topic.check_partition(index).map_err(no_partition)?;
     }
-    let results = append(&user, &topic, &records, producer).await?;
+    let results = append(&user, within_quota, &topic, &records, producer).await?;
     let offsets = results.into_iter().map(|(partition, result)| match result {
         Ok(offset) => {
             Placed { partition: Some(partition), offset: Some(offset), error_code: None, error: None }

@@ -6,13 +6,14 @@ use alluvium_service::{
     error::ServiceError,
     operations::configs::{self, ConfigValues, GROUP, ResourceKind, Source, TOPIC},
 };
-use axum::{Json, extract::Path};
+use axum::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
+use crate::parameters::Path;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()

@@ -5,7 +5,7 @@ use alluvium_service::{
     error::ServiceError,
     operations::topics::{self, Check, TopicSpec, find},
 };
-use axum::{Json, extract::Path, http::StatusCode};
+use axum::{Json, http::StatusCode};
 use replication::PartitionName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -17,6 +17,7 @@ use super::{
     settings::{Values, values_of},
 };
 use crate::failure::HttpError;
+use crate::parameters::Path;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()

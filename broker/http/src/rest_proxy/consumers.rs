@@ -23,7 +23,7 @@ use alluvium_service::{
 };
 use axum::{
     Json, Router,
-    extract::{FromRequestParts, Path, Query, State},
+    extract::{FromRequestParts, State},
     http::{HeaderMap, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
     routing::{delete, get, post},
@@ -38,6 +38,7 @@ use super::{
     Format, Number,
     instance::{Instance, Subscription},
 };
+use crate::parameters::{Path, Query};
 use crate::{
     Reply, User,
     admin::pages::text,

@@ -168,7 +168,7 @@ fn read(url: &str) -> Result<Keys, String> {
     };
     let text = bytes.and_then(|bytes| decode_text(&bytes)).map_err(failed)?;
     let set: Value = serde_json::from_str(&text)
-        .map_err(|error| failed(alluvium_formats::records::json_errors::explain(&error)))?;
+        .map_err(|error| failed(alluvium_formats::records::json_errors::explain::<Value>(&text, &error)))?;
     let keys = set["keys"].as_array().into_iter().flatten().filter(|key| key["use"] != "enc");
     let keys: Keys = keys.map(|key| (key["kid"].as_str().map(str::to_owned), Key::read(key))).collect();
     if keys.iter().any(|(_, key)| key.is_ok()) {

@@ -45,10 +45,15 @@ pub fn authorize_append(caller: &Caller, topic: &str) -> Result<(), ServiceError
     Ok(AccessCheck::new(&caller.broker, &caller.context).writes(topic)?)
 }
 
-/// Sleeps until the caller is within `producer_byte_rate`. `append` does this too. A front end can call it before it
-/// reads a request, so that a throttled client holds no records in memory.
-pub async fn wait_for_quota(caller: &Caller) {
+/// Proves that a front end has called `wait_for_quota`.
+#[derive(Clone, Copy)]
+pub struct WithinQuota(());
+
+/// Sleeps until the caller is within `producer_byte_rate`. Call it before reading a request, so that a throttled client
+/// holds no records in memory.
+pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
     quota::throttle(caller, Quota::Produce).await;
+    WithinQuota(())
 }
 
 impl Caller {

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
-use super::{authorize_append, quota::charge, validation::validate_record, wait_for_quota};
+use super::{WithinQuota, authorize_append, quota::charge, validation::validate_record};
 use crate::{caller::Caller, clock::entropy, error::ServiceError, partitions::Topic};
 
 /// Limits for one call of `append`.
@@ -25,15 +25,15 @@ const MAX_BYTES: usize = 64 << 20;
 pub type RecordResults = Vec<(i32, Result<i64, ServiceError>)>;
 
 /// Validates all records, then appends them. Records without a key all go to one partition, to preserve their order.
-/// Waits until the caller is within its quota, and charges the records to it.
+/// Charges the records to the caller's quota.
 pub async fn append(
     caller: &Caller,
+    _: WithinQuota,
     topic: &Topic,
     records: &[ProducedRecord],
     producer: Option<i64>,
 ) -> Result<RecordResults, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
-    wait_for_quota(caller).await;
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     let (keyless, now_ms) =
         (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());

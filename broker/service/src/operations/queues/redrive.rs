@@ -15,7 +15,7 @@ use crate::{
     error::ServiceError,
     lock,
     operations::{
-        append::{append, validate_record, wait_for_quota},
+        append::{WithinQuota, append, validate_record, wait_for_quota},
         groups::{
             authorize_join, dead_letter_topic,
             routed::{self, Commits},
@@ -58,7 +58,14 @@ async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> R
     let committed = routed::committed(&caller, &progress_group).await?.remove(&name).unwrap_or_default();
     let ends = locate(&caller, &topic, None, "end").await?;
     let cursor = Cursor::new(topic, Positions::new());
-    run(InBroker { caller, sources, progress_group, committed, cursor }, &group, &selection, ends).await
+    let within_quota = wait_for_quota(&caller).await;
+    run(
+        InBroker { caller, sources, progress_group, committed, cursor, within_quota },
+        &group,
+        &selection,
+        ends,
+    )
+    .await
 }
 
 struct InBroker {
@@ -67,6 +74,8 @@ struct InBroker {
     progress_group: String,
     committed: Commits,
     cursor: Cursor,
+    /// `commit` waits for the quota again after each read.
+    within_quota: WithinQuota,
 }
 
 impl Transport for InBroker {
@@ -101,7 +110,7 @@ impl Transport for InBroker {
     async fn append(&self, topic: &str, mut records: Vec<ProducedRecord>) -> Result<usize, ServiceError> {
         let (topic, now_ms) = (find(&self.caller, topic, false).await?, self.caller.broker.clock.now_ms());
         records.retain(|it| validate_record(&topic, it, now_ms).is_ok());
-        let results = append(&self.caller, &topic, &records, None).await?;
+        let results = append(&self.caller, self.within_quota, &topic, &records, None).await?;
         results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
         Ok(records.len())
     }

@@ -1,0 +1,43 @@
+//! Extracts the parameters of a URL's query and path, with errors that name the parameter and what it takes.
+
+use alluvium_formats::records::json_errors::explain_parameters;
+use alluvium_service::error::ServiceError;
+use axum::{
+    extract::{self, FromRequestParts, RawPathParams},
+    http::request::Parts,
+};
+use serde::de::DeserializeOwned;
+
+use crate::failure::HttpError;
+
+pub(crate) struct Query<T>(pub(crate) T);
+
+impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
+        extract::Query::try_from_uri(&parts.uri).map(|it| Self(it.0)).map_err(|_| {
+            let pairs = extract::Query::<Vec<_>>::try_from_uri(&parts.uri).ok();
+            let reason = pairs.and_then(|it| explain_parameters::<T>(&it.0));
+            ServiceError::invalid(reason.unwrap_or_else(|| "the query is malformed".to_owned())).into()
+        })
+    }
+}
+
+pub(crate) struct Path<T>(pub(crate) T);
+
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
+        if let Ok(extract::Path(value)) = extract::Path::from_request_parts(parts, state).await {
+            return Ok(Self(value));
+        }
+        let reason = RawPathParams::from_request_parts(parts, state).await.ok().and_then(|all| {
+            explain_parameters::<T>(&Vec::from_iter(
+                all.iter().map(|(name, it)| (name.to_owned(), it.to_owned())),
+            ))
+        });
+        Err(ServiceError::invalid(reason.unwrap_or_else(|| "the path is not valid UTF-8".to_owned())).into())
+    }
+}
