@@ -289,10 +289,13 @@ async fn serve(
         http: http.as_ref().map(Port::url),
         node_id: config.node_id,
     };
+    let advertised_url = http.as_ref().and_then(|port| port.advertised_url(&config));
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = Arc::new(broker);
     broker.start();
+    let operator = Operator::new(&broker, &node);
+    admin_thread.runtime.spawn(operator.monitor(advertised_url));
     let kafka = KafkaBroker::new(&broker);
     if fault_switch::FILE.get().is_some() {
         tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
@@ -325,7 +328,7 @@ async fn serve(
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
     // Run the liveness tick on the main runtime, because that is the one `/livez` reports on.
     tokio::spawn(admin.clone().tick());
-    admin.started(Operator::new(&broker, &node));
+    admin.started(operator);
     tracing::info!(
         node_id = addresses.node_id,
         bootstrap = %addresses.bootstrap,

@@ -82,6 +82,8 @@ pub struct LogRead {
     pub slices: Vec<LogSlice>,
     /// Total size of `slices`.
     pub bytes: usize,
+    /// The number of offsets read, for statistics. It is an estimate if the read ends within a segment's batch.
+    pub records: u64,
     /// All offsets read are below this offset. It may be more than one past the last offset read.
     pub below: i64,
     /// The read would have blocked on disk I/O; retry it on a thread that may block.

@@ -199,6 +199,10 @@ impl Node {
         self.membership.is_alive(node)
     }
 
+    pub fn last_heard_ago(&self, node: i32) -> Option<Duration> {
+        self.membership.last_heard_ago(node)
+    }
+
     pub fn ended_ago(&self, node: i32) -> Option<Duration> {
         self.membership.ended_ago(node)
     }

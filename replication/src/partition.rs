@@ -113,6 +113,8 @@ pub struct ReadOutcome {
     pub slices: Vec<LogSlice>,
     /// The total size of `slices`.
     pub bytes: usize,
+    /// See [`log_store::LogRead::records`].
+    pub records: u64,
     /// The read needed blocking disk I/O, which the caller disallowed. Retry on a blocking thread.
     pub would_wait: bool,
     /// See [`log_store::LogRead::is_cut_short`].
@@ -562,6 +564,7 @@ impl Partition {
             offsets,
             slices: Vec::new(),
             bytes: 0,
+            records: 0,
             would_wait,
             is_cut_short: would_wait,
             aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
@@ -596,6 +599,7 @@ impl Partition {
             offsets,
             slices: read.slices,
             bytes: read.bytes,
+            records: read.records,
             would_wait: read.would_wait,
             is_cut_short: read.is_cut_short,
             aborted,

@@ -4,6 +4,7 @@ pub mod bounded;
 pub mod json;
 pub mod json_errors;
 pub mod json_text;
+pub mod matcher;
 
 use std::{io, sync::Arc};
 
@@ -111,15 +112,23 @@ impl ConsumedRecord {
 
 /// Whether `bytes` contains `text`, either literally or inside a JSON string with escapes such as `\u00fc`.
 pub fn has_text(bytes: &[u8], text: &str) -> bool {
+    any_text(bytes, |it| it.contains(text))
+}
+
+/// Whether `matches` holds for `bytes` as text, or for one of the JSON strings in it once that is unescaped.
+fn any_text(bytes: &[u8], matches: impl Fn(&str) -> bool) -> bool {
     let whole = String::from_utf8_lossy(bytes);
-    if whole.contains(text) || !whole.contains('\\') {
-        return whole.contains(text);
+    if matches(&whole) {
+        return true;
+    }
+    if !whole.contains('\\') {
+        return false;
     }
     let mut rest = &*whole;
     while let Some(quote) = rest.find('"') {
         let mut strings = serde_json::Deserializer::from_str(&rest[quote..]).into_iter::<String>();
         match strings.next() {
-            Some(Ok(string)) if string.contains(text) => return true,
+            Some(Ok(string)) if matches(&string) => return true,
             Some(Ok(_)) => rest = &rest[quote + strings.byte_offset()..],
             _ => break,
         }

@@ -1,22 +1,79 @@
 //! The web console: a single page that uses the `/v1` API like any other client. It needs no build step and loads no
-//! external resources.
+//! external resources. `console/main.js` describes its modules.
+//!
+//! The files hold no data. So that the page can show its sign-in form, a browser gets it even with status 401, and its
+//! scripts and styles need no authentication. If its broker fails, the page continues with another, so the brokers
+//! accept requests from each other's pages.
 
-use axum::{Router, http::header::CONTENT_TYPE, routing::get};
+use alluvium_service::{broker::Broker, operations::monitoring};
+use axum::{
+    http::{
+        HeaderValue, Method,
+        header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE},
+    },
+    response::{IntoResponse, Response},
+};
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 8] = [
-    ("/", "text/html; charset=utf-8", include_str!("console/index.html")),
-    ("/console/style.css", "text/css; charset=utf-8", include_str!("console/style.css")),
-    ("/console/icon.svg", "image/svg+xml", include_str!("console/icon.svg")),
-    ("/console/main.js", SCRIPT, include_str!("console/main.js")),
-    ("/console/parts.js", SCRIPT, include_str!("console/parts.js")),
-    ("/console/records.js", SCRIPT, include_str!("console/records.js")),
-    ("/console/topics.js", SCRIPT, include_str!("console/topics.js")),
-    ("/console/groups.js", SCRIPT, include_str!("console/groups.js")),
-];
+pub(super) const POLICY: &str =
+    "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-pub(super) fn routes() -> Router {
-    FILES.into_iter().fold(Router::new(), |router, (path, kind, text)| {
-        router.route(path, get(([(CONTENT_TYPE, kind)], text)))
-    })
+pub(super) struct File {
+    path: &'static str,
+    kind: &'static str,
+    text: &'static str,
+}
+
+macro_rules! files {
+    ($($kind:literal: $($name:literal)+;)+) => {
+        &[$($(File { path: concat!("/console/", $name), kind: $kind, text: include_str!(concat!("console/", $name)) }),+),+]
+    };
+}
+
+const PAGE: File =
+    File { path: "/", kind: "text/html; charset=utf-8", text: include_str!("console/index.html") };
+const FILES: &[File] = files! {
+    "image/svg+xml": "icon.svg";
+    "text/css; charset=utf-8": "style.css";
+    "text/javascript; charset=utf-8":
+        "acls.js" "api.js" "brokers.js" "bytes.js" "chart.js" "dead-letters.js" "diagnosis.js"
+        "dialog.js" "dom.js" "events.js" "export.js" "format.js" "group.js" "groups.js"
+        "health.js" "live.js" "main.js" "overview.js" "pager.js" "palette.js" "produce.js"
+        "queues.js" "record.js" "records.js" "route.js" "security.js" "seek.js" "session.js"
+        "settings.js" "table.js" "topic.js" "topics.js";
+};
+
+pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {
+    [Method::GET, Method::HEAD]
+        .contains(method)
+        .then(|| FILES.iter().chain([&PAGE]).find(|it| it.path == path))?
+}
+
+impl File {
+    pub(super) fn is_page(&self) -> bool {
+        self.path == PAGE.path
+    }
+
+    pub(super) async fn respond(&self, broker: &Broker) -> Response {
+        let mut response = ([(CONTENT_TYPE, self.kind)], self.text).into_response();
+        if self.is_page() {
+            monitoring::discover_peers(broker).await;
+            let peers: String =
+                monitoring::peer_urls(broker).iter().map(|(_, url)| format!(" {url}")).collect();
+            if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}")) {
+                response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
+            }
+        }
+        response
+    }
+}
+
+/// Whether a page at `origin` is the console of another broker of this cluster.
+pub(super) fn is_peer_origin(broker: &Broker, origin: &str) -> bool {
+    let origin = origin.replace("://localhost:", "://127.0.0.1:");
+    // A browser omits the scheme's default port from an origin.
+    let with_port = format!("{origin}:{}", if origin.starts_with("https:") { 443 } else { 80 });
+    let mut urls = monitoring::peer_urls(broker)
+        .into_iter()
+        .map(|(_, url)| url.replace("://localhost:", "://127.0.0.1:"));
+    urls.any(|url| url == origin || url == with_port)
 }

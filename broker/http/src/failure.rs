@@ -94,8 +94,8 @@ impl IntoResponse for HttpError {
 /// Adds a JSON body to every error response, including axum's own. Paths under `/v1` use `Failure`; the others use REST
 /// Proxy's format.
 pub(super) async fn with_error_body(response: Response, path: &str) -> Response {
-    let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-    if response.status().as_u16() < 400 || is_json {
+    let kind = crate::admin::pages::text(response.headers(), header::CONTENT_TYPE);
+    if response.status().as_u16() < 400 || kind == "application/json" || kind.starts_with("text/html") {
         return response;
     }
     let (mut head, body) = response.into_parts();

@@ -1,5 +1,7 @@
 //! Endpoints to list, describe, seek and delete groups of all types.
 
+use std::collections::BTreeMap;
+
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_service::{
     caller::Caller,
@@ -9,7 +11,7 @@ use alluvium_service::{
             Counted, dead_letter_topic,
             routed::{self, Commits, GroupSummary},
         },
-        read::{Positions, locate},
+        read::{Positions, format_cursor, locate},
         topics::find,
     },
 };
@@ -28,6 +30,7 @@ pub(super) fn routes() -> OpenApiRouter {
         .routes(routes!(list_groups))
         .routes(routes!(describe_group, delete_group))
         .routes(routes!(seek_group))
+        .routes(routes!(preview_seek))
 }
 
 #[derive(Serialize, ToSchema)]
@@ -103,6 +106,8 @@ struct Member {
     id: String,
     client: String,
     host: String,
+    /// The assigned partitions, by topic.
+    assignment: BTreeMap<String, Vec<i32>>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -142,8 +147,19 @@ pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standi
     responses((status = 200, body = Group), (status = "default", body = Failure)))]
 async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
-    let members =
-        members.into_iter().map(|it| Member { id: it.id, client: it.client_id, host: it.host }).collect();
+    let members = members
+        .into_iter()
+        .map(|it| Member {
+            id: it.id,
+            client: it.client_id,
+            host: it.host,
+            assignment: it
+                .assignment
+                .into_iter()
+                .map(|(topic, partitions)| (topic.to_string(), partitions))
+                .collect(),
+        })
+        .collect();
     let described = Group { kind: kind.map_or("classic", Kind::name), state, members, ..Group::default() };
     if kind == Some(Kind::Share) {
         let partitions = queues_of(&user, &group).await?;
@@ -174,6 +190,53 @@ struct Seek {
     partition: Option<i32>,
 }
 
+impl Seek {
+    async fn positions(&self, user: &User) -> Result<Positions, ServiceError> {
+        let topic = find(user, &self.topic, false).await?;
+        let mut positions = locate(user, &topic, self.partition, &self.to).await?;
+        let ends = locate(user, &topic, self.partition, "end").await?;
+        positions.iter_mut().for_each(|(index, offset)| *offset = ends[index].min(*offset));
+        Ok(positions)
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct SeekPreview {
+    /// Pass this as `to`, to seek to exactly these offsets.
+    to: String,
+    /// The number of members, which must stop before the seek.
+    members: usize,
+    partitions: Vec<Jump>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Jump {
+    partition: i32,
+    /// The current offset; null if the group has none.
+    from: Option<i64>,
+    to: i64,
+}
+
+/// Show what a seek would replay or skip, without changing anything
+#[utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
+    responses((status = 200, body = SeekPreview), (status = "default", body = Failure)))]
+async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
+    let Json(now) = describe_group(user.clone(), Path(group)).await?;
+    let positions = seek.positions(&user).await?;
+    let current = now.partitions.iter().filter(|it| it.topic == seek.topic && it.offset >= 0);
+    let current = Positions::from_iter(current.map(|it| (it.partition, it.offset)));
+    let partitions = positions.iter().map(|(&partition, &to)| Jump {
+        partition,
+        from: current.get(&partition).copied(),
+        to,
+    });
+    Ok(Json(SeekPreview {
+        to: format_cursor(&positions),
+        members: now.members.len(),
+        partitions: partitions.collect(),
+    }))
+}
+
 /// Reset the offsets of a group or queue that has no members
 #[utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
     responses((status = 200, body = Group), (status = "default", body = Failure)))]
@@ -186,10 +249,7 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
         )
         .into());
     }
-    let topic = find(&user, &seek.topic, false).await?;
-    let mut positions = locate(&user, &topic, seek.partition, &seek.to).await?;
-    let ends = locate(&user, &topic, seek.partition, "end").await?;
-    positions.iter_mut().for_each(|(index, offset)| *offset = ends[index].min(*offset));
+    let positions = seek.positions(&user).await?;
     if kind == Some(Kind::Share) {
         routed::alter_share_offsets(&user, &group, &seek.topic, &positions).await?;
     } else {

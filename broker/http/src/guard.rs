@@ -11,11 +11,12 @@ use alluvium_service::{
         connections::{ConnectionSlot, UserConnectionSlot},
         listener::Authenticator,
     },
+    broker::Broker,
     budget::Budget,
     caller::Caller,
     config::Config,
     error::ServiceError,
-    operations::{append, groups},
+    operations::{append, groups, monitoring},
 };
 use axum::{
     body::{Body, HttpBody, to_bytes},
@@ -28,7 +29,7 @@ use axum::{
 use super::{
     Port,
     body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
-    failure,
+    console, failure,
 };
 use crate::{
     admin::{
@@ -109,18 +110,24 @@ pub(super) async fn admit(
     let origin = request
         .headers()
         .get(header::ORIGIN)
-        .filter(|_| guard.pages.allows(text(request.headers(), header::ORIGIN)))
+        .filter(|_| {
+            let origin = text(request.headers(), header::ORIGIN);
+            guard.pages.allows(origin) || console::is_peer_origin(&broker, origin)
+        })
         .cloned();
+    let uses_form =
+        has_own_form(request.headers()) && (path == "/" || request.headers().contains_key(REQUESTED_WITH));
     let mut response =
         failure::with_error_body(guard.handle(user, request, next).await.into_response(), &path).await;
     let status = response.status();
     broker.metrics.http_requests.with_label_values(&[status.as_str()]).inc();
-    let mut headers = vec![
-        (header::CONTENT_SECURITY_POLICY, "default-src 'self'; frame-ancestors 'none'"),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
+    let policy = HeaderValue::from_static(console::POLICY);
+    response.headers_mut().entry(header::CONTENT_SECURITY_POLICY).or_insert(policy);
+    let mut headers = vec![(header::X_CONTENT_TYPE_OPTIONS, "nosniff"), (header::CACHE_CONTROL, "no-store")];
     for challenge in guard.challenges().filter(|_| status == StatusCode::UNAUTHORIZED) {
+        // On a Basic challenge, a browser would show its own password dialog in place of the console's form.
+        let challenge =
+            if uses_form && challenge.starts_with("Basic") { r#"Form realm="Alluvium""# } else { challenge };
         response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
     let is_unauthenticated =
@@ -139,8 +146,9 @@ pub(super) async fn admit(
             (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PATCH, DELETE"),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
-                "authorization, content-type, idempotency-key, last-event-id",
+                "authorization, content-type, idempotency-key, last-event-id, x-requested-with",
             ),
+            (header::ACCESS_CONTROL_MAX_AGE, "600"),
         ]);
     }
     response
@@ -158,22 +166,43 @@ impl Guard {
         }
     }
 
-    fn check_host_and_origin(&self, headers: &HeaderMap) -> Result<(), String> {
+    fn check_host_and_origin(&self, broker: &Broker, headers: &HeaderMap) -> Result<(), String> {
         if self.authenticator.is_none() && is_browser_request(headers) {
-            self.pages.check_host(headers)?;
+            let own = monitoring::own_url(broker).and_then(|url| url.split_once("://"));
+            if own.is_none_or(|(_, host)| !host.eq_ignore_ascii_case(text(headers, header::HOST))) {
+                self.pages.check_host(headers)?;
+            }
         }
-        self.pages.check_origin(headers)
+        let origin = text(headers, header::ORIGIN);
+        let is_console =
+            || monitoring::own_url(broker) == Some(origin) || console::is_peer_origin(broker, origin);
+        self.pages.check_origin(headers).or_else(|reason| if is_console() { Ok(()) } else { Err(reason) })
     }
 
     async fn handle(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
         let (mut head, body) = request.into_parts();
         let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));
-        self.check_host_and_origin(&head.headers)
+        self.check_host_and_origin(&user.broker, &head.headers)
             .map_err(|reason| ServiceError::new(ErrorCode::PolicyViolation, reason))?;
         if head.method == Method::OPTIONS {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await?;
+        let file = console::file(&head.method, head.uri.path());
+        if file.is_none_or(console::File::is_page)
+            && let Err(error) = self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await
+        {
+            return match file
+                .filter(|_| error.error == ErrorCode::SaslAuthenticationFailed && has_own_form(&head.headers))
+            {
+                Some(page) => {
+                    Ok((StatusCode::UNAUTHORIZED, page.respond(&user.broker).await).into_response())
+                }
+                None => Err(error.into()),
+            };
+        }
+        if let Some(file) = file {
+            return Ok(file.respond(&user.broker).await);
+        }
         let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
         // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
         // body is read, and after the body's memory is released.
@@ -197,6 +226,13 @@ impl Guard {
         }
         Ok(response)
     }
+}
+
+const REQUESTED_WITH: &str = "x-requested-with";
+
+/// Whether a browser opens a page, or a page's script sends the request.
+fn has_own_form(headers: &HeaderMap) -> bool {
+    headers.contains_key(REQUESTED_WITH) || text(headers, header::ACCEPT).contains("text/html")
 }
 
 /// The kind of request body, which determines its size limit.

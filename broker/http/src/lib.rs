@@ -7,24 +7,30 @@
 //! requests for the whole cluster. `broker/HTTP.md` is the manual. `/v1/openapi.json` is generated from the doc
 //! comments on the handlers and their types.
 
+mod acls;
 pub mod admin;
 mod authentication;
 mod body;
+mod brokers;
 mod console;
 mod failure;
 mod groups;
 mod guard;
+mod history;
 mod parameters;
 mod producing;
 mod queues;
 mod reading;
 mod redrive;
 mod rest_proxy;
+mod search;
 mod settings;
+mod stats;
 mod topics;
+mod users;
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
 };
 
@@ -108,6 +114,22 @@ impl Port {
         format!("{}://{}", self.scheme(), self.address)
     }
 
+    /// The URL at which browsers reach this port: `http.advertised.url`, or else one that is derived from the address.
+    pub fn advertised_url(&self, config: &Config) -> Option<String> {
+        let (given, host) =
+            (&config.values["http.advertised.url"].0, &config.listeners[self.listener].advertised_host);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let host =
+            if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.clone() };
+        match self.address.ip() {
+            _ if !given.is_empty() => Some(given.trim_end_matches('/').to_ascii_lowercase()),
+            ip if ip.is_loopback() => Some(self.url()),
+            // This is typical of a container, whose port the host may publish under another number.
+            _ if is_local || host.is_empty() => None,
+            _ => Some(format!("{}://{}:{}", self.scheme(), host.to_ascii_lowercase(), self.address.port())),
+        }
+    }
+
     fn scheme(&self) -> &'static str {
         if self.authenticator.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
     }
@@ -188,6 +210,12 @@ fn router(guard: Arc<Guard>) -> Router {
         queues::routes(),
         redrive::routes(),
         settings::routes(),
+        search::routes(),
+        stats::routes(),
+        brokers::routes(),
+        history::routes(),
+        users::routes(),
+        acls::routes(),
     ];
     let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
     // List every authentication scheme as optional, because the listener's settings decide which apply.
@@ -202,7 +230,6 @@ fn router(guard: Arc<Guard>) -> Router {
     router
         .route("/v1/openapi.json", get(async move || Json(description)))
         .merge(rest_proxy::routes(guard.scheme))
-        .merge(console::routes())
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(guard, guard::admit))
 }

@@ -13,7 +13,7 @@ use super::{Failure, Reply, User, body::Sent};
 use crate::parameters::Path;
 
 pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(redrive))
+    OpenApiRouter::new().routes(routes!(redrive, redrive_progress))
 }
 
 /// Selects the dead-letter records to redrive. Without a body, all are selected.
@@ -47,4 +47,32 @@ async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Sel
         .map_err(ServiceError::invalid)?;
     let Totals { sent, omitted, rejected } = redrive::redrive(&user, group, selection).await?;
     Ok(Json(Redriven { sent, omitted, refused: rejected }))
+}
+
+#[derive(Serialize, ToSchema)]
+struct RedriveProgress {
+    partitions: Vec<RedrivenOffsets>,
+}
+
+/// The offsets in a partition of the dead-letter topic that a redrive has handled.
+#[derive(Serialize, ToSchema)]
+struct RedrivenOffsets {
+    partition: i32,
+    /// All offsets below this one.
+    below: i64,
+    /// Later offsets, as pairs of first and last offset.
+    ranges: Vec<Vec<i64>>,
+}
+
+/// Show which dead-letter records have been redriven
+#[utoipa::path(get, path = "/v1/queues/{group}/redrive",
+    responses((status = 200, body = RedriveProgress), (status = "default", body = Failure)))]
+async fn redrive_progress(user: User, Path(group): Path<String>) -> Reply<RedriveProgress> {
+    let partitions =
+        redrive::progress(&user, &group).await?.into_iter().map(|(partition, sent)| RedrivenOffsets {
+            partition,
+            below: sent.below,
+            ranges: sent.runs.iter().map(|it| vec![it.start, it.end - 1]).collect(),
+        });
+    Ok(Json(RedriveProgress { partitions: partitions.collect() }))
 }

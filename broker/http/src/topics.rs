@@ -3,7 +3,10 @@
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
-    operations::topics::{self, Check, TopicSpec, find},
+    operations::{
+        read::{Positions, format_cursor, locate},
+        topics::{self, Check, TopicSpec, find},
+    },
 };
 use axum::{Json, http::StatusCode};
 use replication::PartitionName;
@@ -23,6 +26,8 @@ pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list_topics, create_topic))
         .routes(routes!(describe_topic, delete_topic))
+        .routes(routes!(add_partitions))
+        .routes(routes!(trim_topic))
         .routes(routes!(describe_cluster))
 }
 
@@ -130,6 +135,69 @@ async fn describe_topic(user: User, Path(topic): Path<String>) -> Reply<Topic> {
 async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCode, HttpError> {
     topics::delete(&user, &topic).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PartitionCount {
+    /// The number of partitions that the topic has afterwards.
+    count: i32,
+}
+
+/// Add partitions to a topic; keys may then map to other partitions
+#[utoipa::path(post, path = "/v1/topics/{topic}/partitions", request_body = PartitionCount,
+    responses((status = 204), (status = "default", body = Failure)))]
+async fn add_partitions(
+    user: User,
+    Path(topic): Path<String>,
+    Sent(new): Sent<PartitionCount>,
+) -> Result<StatusCode, HttpError> {
+    topics::grow(&user, &topic, new.count).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Trim {
+    /// The records before this position are deleted. It has the format of `offset` for reading records.
+    before: String,
+    /// Trim only this partition.
+    partition: Option<i32>,
+    /// Only report what would be deleted.
+    #[serde(default)]
+    preview: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Trimmed {
+    /// The number of offsets deleted.
+    records: i64,
+    /// The new log start offsets. After a preview, pass them as `before` to delete exactly those records.
+    before: String,
+}
+
+/// Delete the oldest records of a topic
+#[utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
+    responses((status = 200, body = Trimmed), (status = "default", body = Failure)))]
+async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
+    let topic = find(&user, &topic, false).await?;
+    let wanted = locate(&user, &topic, trim.partition, &trim.before).await?;
+    let (starts, ends) = (
+        locate(&user, &topic, trim.partition, "start").await?,
+        locate(&user, &topic, trim.partition, "end").await?,
+    );
+    let mut offsets = Positions::from_iter(
+        wanted.iter().map(|(index, it)| (*index, ends[index].min(*it).max(starts[index]))),
+    );
+    let trimmed = Trimmed {
+        records: offsets.iter().map(|(index, it)| it - starts[index]).sum(),
+        before: format_cursor(&offsets),
+    };
+    if !trim.preview {
+        offsets.retain(|index, offset| *offset > starts[index]);
+        topics::trim(&user, &topic, &offsets).await?;
+    }
+    Ok(Json(trimmed))
 }
 
 #[derive(Serialize, ToSchema)]

@@ -12,8 +12,8 @@ use replication::{Node, metadata::BrokerInfo};
 
 use crate::{
     access::quotas::Quotas, budget::Budget, clock::Clock, config::Config, coordinators::memory::StateMemory,
-    groups::Groups, limits::Limits, metrics::Metrics, partitions::Partitions, queues::Queues,
-    stopping::Stopping, transactions::Transactions,
+    groups::Groups, limits::Limits, metrics::Metrics, monitoring::Monitor, partitions::Partitions,
+    queues::Queues, stopping::Stopping, transactions::Transactions,
 };
 
 /// State shared by all request handlers. There is one per server.
@@ -26,6 +26,8 @@ pub struct Broker {
     /// Looks up partitions by topic name or topic ID.
     pub(crate) partitions: Partitions,
     pub metrics: Metrics,
+    /// The history and status that the console shows.
+    pub(crate) monitor: Monitor,
     /// Limits the memory used by client requests and responses.
     pub budget: Budget,
     /// Limits the memory used by coordinator state.
@@ -72,6 +74,7 @@ impl Broker {
         Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             metrics,
+            monitor: Monitor::default(),
             budget: Budget::new(crate::limits::memory_budget(&config)),
             state_memory: StateMemory::new(crate::limits::coordinator_memory(&config)),
             producer_memory: StateMemory::new(crate::limits::coordinator_memory(&config) / 2),

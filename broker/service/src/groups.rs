@@ -265,19 +265,35 @@ impl Groups {
         }
     }
 
-    /// The committed offsets of all groups. The lag fields are left at zero.
+    /// The committed offsets of all groups and queues. The lag fields are left at zero.
     pub(crate) fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
-        let mut commits = Vec::new();
+        let (mut commits, image) = (Vec::new(), broker.node.metadata());
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
                 commits.extend(groups.coordinator.offsets().map(|stored| GroupLag {
                     group: Arc::clone(stored.group_id),
                     topic: Arc::clone(stored.topic),
                     partition: stored.partition,
+                    is_queue: false,
                     committed: stored.committed.offset,
                     lag: 0,
                     behind_ms: 0,
                 }));
+                let ledger = groups.coordinator.ledger();
+                for group in ledger.groups() {
+                    let progress = ledger.progress_by_partition(group).into_iter();
+                    commits.extend(progress.filter_map(|((topic, partition), it)| {
+                        Some(GroupLag {
+                            group: Arc::clone(group),
+                            topic: Arc::clone(&image.topics_by_id.get(&topic)?.name),
+                            partition,
+                            is_queue: true,
+                            committed: it.start + it.finished,
+                            lag: 0,
+                            behind_ms: 0,
+                        })
+                    }));
+                }
             });
         }
         commits
@@ -292,12 +308,17 @@ impl Groups {
         names
     }
 
-    /// The recent rebalances of every group.
-    pub(crate) fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
+    /// The recent rebalances of every group that started within `times_ms`.
+    pub(crate) fn rebalances(
+        &self,
+        broker: &Broker,
+        times_ms: std::ops::Range<i64>,
+    ) -> Vec<(Arc<str>, Rebalance)> {
         let mut rebalances = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
-                let by_group = groups.coordinator.rebalances();
+                let by_group =
+                    groups.coordinator.rebalances().filter(|(_, it)| times_ms.contains(&it.started_ms));
                 rebalances.extend(by_group.map(|(group, rebalance)| (Arc::clone(group), rebalance.clone())));
             });
         }

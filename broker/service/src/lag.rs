@@ -16,7 +16,8 @@ pub(crate) struct GroupLag {
     pub group: Arc<str>,
     pub topic: Arc<str>,
     pub partition: i32,
-    /// The committed offset.
+    pub is_queue: bool,
+    /// The committed offset. For a queue, its start offset plus the number of finished records after that.
     pub committed: i64,
     /// The number of records between the committed offset and the high watermark; never negative.
     pub lag: i64,
@@ -62,7 +63,7 @@ fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
     samples.get(behind).map(|(time, _)| *time)
 }
 
-/// The lag of every group on every partition with a committed offset. Coordinators are locked only while their offsets
+/// The lag of every group and queue on every partition with a committed offset. Coordinators are locked only while their offsets
 /// are copied.
 pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let mut lags = broker.groups.commits(broker);

@@ -23,6 +23,7 @@ mod health;
 mod lag;
 pub mod limits;
 pub mod metrics;
+mod monitoring;
 pub mod operations;
 mod partitions;
 mod producer_memory;

@@ -15,7 +15,7 @@ use std::{
 
 use prometheus::{
     CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
-    Opts, Registry, TextEncoder,
+    Opts, Registry, TextEncoder, core::Metric as _,
 };
 use replication::{Assessment, Offsets};
 use tokio::time::Instant;
@@ -81,7 +81,7 @@ pub struct Metrics {
     last_scrape: Mutex<(Instant, Duration)>,
 }
 
-const SECONDS: &[f64] = &[
+pub(crate) const SECONDS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0, 30.0,
 ];
@@ -222,6 +222,15 @@ impl Metrics {
         self.requests.with_label_values(&[api, "throttle"]).observe(delay.as_secs_f64());
     }
 
+    /// The number of Kafka Produce requests so far in each bucket of `SECONDS`, followed by that of the slower ones.
+    pub(crate) fn produce_latency(&self) -> Vec<u64> {
+        let metric = self.requests.with_label_values(&["Produce", "local"]).metric();
+        let (histogram, mut below) = (metric.get_histogram(), 0);
+        let cumulative = histogram.get_bucket().iter().map(|it| it.cumulative_count());
+        let cumulative = cumulative.chain([histogram.get_sample_count()]);
+        cumulative.map(|count| count.saturating_sub(std::mem::replace(&mut below, count))).collect()
+    }
+
     /// The latency histograms of the API with this index.
     pub fn phases(&self, api: usize) -> &Phases {
         &self.phases[api]
@@ -317,7 +326,8 @@ impl SeriesBudget {
 
 /// Renders the `/metrics` response.
 pub(crate) async fn render(broker: &Arc<Broker>) -> String {
-    let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
+    let (mut lags, assessment) = (lags(broker).await, health::assess(broker).await);
+    lags.retain(|it| !it.is_queue);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
     let mut families = Families::default();

@@ -15,6 +15,7 @@ pub mod append;
 pub mod cluster;
 pub mod configs;
 pub mod groups;
+pub mod monitoring;
 pub mod queues;
 pub mod read;
 pub mod security;

@@ -35,6 +35,8 @@ pub enum TopicKey {
 pub(crate) struct TopicCounters {
     /// Records appended.
     pub messages_in: AtomicU64,
+    /// Records sent. See `log_store::LogRead::records`.
+    pub messages_out: AtomicU64,
     /// Bytes of batches appended.
     pub bytes_in: AtomicU64,
     /// Bytes of batches sent.
@@ -83,6 +85,14 @@ impl Topic {
         topics::is_internal(&self.info.name)
     }
 
+    pub(crate) fn required_in_sync(&self, index: i32) -> RequiredInSync {
+        let assigned = self.info.partitions.get(index as usize).map_or(1, Vec::len);
+        let replicas = assigned - self.info.moving(index).0.len();
+        let factor = replicas.max(self.info.former_factor(index));
+        let needed = (self.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
+        RequiredInSync { needed, replicas, factor }
+    }
+
     /// Returns `index` if the topic has that partition.
     pub fn check_partition(&self, index: i32) -> Result<i32, ServiceError> {
         match self.info.partitions.len() as i32 {
@@ -93,6 +103,15 @@ impl Topic {
             )),
         }
     }
+}
+
+/// The ISR size that an `acks=all` write to a partition needs.
+pub(crate) struct RequiredInSync {
+    pub(crate) needed: usize,
+    /// The number of replicas, without those that a reassignment is adding.
+    pub(crate) replicas: usize,
+    /// The replication factor, which exceeds `replicas` after `alluvium recover` has dropped some.
+    pub(crate) factor: usize,
 }
 
 /// The result of a partition lookup.

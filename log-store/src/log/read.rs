@@ -574,6 +574,11 @@ impl Log {
         };
         self.slices(&view, &mut open, start, stop, waiting, read)?;
         read.below = stop_offset.unwrap_or_else(|| upper_bound.min(view.stats.end_offset));
+        let offsets = (read.below - offset).max(0).unsigned_abs();
+        read.records += match stop_offset {
+            Some(_) => offsets,
+            None => offsets.saturating_mul(stop - start) / (end - start),
+        };
         if let Some(offset) = stop_offset {
             self.state().remember(Hint { offset, segment: base_offset, position: stop });
         }

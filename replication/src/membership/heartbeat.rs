@@ -243,6 +243,16 @@ impl Membership {
         node == self.context.node_id() || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
     }
 
+    /// Time since a node's last heartbeat. `None` if none has arrived since this node started.
+    pub(crate) fn last_heard_ago(&self, node: i32) -> Option<Duration> {
+        self.cluster
+            .as_ref()?
+            .peer_status()
+            .get(&node)
+            .and_then(|it| it.at.or(it.ended))
+            .map(|at| at.elapsed())
+    }
+
     /// Time since a node's process exited. `None` if it is running or its host is unreachable.
     pub(crate) fn ended_ago(&self, node: i32) -> Option<Duration> {
         Some(self.cluster.as_ref()?.peer_status().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())

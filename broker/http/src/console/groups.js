@@ -1,93 +1,91 @@
-// Consumer groups and queues (share groups): lists, lag, offset resets and dead-letter records.
+// The list of consumer groups, and the trend of a group's lag.
 
-import { api, autoRefresh, collapsible, field, form, h, link, listing, path, reload, settings, stats, sum, table, tabs } from "./parts.js";
-import { bytes, newestFirst, recentOffset, time, value } from "./records.js";
+import { read } from "./api.js";
+import { sparkline } from "./chart.js";
+import { badge, empty, h, link, notice, path, search, span } from "./dom.js";
+import { count, duration, label, NONE, plural, sum } from "./format.js";
+import { listing } from "./table.js";
 
-const describe = (name) => api(path`groups/${name}`);
-const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
-const countsOf = ({ counts }) =>
-  counts && { Ready: counts.ready, "In flight": counts.in_flight, Delayed: counts.delayed, "Dead-lettered": counts.dead_lettered };
-const lagTitle = (section) => (section === "queues" ? "Backlog" : "Lag");
+/** @import { Column } from "./table.js" */
+/** @import { GroupRow, Groups, History, Page, Series, View } from "./types.js" */
 
-export async function groupsPage({ section }) {
-  const groups = (await api("groups")).groups.filter((it) => (it.kind === "share") === (section === "queues"));
-  // Describe only the groups that are displayed.
-  const lazyCell = (of) => (group) => {
-    const cell = h("span", {}, "…");
-    group.described ??= describe(group.name);
-    group.described.then(of, () => null).then((number) => cell.replaceChildren(number?.toLocaleString("en") ?? "–"));
-    return cell;
-  };
-  const columns = {
-    Name: (it) => link(path`${section}/${it.name}`, it.name || '""'),
-    Protocol: (it) => it.kind,
-    State: (it) => it.state,
-    "#Members": lazyCell((it) => it.members.length),
-    [`#${lagTitle(section)}`]: lazyCell(lagOf),
-  };
-  const flag = section === "queues" ? "--share-group" : "--group";
-  return [listing(columns, groups, `None yet. To create one: alluvium consume TOPIC ${flag} NAME`)];
+/** Trends are judged over this time. */
+const TREND_MS = 30_000;
+const COMMIT_SECONDS = 6;
+
+/** The measurements of the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
+export const recent = ({ step_ms: step }, values) => (values ?? []).slice(-Math.max(4, TREND_MS / step)).filter((it) => it !== null);
+
+/**
+ * The change of a group's lag in records per second, or 0 if it has no clear direction. Lag rises and falls with each
+ * commit, so the change counts only if the two halves of the period do not overlap.
+ * @param {History} history @param {string} name
+ */
+export function trendOf(history, name) {
+  const series = history.groups.find((it) => it.name === name);
+  const [lags, rates] = [recent(history, series?.lag), recent(history, series?.consumed)];
+  // A few seconds' worth of records is no more than what lies between two commits.
+  if (Math.max(...lags) <= (COMMIT_SECONDS * sum(rates, (it) => it)) / rates.length) return 0;
+  const half = Math.floor(lags.length / 2);
+  const [before, after] = [lags.slice(0, half), lags.slice(-half)];
+  const isMonotonic = (/** @type {number} */ sign) => lags.every((it, at) => at === 0 || sign * (it - lags[at - 1]) >= 0);
+  const isClear = Math.min(...after) > Math.max(...before) || Math.max(...after) < Math.min(...before);
+  // A few measurements can lie on one slope of the sawtooth, so they must all agree.
+  if (half < 2 || !isClear || (lags.length < 8 && !isMonotonic(1) && !isMonotonic(-1))) return 0;
+  return (sum(after, (it) => it) - sum(before, (it) => it)) / half / (((lags.length - half) * history.step_ms) / 1000);
 }
 
-async function progress({ section, name, signal }) {
-  const columns = {
-    Topic: (it) => link(path`topics/${it.topic}/records?partition=${it.partition}&offset=${it.offset}`, it.topic),
-    "#Partition": (it) => it.partition,
-    "#Offset": (it) => it.offset,
-    [`#${lagTitle(section)}`]: (it) => it.lag,
-  };
-  let group;
-  const summary = await autoRefresh(signal, async () => {
-    group = await describe(name);
-    return [
-      stats({ State: group.state, Members: group.members.length, [lagTitle(section)]: lagOf(group), ...countsOf(group) }),
-      table(columns, group.partitions, "No committed offsets."),
-      h("h2", {}, "Members"),
-      table({ Client: (it) => it.client, Host: (it) => it.host, Member: (it) => bytes(it.id) }, group.members, "No active members."),
-    ];
-  });
-  const fields = [
-    field("Topic", "topic", { required: "", value: group.partitions[0]?.topic }),
-    field("To", "to", { required: "", placeholder: "start, end, 120, @-1h" }),
-  ];
-  return [collapsible("Seek", form(fields, "Reset offsets", (to) => api(path`groups/${name}/seek`, "POST", to).then(reload))), summary];
+/** @param {Pick<GroupRow, "name" | "state" | "members" | "lag">} group @param {History} history */
+export function stateBadge({ name, state, members, lag }, history) {
+  if (state === "Empty") return badge(lag ? "warn" : "plain", "No members");
+  if (state !== "Stable") return badge("warn", state === "Dead" ? state : "Rebalancing");
+  const trend = lag ? trendOf(history, name) : 0;
+  return trend > 0 ? badge("warn", "Falling behind") : badge("good", trend < 0 ? "Catching up" : members ? `Stable · ${plural(members, "member")}` : "Stable");
 }
 
-async function deadLetters({ name }) {
-  const topic = (await describe(name)).dead_letters;
-  if (!topic) return [h("p", {}, "Records that are rejected or reach the delivery limit are dropped. To keep them, set errors.deadletterqueue.topic.name.")];
-  const dlqHeader = (record, suffix) => record.headers.findLast(([header]) => header === `__dlq.errors.${suffix}`)?.[1] ?? null;
-  const container = h("div", {});
-  const render = async () => {
-    const { records } = await api(path`topics/${topic}/records?limit=1000&offset=${await recentOffset(topic, 500)}`);
-    const sent = await describe(`${name}.redrive`).then((it) => it.partitions, () => []);
-    const isSent = (it) => sent.some((commit) => commit.topic === topic && commit.partition === it.partition && commit.offset > it.offset);
-    const columns = {
-      "Time (UTC)": time,
-      Source: (it) => `${dlqHeader(it, "topic")}-${dlqHeader(it, "partition")} at ${dlqHeader(it, "offset")}`,
-      Cause: (it) => dlqHeader(it, "message"),
-      "#Deliveries": (it) => dlqHeader(it, "delivery.count"),
-      // The committed offset does not show whether the source topic accepted the record.
-      "Redrive attempted": (it) => (isSent(it) && !dlqHeader(it, "record.omitted") ? "yes" : "no"),
-      Value: value,
-    };
-    container.replaceChildren(table(columns, records.filter((it) => dlqHeader(it, "group") === name).sort(newestFirst), "None among the latest 500 records."));
-  };
-  const redrive = async () => {
-    const { sent, omitted, refused } = await api(path`queues/${name}/redrive`, "POST");
-    await render();
-    const retryHint = refused ? ` To retry them, reset the offsets of group ${name}.redrive.` : "";
-    return omitted + refused ? `${sent} redriven, ${omitted} skipped (original record not stored), ${refused} rejected.${retryHint}` : `${sent} redriven.`;
-  };
-  await render();
-  return [h("p", {}, "Latest records in ", link(path`topics/${topic}/records?filter=${name}`, topic), "."), form([], "Redrive all", redrive), container];
+/** @param {GroupRow} group */
+export const groupLink = ({ name, kind }) => link(path`${kind === "share" ? "queues" : "groups"}/${name}`, label(name));
+
+/** @param {GroupRow} group */
+export const topicLinks = ({ topics }) =>
+  topics.length ? [topics.slice(0, 2).map((it, at) => [at > 0 && ", ", link(path`topics/${it}`, it)]), topics.length > 2 && span("faint", ` +${topics.length - 2}`)] : NONE;
+
+/** @param {History} history @returns {Record<string, Column<GroupRow>>} */
+export const groupColumns = (history) => ({
+  name: { title: "Group", style: "name", sort: "name", cell: groupLink },
+  state: { title: "State", sort: "state", cell: (it) => stateBadge(it, history) },
+  topics: { title: "Topics", cell: topicLinks },
+  members: { title: "Members", style: "number", sort: "members", cell: (it) => count(it.members) },
+  trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, trendOf(history, name) > 0 ? "warn" : "") },
+  lag: { title: "Lag", style: "number", sort: "lag", cell: (it) => count(it.lag) },
+  behind: { title: "Behind", style: "number", sort: "behind", cell: ({ behind_ms: ms }) => (ms === null ? NONE : ms < 1000 ? "< 1 s" : duration(Math.round(ms / 1000) * 1000)) },
+});
+
+/** @param {Record<string, string | number | boolean | undefined>} query @param {AbortSignal} signal */
+export async function loadGroups(query, signal) {
+  /** @type {[Groups, History]} */
+  const [{ groups, total, complete }, history] = await Promise.all([
+    read(`stats/groups${search(query)}`, { signal }),
+    read("history?limit=32", { signal }),
+  ]);
+  return { items: groups, total, data: { history, complete, groups } };
 }
 
-export function groupPage(page) {
-  const isQueue = page.section === "queues";
-  return tabs(page, {
-    Progress: progress,
-    ...(isQueue && { "Dead letters": deadLetters }),
-    Settings: () => settings(page, path`groups/${page.name}`, (it) => it.name.startsWith("consumer.") !== isQueue),
-  });
+/** @param {{ complete: boolean }} data */
+export const incomplete = ({ complete }) => !complete && notice("warn", "Some may be missing from this list, because a coordinator is unavailable or has too many groups.");
+
+/** @param {Page} page @param {string} [topic] Lists the groups and queues that read this topic. */
+export function groupsList(page, topic) {
+  return listing(page, {
+    name: "Groups",
+    sort: "-lag",
+    load: (selection, signal) => loadGroups({ ...selection, topic, queues: topic ? undefined : "false" }, signal),
+    columns: ({ history }) => Object.entries(groupColumns(history)).map(([name, column]) => !(topic && name === "topics") && column),
+    key: (it) => it.name,
+    above: incomplete,
+    empty: () => empty(topic ? "No group has committed offsets for this topic" : "No consumer groups yet", "A group appears when a consumer joins it:", h("code", {}, `alluvium consume ${topic ?? "TOPIC"} --group NAME`)),
+  }).content;
 }
+
+/** @param {Page} page @returns {View} */
+export const groupsPage = (page) => ({ content: groupsList(page) });

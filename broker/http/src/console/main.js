@@ -1,69 +1,152 @@
-// Renders the page for the URL fragment: #/SECTION/NAME/TAB?QUERY.
+// The frame of the console: navigation, the health banner, and the page for the URL.
+//
+//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, brokers, security, acls, events
+//   dialogs     record, produce, export, seek, settings, palette, session
+//   components  table, pager, chart, bytes, dialog, health, diagnosis
+//   basics      api (requests, failover), live (refreshing), route, dom, format
+//
+// A page returns its elements at once, and `live` fills them in.
 
-import { groupPage, groupsPage } from "./groups.js";
-import { api, autoRefresh, failure, h, stats, styled, table } from "./parts.js";
-import { topicPage, topicsPage } from "./topics.js";
+import { ApiError, cluster, currentBase, hasCredentials, read, setCredentials } from "./api.js";
+import { brokersPage } from "./brokers.js";
+import { button, h, link, notice, replace, span, update } from "./dom.js";
+import { eventsPage } from "./events.js";
+import { count, label } from "./format.js";
+import { groupPage } from "./group.js";
+import { groupsPage } from "./groups.js";
+import { banner } from "./health.js";
+import { failure, live, messageOf } from "./live.js";
+import { overviewPage } from "./overview.js";
+import { openPalette } from "./palette.js";
+import { queuesPage } from "./queues.js";
+import { securityPage } from "./security.js";
+import { signInForm } from "./session.js";
+import { topicPage } from "./topic.js";
+import { topicsPage } from "./topics.js";
 
-async function health() {
-  const { healthy, problems, nodes, leaderless, under_replicated } = await api("cluster");
-  const partitionList = (title, partitions) => (partitions.length ? [h("h2", {}, title), h("p", {}, partitions.slice(0, 200).join(", "))] : []);
-  const columns = {
-    Node: (it) => (it.controller ? `${it.id} (controller)` : `${it.id}`),
-    State: (it) => styled(it.alive ? "good" : "bad", it.state[0].toUpperCase() + it.state.slice(1)),
-    Address: (it) => it.address,
-    Rack: (it) => it.rack,
-    "#Leaders": (it) => it.leaders,
-    "#Replicas": (it) => it.replicas,
-  };
-  return [
-    stats({
-      Health: healthy ? styled("good", "Healthy") : styled("bad", "Degraded"),
-      Nodes: `${nodes.filter((it) => it.alive).length} of ${nodes.length}`,
-      "Offline partitions": leaderless.length,
-      "Under-replicated": under_replicated.length,
-    }),
-    ...problems.map((it) => h("p", {}, styled("bad", it))),
-    table(columns, nodes),
-    ...partitionList("Offline partitions", leaderless),
-    ...partitionList("Under-replicated partitions", under_replicated),
-  ];
+/** @import { Cluster, Page, View } from "./types.js" */
+
+/** @type {Map<string, { title: string, list: (page: Page) => View, item?: (page: Page) => View }>} */
+const SECTIONS = new Map([
+  ["overview", { title: "Overview", list: overviewPage }],
+  ["topics", { title: "Topics", list: topicsPage, item: topicPage }],
+  ["groups", { title: "Consumer groups", list: groupsPage, item: groupPage }],
+  ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
+  ["brokers", { title: "Brokers", list: brokersPage }],
+  ["security", { title: "Security", list: securityPage }],
+  ["events", { title: "Events", list: eventsPage }],
+]);
+
+const [main, navigation, footer, heading, actions, health, content] = ["main", "navigation", "session", "heading", "actions", "health", "content"].map(
+  (id) => /** @type {HTMLElement} */ (document.getElementById(id)),
+);
+let [pageEnd, sessionEnd] = [new AbortController(), new AbortController()];
+let [section, isSignedOut] = ["", false];
+/** @type {{ cluster?: Cluster, error?: unknown, session?: { user: string | null, broker: number, base: string } }} */
+let status = {};
+
+function drawFrame() {
+  const { cluster, error, session } = status;
+  const up = cluster?.brokers.filter((it) => it.alive).length;
+  /** @type {Record<string, Node | string | undefined>} */
+  const figures = cluster
+    ? { topics: count(cluster.topics), groups: count(cluster.groups), queues: count(cluster.queues), brokers: span(cluster.healthy ? "" : "bad", `${up} / ${cluster.brokers.length}`) }
+    : {};
+  update(navigation, !isSignedOut && [...SECTIONS].map(([name, { title }]) =>
+    h("a", { href: `#/${name}`, "aria-current": name === section && "page" }, span("", title), figures[name] && h("small", {}, figures[name]))));
+  const problem = error ? notice("bad", h("strong", {}, "The cluster's status is unknown."), ` ${messageOf(error)} Retrying.`) : cluster && banner(cluster, section !== "brokers");
+  update(health, !isSignedOut && problem);
+  const [tone, word] = error ? ["bad", "Disconnected"] : cluster?.healthy && !cluster.stale ? ["good", "Healthy"] : ["warn", "Degraded"];
+  update(footer, !isSignedOut && (cluster || Boolean(error)) && [
+    h("p", { class: tone }, h("i", { class: "dot" }), word),
+    // Reloading this page fails while the broker that served it is down.
+    session && !error && h("p", { class: "faint" }, "Connected to ", session.base ? h("a", { href: `${session.base}/${location.hash}` }, `broker ${session.broker}`) : `broker ${session.broker}`),
+    session?.user && h("p", {}, label(session.user)),
+    hasCredentials() && button("Sign out", () => signOut(false)),
+  ]);
 }
 
-const sections = new Map([
-  ["topics", ["Topics", topicsPage, topicPage]],
-  ["groups", ["Groups", groupsPage, groupPage]],
-  ["queues", ["Queues", groupsPage, groupPage]],
-  ["cluster", ["Cluster", async ({ signal }) => [await autoRefresh(signal, health)]]],
-]);
-const main = document.querySelector("main");
-let navigation;
-
-async function show(event) {
-  navigation?.abort();
-  const { signal } = (navigation = new AbortController());
-  let [title, content] = ["Not found", []];
+async function readStatus() {
   try {
-    const [route, query] = (location.hash.slice(2) || "topics").split("?");
-    const [section, name, tab] = route.split("/").map(decodeURIComponent);
-    const [heading, listPage, detailPage] = sections.get(section) ?? [];
-    const page = name ? detailPage : listPage;
-    if (!page) throw new Error("Page not found.");
-    for (const to of document.querySelectorAll("header a")) to.ariaCurrent = to.hash === `#/${section}` ? "page" : null;
-    title = name || heading;
-    content = await page({ section, name, tab, signal, query: Object.fromEntries(new URLSearchParams(query)) });
+    const current = await cluster();
+    const session = status.session?.base === currentBase() ? status.session : { ...(await read("session")), base: currentBase() };
+    return { cluster: current, session };
   } catch (error) {
-    content = failure(error);
+    return { error };
   }
-  if (signal.aborted) return;
+}
+
+/** @returns {{ title: string, parent?: string, view: View }} */
+function route() {
+  const [where, query] = location.hash.slice(2).split(/\?(.*)/s);
+  const [first, name = "", tab = ""] = where.split("/").map(decodeURIComponent);
+  section = first === "cluster" ? "brokers" : first || "overview";
+  const found = SECTIONS.get(section);
+  if (!found) throw new ApiError("there is no such page", 404);
+  const page = { section, name, tab, query: Object.fromEntries(new URLSearchParams(query)), signal: pageEnd.signal };
+  return name && found.item ? { title: label(name), parent: found.title, view: found.item(page) } : { title: found.title, view: found.list(page) };
+}
+
+/** @param {string} title @param {View} view @param {string} [parent] */
+function draw(title, view, parent) {
   document.title = `${title} · Alluvium`;
-  main.replaceChildren(h("h1", {}, title), ...content);
-  if (event) main.focus({ preventScroll: true });
+  replace(heading, [parent && link(section, parent), h("h1", {}, title)]);
+  const goTo = h("button", { type: "button", class: "go-to", click: openPalette }, "Go to topic, group or queue", h("kbd", { "aria-hidden": "true" }, "/"));
+  replace(actions, !isSignedOut && [goTo, view.actions]);
+  replace(content, view.content);
+  drawFrame();
+}
+
+function leave() {
+  pageEnd.abort();
+  pageEnd = new AbortController();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+}
+
+/** @param {Event} [event] */
+function show(event) {
+  if (isSignedOut) return;
+  leave();
+  // A search form is rebuilt with its page, and keeps the focus.
+  const focused = content.contains(document.activeElement) && document.activeElement?.closest("[role=search]") ? document.activeElement.id : "";
+  try {
+    const { title, view, parent } = route();
+    draw(title, view, parent);
+  } catch (error) {
+    draw("Not found", { content: failure(error) });
+  }
+  if (event) (document.getElementById(focused) ?? main).focus({ preventScroll: true });
+}
+
+/** @param {boolean} hasExpired */
+function signOut(hasExpired) {
+  if (isSignedOut) return;
+  [isSignedOut, status] = [true, {}];
+  setCredentials(null);
+  sessionEnd.abort();
+  leave();
+  draw("Sign in", { content: signInForm(hasExpired, start) });
+}
+
+function start() {
+  [isSignedOut, sessionEnd] = [false, new AbortController()];
+  live(sessionEnd.signal, readStatus, (it) => {
+    status = it;
+    drawFrame();
+    return null;
+  });
+  show();
 }
 
 addEventListener("hashchange", show);
+addEventListener("unauthenticated", () => signOut(hasCredentials()));
 addEventListener("keydown", (event) => {
-  if (event.key !== "/" || event.target.matches("input, textarea")) return;
+  const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
+  if (event.key !== "/" || isTyping || isSignedOut || event.ctrlKey || event.metaKey) return;
   event.preventDefault();
-  main.querySelector("[type=search]")?.focus();
+  openPalette();
 });
-show();
+document.getElementById("skip")?.addEventListener("click", () => main.focus());
+// Find out first whether the user must sign in, so that the page's requests are not all rejected.
+await read("session").catch(() => {});
+if (!isSignedOut) start();

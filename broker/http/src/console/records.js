@@ -1,121 +1,138 @@
-// A topic's Records tab: browse, filter, live tail and produce.
+// A topic's Records tab: browse, search, follow live, export and produce.
 
-import { api, collapsible, field, form, h, link, path, reload, row, styled, table } from "./parts.js";
+import { read } from "./api.js";
+import { preview } from "./bytes.js";
+import { checkbox, options, valuesOf } from "./dialog.js";
+import { badge, button, empty, h, notice, path, search, span } from "./dom.js";
+import { exportRecords } from "./export.js";
+import { count, dateTime, NONE, position, POSITION_HELP, size } from "./format.js";
+import { live } from "./live.js";
+import { PAGE_RECORDS, pager, unavailableNotice } from "./pager.js";
+import { produce } from "./produce.js";
+import { findRecord, showRecord, transactionBadge } from "./record.js";
+import { go, remember } from "./route.js";
+import { table } from "./table.js";
 
-const MAX_ROWS = 200;
-const MAX_CHARACTERS = 65536;
+/** @import { Request } from "./pager.js" */
+/** @import { Column } from "./table.js" */
+/** @import { LogRecord, Page, SearchPage, View } from "./types.js" */
 
-/** Formats bytes for display: hexadecimal if not UTF-8, with control and bidirectional characters escaped. */
-function text(bytes, limit) {
-  if (bytes === null) return "null";
-  const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart(digits, "0");
-  const full = typeof bytes === "string" ? bytes : `0x${[...atob(bytes.base64).slice(0, limit)].map((it) => hex(it, 2)).join("")}`;
-  const visible = full.slice(0, limit).replace(/[\0-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${hex(it, 4)}`);
-  return full.length > limit ? `${visible}…` : visible;
-}
+const MODES = { "": "Anywhere", field: "JSON field", key: "Key", header: "Header" };
+/** @type {Record<string, string>} */
+const EXAMPLES = { "": "Any text, or customer.id = 7", field: "customer.id = 7", key: "The whole key", header: "name, or name=value" };
+const LIVE_RECORDS = 2 * PAGE_RECORDS;
 
-/** Pretty-prints JSON only if it round-trips exactly; a large number, for example, would lose digits. */
-function indented(value) {
-  try {
-    const parsed = JSON.parse(value);
-    return value.length < MAX_CHARACTERS && JSON.stringify(parsed) === value ? JSON.stringify(parsed, null, 2) : value;
-  } catch {
-    return value;
-  }
-}
+/** @param {LogRecord} record */
+export const recordKey = ({ partition, offset }) => `${partition}:${offset}`;
 
-export const bytes = (it, limit = 80) => h("code", { class: it === null ? "faint" : null }, text(it, limit));
-
-export function value(record) {
-  const toggle = ({ target }) => {
-    const lines = [["key", record.key], ...record.headers].map((pair) => pair.map((it) => text(it, 1000)).join(": "));
-    const full = text(indented(record.value), MAX_CHARACTERS);
-    if (target.children.length === 1) target.append(h("pre", {}, full), h("pre", { class: "faint" }, lines.join("\n")));
+/** @param {Record<string, string>} query @returns {Request} */
+function requestOf({ filter, in: mode, case: matchesCase, partition, offset }) {
+  // A comparison with spaces around its operator is hardly meant as text.
+  const condition = mode && Object.hasOwn(MODES, mode) ? mode : /^[\p{L}\d_$.[\]-]+ (=|==|!=|<|<=|>|>=) \S/u.test(filter ?? "") ? "field" : "text";
+  return {
+    ...(filter && { [condition]: filter, match_case: Boolean(matchesCase) }),
+    partition: partition ? Number(partition) : null,
+    ...(offset && { from: position(offset), forward: true }),
   };
-  return h("details", { toggle }, h("summary", {}, bytes(record.value === "" ? '""' : record.value, 160)));
 }
 
-export const time = ({ timestamp }) => h("time", {}, new Date(timestamp).toJSON()?.replace("T", " ").slice(0, -1) ?? `${timestamp}`);
-export const newestFirst = (one, other) => other.timestamp - one.timestamp || other.offset - one.offset;
-
-const columns = { "Time (UTC)": time, "#Partition": (it) => it.partition, "#Offset": (it) => it.offset, Key: (it) => bytes(it.key), Value: value };
-const search = (values) => new URLSearchParams(Object.entries(values).filter(([, it]) => it));
-
-/** Returns an offset expression that selects about `count` of the latest records. */
-export async function recentOffset(topic, count) {
-  const { partitions } = await api(path`topics/${topic}`);
-  return `-${Math.max(1, Math.floor(count / Math.max(1, partitions.filter((it) => it.end > it.start).length)))}`;
+/** @param {Page} page @param {string} key @param {Promise<LogRecord> | LogRecord} record */
+function open(page, key, record) {
+  remember(page, { record: key });
+  showRecord(record, page.name).addEventListener("close", () => remember(page, { record: "" }));
 }
 
-async function browse(topic, { offset, partition, filter }) {
-  const from = offset || (filter ? "start" : await recentOffset(topic, MAX_ROWS / 2));
-  const { records, next } = await api(`${path`topics/${topic}/records`}?${search({ offset: from, partition, filter, limit: MAX_ROWS })}`);
-  records.sort(newestFirst);
-  return [
-    table(columns, offset || filter ? records.reverse() : records, filter ? "No matches in the records scanned." : "No records."),
-    link(`${path`topics/${topic}/records`}?${search({ offset: next, partition, filter })}`, "Next page"),
+/** @param {Page} page @param {LogRecord[]} records */
+function rows(page, records) {
+  /** @param {LogRecord} record */
+  const value = (record) => {
+    const text = record.bytes === null ? span("absent", "too large to show") : record.value === null ? badge("plain", "Tombstone") : preview(record.value);
+    const click = () => open(page, recordKey(record), record);
+    return h("button", { type: "button", class: "cell", click }, span("hidden", `Open record ${recordKey(record)}: `), transactionBadge(record), text);
+  };
+  /** @type {Column<LogRecord>[]} */
+  const columns = [
+    { title: "Time", cell: (it) => h("time", {}, dateTime(it.timestamp, true)) },
+    { title: "Partition", style: "number", cell: (it) => String(it.partition) },
+    { title: "Offset", style: "number", cell: (it) => String(it.offset) },
+    { title: "Key", style: "key", cell: (it) => (it.bytes === null ? NONE : preview(it.key)) },
+    { title: "Value", style: "wide clipped", cell: value },
+    { title: "Size", style: "number minor", cell: (it) => size(it.bytes) },
   ];
+  return table("Records", columns, records, { key: recordKey, style: (it) => (it.transaction === "aborted" ? "aborted" : "") });
 }
 
-/** Streams new records. Renders four times a second, regardless of the record rate. */
-function tail(topic, { offset, partition, filter }, signal) {
-  const source = new EventSource(`${path`v1/topics/${topic}/tail`}?${search({ offset, partition, filter })}`);
-  const [recordTable, state, counter] = [table(columns, []), h("span", { role: "status" }, "Connecting"), h("span", {})];
-  let [pending, count, isPaused] = [[], 0, false];
-  const setStatus = (style, message) => state.replaceChildren(styled(style, message));
-  // The stream opens even if a partition has no leader, so only a record proves recovery.
-  let failure;
-  const showConnected = () => (failure ? setStatus("bad", `Retrying. ${failure}`) : setStatus("good", "Live"));
-  source.onopen = showConnected;
-  source.onerror = () => setStatus("bad", source.readyState === source.CLOSED ? "Request rejected; select Show for details" : `Reconnecting. ${failure ?? ""}`);
-  source.addEventListener("failure", ({ data }) => (failure = JSON.parse(data).message));
-  source.onmessage = ({ data }) => {
-    if (failure) {
-      failure = undefined;
-      showConnected();
-    }
-    count += 1;
-    if (pending.push(data) > MAX_ROWS) pending.shift();
-  };
-  const timer = setInterval(() => {
-    counter.textContent = ` · ${count.toLocaleString("en")} received `;
+/** Shows the newest matching records as they arrive. Each refresh reads only what is new. @param {Page} page @param {Request} request */
+function tail(page, request) {
+  /** @type {LogRecord[]} */
+  let records = [];
+  /** @type {Map<string, string>} The end offset that each partition was read to. */
+  const ends = new Map();
+  let [arrived, isPaused, isBehind, unavailable] = [0, false, false, /** @type {number[]} */ ([])];
+  /** @param {AbortSignal} signal */
+  async function load(signal) {
     if (isPaused) return;
-    const body = recordTable.querySelector("tbody");
-    body.prepend(...pending.splice(0).reverse().map((data) => row(columns, JSON.parse(data))));
-    while (body.children.length > MAX_ROWS) body.lastChild.remove();
-  }, 250);
-  signal.addEventListener("abort", () => {
-    source.close();
-    clearInterval(timer);
-  });
-  const click = ({ target }) => {
+    const body = { ...request, forward: false, from: null, until: [...ends.values()].join(",") || null, limit: LIVE_RECORDS };
+    /** @type {SearchPage} */
+    const found = await read(path`topics/${page.name}/search`, { method: "POST", body, signal });
+    if (ends.size) [arrived, isBehind] = [arrived + found.scanned + found.remaining, found.remaining > 0];
+    for (const pair of found.first.split(",").filter(Boolean)) ends.set(pair.split(":")[0], pair);
+    // Older rows would hide the gap between themselves and the new ones.
+    [records, unavailable] = [[...found.records, ...(isBehind ? [] : records)].slice(0, LIVE_RECORDS), found.unavailable];
+  }
+  const toggle = () => {
     isPaused = !isPaused;
-    target.textContent = isPaused ? "Resume" : "Pause";
+    void view.refresh();
   };
-  return [h("p", {}, state, counter, h("button", { type: "button", click }, "Pause")), recordTable];
+  const view = live(page.signal, load, () => [
+    unavailableNotice(unavailable),
+    h("div", { class: "card", "data-key": "records" },
+      h("header", { class: "pager" },
+        span("inline", h("span", { role: "status" }, isPaused ? badge("plain", "Paused") : badge("good", "Live")), `${count(arrived)} new in the topic`,
+          isBehind && span("faint", "· more arrive than fit here, so these are only the newest")),
+        button(isPaused ? "Resume" : "Pause", toggle)),
+      records.length ? rows(page, records) : empty("Waiting for records")),
+  ]);
+  return { element: view.element, shown: () => records };
 }
 
-export async function recordsView({ name, query, signal }) {
-  const recordsPath = path`topics/${name}/records`;
-  const fields = [
-    field("Filter", "filter", { type: "search", value: query.filter, placeholder: "any text" }),
-    field("From", "offset", { value: query.offset, placeholder: "start, 120, -5, @-1h" }),
-    field("Partition", "partition", { type: "number", min: 0, value: query.partition, placeholder: "all" }),
-  ];
-  const navigate = (values) => {
-    history.pushState(null, "", `#/${recordsPath}?${search(values)}`);
-    reload();
+/** @param {Page} page */
+function searchForm({ name, query }) {
+  /** @type {(more?: Record<string, string>) => void} */
+  const apply = (more) => go(`${path`topics/${name}/records`}${search({ ...valuesOf(element), ...more })}`);
+  /** @param {Event} event */
+  const submit = (event) => {
+    event.preventDefault();
+    apply();
   };
-  const loadRecords = () => browse(name, query).catch((error) => [h("p", { class: "bad", role: "alert" }, error.message)]);
-  const container = h("div", {}, query.live ? tail(name, query, signal) : await loadRecords());
-  const send = async ({ key, value }) => {
-    const [{ partition, offset }] = (await api(recordsPath, "POST", { records: [{ key: key || null, value }] })).offsets;
-    if (!query.live) container.replaceChildren(...(await loadRecords()));
-    return `Produced to partition ${partition} at offset ${offset}.`;
+  const input = h("input", { type: "search", name: "filter", id: "search", class: "grow", "aria-label": "Search", value: query.filter, placeholder: EXAMPLES[query.in ?? ""] });
+  const change = (/** @type {{ target: HTMLSelectElement }} */ { target }) => (input.placeholder = EXAMPLES[target.value]);
+  const element = h("form", { class: "toolbar", role: "search", autocomplete: "off", submit },
+    input,
+    h("select", { name: "in", "aria-label": "Search in", change }, options(MODES, query.in)),
+    h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "From offset or time", title: POSITION_HELP }),
+    h("input", { name: "partition", id: "partition", class: "narrow", type: "number", min: 0, "aria-label": "Partition", value: query.partition, placeholder: "Partition" }),
+    checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case) }),
+    h("button", { id: "find" }, "Search"),
+    button("Live tail", () => apply({ live: query.live ? "" : "1", offset: "" }), { id: "live", "aria-pressed": String(Boolean(query.live)) }));
+  return element;
+}
+
+/** @param {Page} page @returns {View} */
+export function recordsView(page) {
+  const { name, query, signal } = page;
+  const request = requestOf(query);
+  const none = query.filter
+    ? empty("No matching records", query.offset || query.cursor ? "The search covered only the records from this position on." : "Check the spelling, or search anywhere in the record.")
+    : empty(query.offset || query.cursor ? "No records from this position on" : "No records yet", "Choose Produce, or run", h("code", {}, `alluvium produce ${name} hello`));
+  const pages = query.live ? undefined : pager(page, { topic: name, request, isSearch: Boolean(query.filter), rows: (records) => rows(page, records), none });
+  const view = pages ?? tail(page, request);
+  addEventListener("produced", () => pages?.load(), { signal });
+  const [, partition, offset] = /^(\d+):(\d+)$/.exec(query.record ?? "") ?? [];
+  if (offset) queueMicrotask(() => open(page, query.record, findRecord(name, Number(partition), Number(offset))));
+  const asField = "field" in request && !query.in && notice("plain", "Searching by JSON field.");
+  return {
+    content: [searchForm(page), asField, view.element],
+    actions: [button("Export", () => exportRecords(name, request, view.shown())), button("Produce", () => produce(name), { class: "primary" })],
   };
-  return [
-    form(fields, "Show", navigate, h("button", { name: "live", value: "1" }, "Live tail")),
-    collapsible("Produce a record", form([field("Key", "key"), field("Value", "value", {}, "textarea")], "Produce", send)),
-    container,
-  ];
 }

@@ -1,36 +1,91 @@
-// The topic list and the topic detail page.
+// The list of topics, and the dialog that creates one.
 
-import { api, autoRefresh, collapsible, field, form, link, listing, path, settings, stats, styled, sum, table, tabs } from "./parts.js";
-import { recordsView } from "./records.js";
+import { read, send } from "./api.js";
+import { sparkline } from "./chart.js";
+import { ask, checkbox, choice, field, row, textField } from "./dialog.js";
+import { badge, button, empty, h, link, path, search, span } from "./dom.js";
+import { count, NONE, parseSetting, rate, settingValue, size } from "./format.js";
+import { go } from "./route.js";
+import { listing } from "./table.js";
 
-export async function topicsPage() {
-  const { topics } = await api("topics");
-  const create = async ({ topic, partitions }) => {
-    await api("topics", "POST", { name: topic, partitions: partitions ? Number(partitions) : null });
-    location.hash = path`#/topics/${topic}`;
-  };
-  const fields = [field("Name", "topic", { required: "" }), field("Partitions", "partitions", { type: "number", min: 1, placeholder: "default" })];
-  const columns = { Topic: (it) => link(path`topics/${it.name}`, it.name), "#Partitions": (it) => it.partitions, "#Replicas": (it) => it.replicas };
-  topics.sort((one, other) => one.internal - other.internal);
-  return [collapsible("New topic", form(fields, "Create", create)), listing(columns, topics, "No topics yet.")];
+/** @import { Column } from "./table.js" */
+/** @import { History, Page, Topic, Topics, View } from "./types.js" */
+
+/** @param {Topic} topic */
+export function retention({ retention_ms: ms, compacted }) {
+  if (ms === null) return NONE;
+  const age = settingValue("retention.ms", String(ms));
+  return compacted ? (ms < 0 ? "compacted" : `compacted, ${age}`) : age;
 }
 
-async function partitionsOf(topic) {
-  const { partitions } = await api(path`topics/${topic}`);
-  const columns = {
-    "#Partition": (it) => it.partition,
-    Leader: (it) => (it.leader < 0 ? styled("bad", "none") : `${it.leader}`),
-    Replicas: (it) => it.replicas.join(", "),
-    "In-sync replicas": (it) => (it.in_sync.length < it.replicas.length ? styled("bad", `only ${it.in_sync.join(", ")}`) : "all"),
-    "#Start offset": (it) => it.start,
-    "#End offset": (it) => it.end,
+/** @param {Topic} topic */
+export const condition = ({ offline, under_replicated: behind }) =>
+  offline ? badge("bad", `${count(offline)} offline`) : behind > 0 && badge("warn", `${count(behind)} under-replicated`);
+
+/** @param {History} history @returns {Record<string, Column<Topic>>} */
+export function topicColumns(history) {
+  const trend = (/** @type {Topic} */ { name }) => sparkline(history, history.topics.find((it) => it.name === name)?.records_in);
+  return {
+    name: { title: "Topic", style: "name", sort: "name", cell: (it) => [link(path`topics/${it.name}`, it.name), it.offline > 0 && [" ", condition(it)]] },
+    trend: { title: "Trend", style: "minor", cell: trend },
+    into: { title: "In", style: "number", sort: "records_in", cell: (it) => rate(it.rates.records_in) },
+    out: { title: "Out", style: "number minor", sort: "records_out", cell: (it) => rate(it.rates.records_out) },
+    bytes: { title: "Size", style: "number", sort: "bytes", cell: (it) => size(it.bytes) },
+    records: { title: "Records", style: "number", sort: "records", cell: (it) => count(it.records) },
+    partitions: { title: "Partitions", style: "number", sort: "partitions", cell: (it) => count(it.partitions) },
+    replicas: { title: "Replicas", style: "number", sort: "replicas", cell: (it) => span("inline", !it.offline && condition(it), count(it.replicas)) },
+    retention: { title: "Retention", style: "number", sort: "retention", cell: retention },
   };
-  return [stats({ Partitions: partitions.length, "Retained offsets": sum(partitions, (it) => it.end - it.start) }), table(columns, partitions)];
 }
 
-export const topicPage = (page) =>
-  tabs(page, {
-    Records: recordsView,
-    Partitions: async () => [await autoRefresh(page.signal, () => partitionsOf(page.name))],
-    Settings: () => settings(page, path`topics/${page.name}`),
+/** Parses lines of `NAME=VALUE`. @param {string} text */
+function parseSettings(text) {
+  return text.split("\n").filter((line) => line.trim()).map((line) => {
+    const [, name, value] = /^\s*([^=\s]+)\s*=(.*)$/.exec(line) ?? [];
+    if (!name) throw new Error(`Write each setting as NAME=VALUE, not as '${line}'.`);
+    return [name, parseSetting(name, value)];
   });
+}
+
+export function newTopic() {
+  const number = { type: "number", min: 1, placeholder: "default" };
+  const content = [
+    field("Name", "topic", { required: true }),
+    row(field("Partitions", "partitions", number), field("Replication factor", "replicas", number)),
+    row(
+      field("Retention", "retention", { placeholder: "default" }, "Such as 7d, 12h or unlimited"),
+      choice("Cleanup policy", "policy", { "": "default", delete: "delete", compact: "compact", "compact,delete": "compact and delete" }),
+    ),
+    textField("Other settings", "settings", "", { placeholder: "max.message.bytes=2MiB" }, "One NAME=VALUE per line"),
+  ];
+  ask("New topic", content, "Create", async (it) => {
+    const given = [["retention.ms", parseSetting("retention.ms", it.retention)], ["cleanup.policy", it.policy]].filter(([, value]) => value);
+    const [name, settings] = [it.topic.trim(), Object.fromEntries([...given, ...parseSettings(it.settings)])];
+    await send("POST", "topics", { name, partitions: Number(it.partitions) || null, replicas: Number(it.replicas) || null, settings });
+    go(path`topics/${name}`);
+    return `Topic ${name} was created.`;
+  });
+}
+
+/** @param {Page} page @returns {View} */
+export function topicsPage(page) {
+  /** @type {(event: { target: HTMLInputElement }) => void} */
+  const change = ({ target }) => list.select({ internal: target.checked ? "1" : "" });
+  const list = listing(page, {
+    name: "Topics",
+    sort: "name",
+    async load(selection, signal) {
+      /** @type {[Topics, History]} */
+      const [{ topics, total }, history] = await Promise.all([
+        read(`stats/topics${search({ ...selection, internal: Boolean(page.query.internal) })}`, { signal }),
+        read("history?limit=32", { signal }),
+      ]);
+      return { items: topics, total, data: history };
+    },
+    columns: (history) => Object.values(topicColumns(history)),
+    key: (it) => it.name,
+    empty: () => empty("No topics yet", "Choose New topic, or produce to a new name:", h("code", {}, "alluvium produce greetings hello")),
+    controls: checkbox("Show internal topics", { checked: Boolean(page.query.internal), change }),
+  });
+  return { content: list.content, actions: button("New topic", newTopic, { class: "primary" }) };
+}

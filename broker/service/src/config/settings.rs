@@ -425,6 +425,13 @@ pub const SETTINGS: &[Setting] = &[
          authentication is used, or else the first with TLS, or else the first listener.",
     ),
     setting(
+        "http.advertised.url",
+        Kind::Text,
+        "",
+        "The URL at which browsers reach this broker's HTTP port, such as https://broker-1.example.com:8082. A console continues \
+         there if its own broker fails. If empty, it is derived from http.listen and the advertised host.",
+    ),
+    setting(
         "http.allowed.origins",
         Kind::List,
         "",

@@ -83,6 +83,17 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
             problems.push((name, "expected HOST:PORT or an empty value".to_owned()));
         }
     }
+    let url = text("http.advertised.url").trim_end_matches('/');
+    let is_authority =
+        |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || "-._:[]".contains(it));
+    if !url.is_empty()
+        && !url.strip_prefix("http://").or(url.strip_prefix("https://")).is_some_and(is_authority)
+    {
+        problems.push((
+            "http.advertised.url",
+            "expected http://HOST:PORT or https://HOST:PORT, without a path".to_owned(),
+        ));
+    }
     let like = text("http.listener.name");
     let mut listeners = text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
     if !like.is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(like)) {

@@ -9,6 +9,7 @@ mod offsets;
 mod positions;
 mod remote;
 mod routed;
+pub mod search;
 
 use alluvium_protocol::ErrorCode;
 pub use cursor::{Cursor, rotate_randomly};

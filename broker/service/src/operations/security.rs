@@ -8,6 +8,7 @@ mod acls;
 mod credentials;
 mod quotas;
 mod remote;
+pub mod routed;
 
 pub use acls::{AclBinding, AclFilter, create_acls, delete_acls, describe_acls};
 pub use credentials::{

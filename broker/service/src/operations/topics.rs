@@ -22,9 +22,9 @@ pub use cluster::{
     describe_cluster,
 };
 pub use create::{CreatedTopic, TopicDetails, TopicSpec, create, create_topics};
-pub use create_partitions::{NewPartitions, create_partitions};
+pub use create_partitions::{NewPartitions, create_partitions, grow};
 pub use delete::{delete, delete_topics};
-pub use delete_records::{LogStartOffsets, delete_records};
+pub use delete_records::{LogStartOffsets, delete_records, trim};
 pub use metadata::{
     Metadata, MetadataQuery, MetadataVersion, PartitionMetadata, TopicMetadata, all_metadata, describe, list,
     may_describe_all_topics, metadata,

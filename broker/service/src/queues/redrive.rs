@@ -164,7 +164,7 @@ pub struct Sent {
     /// Everything below this offset has been redriven.
     pub below: i64,
     /// The redriven offset ranges that come after the offset `below`, in order.
-    runs: Vec<Range<i64>>,
+    pub runs: Vec<Range<i64>>,
 }
 
 impl Sent {

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use super::context_of;
 use crate::{
     broker::{Broker, Context},
+    monitoring,
     queues::calls::Call,
 };
 
@@ -41,6 +42,9 @@ impl Broker {
                 let broker = broker?;
                 if let Some((call, user)) = Call::in_frame(&frame) {
                     return Some(call.respond(broker, user).await);
+                }
+                if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
+                    return Some(call.respond(broker).await);
                 }
                 let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
                 let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {

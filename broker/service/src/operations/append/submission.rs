@@ -31,7 +31,7 @@ use super::{
 use crate::{
     access::{AccessCheck, quotas::TokenBucket},
     broker::{Broker, Context},
-    partitions::{Topic, TopicCounters, TopicKey},
+    partitions::{RequiredInSync, Topic, TopicCounters, TopicKey},
     producer_memory,
 };
 
@@ -290,14 +290,10 @@ fn denied(code: ErrorCode) -> AppendError {
 
 /// Returns an error message if the ISR is too small for an acks=all write.
 pub(super) fn min_isr_error(topic: &Topic, partition: &Partition) -> Option<String> {
-    let index = usize::try_from(partition.index()).ok()?;
-    let replicas =
-        topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
-    let factor = replicas.max(topic.info.former_factor(partition.index()));
+    let RequiredInSync { needed, replicas, factor } = topic.required_in_sync(partition.index());
     if factor == 1 || partition.has_remote_leader() {
         return None;
     }
-    let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
     let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(&topic.info) };
     (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
 }

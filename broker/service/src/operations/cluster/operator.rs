@@ -40,6 +40,16 @@ impl Operator {
         &self.0
     }
 
+    /// Samples this node's statistics for the console until the broker stops. `http_url` is where browsers reach this
+    /// node. Run it on a thread that serves no clients.
+    pub fn monitor(&self, http_url: Option<String>) -> impl Future<Output = ()> + use<> {
+        if let Some(url) = http_url {
+            self.0.monitor.http_url.get_or_init(|| url);
+        }
+        let broker = Arc::downgrade(&self.0);
+        replication::supervise("monitoring", move || crate::monitoring::sampler::run(broker.clone()))
+    }
+
     /// Renders all metrics in Prometheus text format.
     pub async fn metrics(&self) -> String {
         crate::metrics::render(&self.0).await
@@ -57,7 +67,7 @@ impl Operator {
 
     /// Recent rebalances of the groups that this broker coordinates, with their group IDs.
     pub fn rebalances(&self) -> Vec<(Arc<str>, Rebalance)> {
-        self.0.groups.rebalances(&self.0)
+        self.0.groups.rebalances(&self.0, i64::MIN..i64::MAX)
     }
 
     /// Counts this broker's partitions that have an out-of-sync replica, or a reassignment that is not paused.

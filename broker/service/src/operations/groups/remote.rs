@@ -6,15 +6,15 @@ use alluvium_protocol::{
     ErrorCode,
     messages::{
         alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-        consumer_group_describe::ConsumerGroupDescribeRequest,
+        consumer_group_describe::{Assignment, ConsumerGroupDescribeRequest, Member},
         consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions},
         delete_groups::DeleteGroupsRequest,
-        describe_groups::DescribeGroupsRequest,
+        describe_groups::{DescribeGroupsRequest, DescribedGroupMember},
         describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
         list_groups::ListGroupsRequest,
         offset_commit::{OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
         offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
-        share_group_describe::ShareGroupDescribeRequest,
+        share_group_describe::{Member as ShareMember, ShareGroupDescribeRequest},
     },
 };
 use consumer_groups::{
@@ -24,7 +24,7 @@ use consumer_groups::{
 
 use super::{
     Commit, Counted, MemberUpdate, SharePartition, ShareTopic,
-    routed::{Commits, GroupListing, GroupSummary, MemberSummary},
+    routed::{Commits, GroupListing, GroupSummary, MemberSummary, classic_assignment},
 };
 use crate::{
     caller::{Caller, only},
@@ -48,21 +48,30 @@ pub(super) async fn describe(
     kind: Option<Kind>,
 ) -> Result<GroupSummary, ServiceError> {
     macro_rules! send {
-        ($request:ident.$ids:ident, $version:literal) => {{
+        ($request:ident.$ids:ident, $version:literal, $assignment:expr) => {{
             let request = $request { $ids: vec![group.into()], include_authorized_operations: false };
             let group = only(caller.send(node, &request, $version).await?.groups)?;
             ServiceError::check(group.error_code, None)?;
             let members = group
                 .members
                 .iter()
-                .map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host));
+                .map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host, $assignment(it)));
             Ok(GroupSummary { kind, state: group.group_state.to_string(), members: members.collect() })
         }};
     }
+    let named = |it: &Assignment| {
+        it.topic_partitions.iter().map(|it| (it.topic_name.as_str().into(), it.partitions.clone())).collect()
+    };
     match kind {
-        None => send!(DescribeGroupsRequest.groups, 6),
-        Some(Kind::Consumer) => send!(ConsumerGroupDescribeRequest.group_ids, 1),
-        Some(Kind::Share) => send!(ShareGroupDescribeRequest.group_ids, 1),
+        None => send!(DescribeGroupsRequest.groups, 6, |it: &DescribedGroupMember| classic_assignment(
+            &it.member_assignment
+        )),
+        Some(Kind::Consumer) => {
+            send!(ConsumerGroupDescribeRequest.group_ids, 1, |it: &Member| named(&it.assignment))
+        }
+        Some(Kind::Share) => {
+            send!(ShareGroupDescribeRequest.group_ids, 1, |it: &ShareMember| named(&it.assignment))
+        }
     }
 }
 

@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{
     assigned::{Kind, MemberHeartbeatResponse},
+    consumer_protocol::{TopicPartitions, decode_assignment},
     request::ListGroups,
 };
 
-use super::{Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, ShareTopic, remote};
+use super::{
+    AssignedGroup, Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, ShareTopic, remote,
+};
 use crate::{
+    access::AccessCheck,
     caller::{Caller, END, RetryBackoff, RouteTarget, only},
     error::ServiceError,
     operations::topics::batch::truncated,
@@ -35,12 +39,20 @@ pub struct MemberSummary {
     pub id: String,
     pub client_id: String,
     pub host: String,
+    /// The assigned partitions, in the topics that the caller may describe.
+    pub assignment: TopicPartitions,
 }
 
 impl MemberSummary {
-    pub(super) fn new(id: &str, client_id: &str, client_host: &str) -> Self {
-        Self { id: id.into(), client_id: client_id.into(), host: client_host.trim_start_matches('/').into() }
+    pub(super) fn new(id: &str, client_id: &str, client_host: &str, assignment: TopicPartitions) -> Self {
+        let host = client_host.trim_start_matches('/').into();
+        Self { id: id.into(), client_id: client_id.into(), host, assignment }
     }
+}
+
+/// Decodes the assignment of a classic group's member. It is empty unless the group uses the consumer protocol.
+pub(super) fn classic_assignment(bytes: &[u8]) -> TopicPartitions {
+    decode_assignment(bytes).map(|(partitions, _)| partitions).unwrap_or_default()
 }
 
 pub struct PartitionLag {
@@ -88,7 +100,14 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupSummary, Serv
         let remote = |node| remote::describe(caller, node, group, kind);
         match on_coordinator(caller, group, api, local, remote).await {
             Err(ServiceError { error: ErrorCode::GroupIdNotFound, .. }) => {}
-            result => return result,
+            Err(error) => return Err(error),
+            Ok(mut summary) => {
+                let access = AccessCheck::new(&caller.broker, &caller.context);
+                for member in &mut summary.members {
+                    member.assignment.retain(|(topic, _)| access.may_describe_topic(topic));
+                }
+                return Ok(summary);
+            }
         }
     }
     Err(ServiceError::new(ErrorCode::GroupIdNotFound, format!("there is no group '{group:.200}'")))
@@ -98,17 +117,29 @@ async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<
     let Caller { broker, context } = &caller;
     let (state, members) = if let Some(kind) = kind {
         let described = only(super::describe_assigned(broker, context, kind, vec![group_id], false).await)?;
-        let group = described.result.map_err(|it| it.error)?.description;
-        let members = group.members.iter();
-        (
-            group.state,
-            members.map(|(id, it)| MemberSummary::new(id, &it.client_id, &it.client_host)).collect(),
-        )
+        let AssignedGroup { description: group, topic_names } = described.result.map_err(|it| it.error)?;
+        let members = group.members.iter().map(|(id, it)| {
+            let assigned = Vec::from_iter(it.assigned.keys());
+            let topics = assigned.chunk_by(|a, b| a.0 == b.0).filter_map(|of_topic| {
+                Some((
+                    topic_names.get(&of_topic[0].0)?.as_str().into(),
+                    of_topic.iter().map(|it| it.1).collect(),
+                ))
+            });
+            MemberSummary::new(id, &it.client_id, &it.client_host, topics.collect())
+        });
+        (group.state, members.collect())
     } else {
         let described = only(super::describe_classic(broker, context, vec![group_id], false).await)?;
         let group = described.result.map_err(|it| it.error)?.ok_or(ErrorCode::GroupIdNotFound)?;
-        let members =
-            group.members.iter().map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host));
+        let members = group.members.iter().map(|it| {
+            MemberSummary::new(
+                &it.member_id,
+                &it.client_id,
+                &it.client_host,
+                classic_assignment(&it.assignment),
+            )
+        });
         (group.state, members.collect())
     };
     Ok(GroupSummary { kind, state: state.name().into(), members })

@@ -44,6 +44,14 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
     task.await.flatten().map_err(|_| ErrorCode::UnknownServerError)?
 }
 
+/// Returns the offsets that have been redriven from each partition of the queue's dead-letter topic.
+pub async fn progress(caller: &Caller, group: &str) -> Result<Vec<(i32, Sent)>, ServiceError> {
+    let Some(topic) = dead_letter_topic(caller, group) else { return Ok(Vec::new()) };
+    let committed =
+        routed::committed(caller, &redrive_group(group)).await?.remove(&topic).unwrap_or_default();
+    Ok(committed.into_iter().map(|(index, (below, metadata))| (index, Sent::of(below, &metadata))).collect())
+}
+
 async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
     let topics = routed::share_offsets(&caller, &group).await?.into_iter();
     let sources: BTreeSet<_> =

@@ -85,6 +85,8 @@ pub struct FetchedPartition {
     pub aborted_transactions: Option<Vec<(i64, i64)>>,
     /// Whole batches. The first may begin before the requested offset.
     pub records: Vec<LogSlice>,
+    /// The approximate number of records, for statistics.
+    pub record_count: u64,
 }
 
 impl Default for FetchedPartition {
@@ -100,6 +102,7 @@ impl Default for FetchedPartition {
             leader: None,
             aborted_transactions: None,
             records: Vec::new(),
+            record_count: 0,
         }
     }
 }
@@ -356,7 +359,7 @@ impl Read {
         result.last_stable_offset = outcome.offsets.last_stable;
         result.log_start_offset = outcome.offsets.log_start;
         result.aborted_transactions = outcome.aborted;
-        result.records = outcome.slices;
+        (result.records, result.record_count) = (outcome.slices, outcome.records);
         Ok((result, outcome.is_cut_short))
     }
 
@@ -373,6 +376,7 @@ impl Read {
         }
         TopicCounters::add(&topic.counters.fetch_requests, 1);
         TopicCounters::add(&topic.counters.bytes_out, bytes as u64);
+        TopicCounters::add(&topic.counters.messages_out, result.record_count);
         let Some(code) = result.error else { return };
         TopicCounters::add(&topic.counters.failed_fetch_requests, 1);
         if leader_hints && matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {

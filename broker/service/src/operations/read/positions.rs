@@ -18,6 +18,32 @@ pub fn format_cursor(positions: &Positions) -> String {
     positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
 }
 
+pub(super) enum Position {
+    Exact(Positions),
+    /// An offset expression, which applies to every partition.
+    Relative(Bound),
+}
+
+impl Position {
+    pub(super) fn parse(caller: &Caller, topic: &Topic, text: &str) -> Result<Self, ServiceError> {
+        let pair = |pair: &str| {
+            pair.split_once(':').and_then(|(index, offset)| {
+                Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
+            })
+        };
+        if let Some(positions) = text.split(',').map(pair).collect::<Option<Positions>>() {
+            positions.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+            return Ok(Self::Exact(positions));
+        }
+        match OffsetSpec::parse(text, caller.broker.clock.now_ms()) {
+            Ok((OffsetSpec { from, to: None }, _)) => Ok(Self::Relative(from)),
+            _ => Err(ServiceError::invalid(format!(
+                "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+            ))),
+        }
+    }
+}
+
 /// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,
 /// or an offset expression as the CLI accepts.
 pub async fn locate(
@@ -37,20 +63,12 @@ pub(super) async fn locate_for(
     text: &str,
     reads_committed: bool,
 ) -> Result<Positions, ServiceError> {
-    let pair = |pair: &str| {
-        pair.split_once(':').and_then(|(index, offset)| {
-            Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
-        })
-    };
-    if let Some(mut positions) = text.split(',').map(pair).collect::<Option<Positions>>() {
-        positions.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
-        positions.retain(|index, _| partition.is_none_or(|only| only == *index));
-        return Ok(positions);
-    }
-    let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(text, caller.broker.clock.now_ms()) else {
-        return Err(ServiceError::invalid(format!(
-            "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
-        )));
+    let from = match Position::parse(caller, topic, text)? {
+        Position::Exact(mut positions) => {
+            positions.retain(|index, _| partition.is_none_or(|only| only == *index));
+            return Ok(positions);
+        }
+        Position::Relative(from) => from,
     };
     let all: Vec<_> = match partition {
         Some(index) => vec![topic.check_partition(index)?],

@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use super::{
     MutationOptions, Mutations, Results,
-    batch::{deadline_after, occurrences, split_denied},
+    batch::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     mutation, remote,
 };
 use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
+    caller::Caller,
     error::ServiceError,
     routing::on_controller,
     topics::{self, MAX_PARTITIONS},
@@ -28,6 +29,15 @@ pub struct NewPartitions {
     pub count: i32,
     /// The replicas of each added partition. With `None`, the controller assigns the replicas.
     pub assignments: Option<Vec<Vec<i32>>>,
+}
+
+/// Adds partitions to one topic until it has `count`.
+pub async fn grow(caller: &Caller, name: &str, count: i32) -> Result<(), ServiceError> {
+    let topics = vec![NewPartitions { name: truncated(name), count, assignments: None }];
+    let operation = |Caller { broker, context }| async move {
+        single(create_partitions(&broker, &context, topics, false, MutationOptions::default()).await.results)
+    };
+    with_api(caller, "CreatePartitions", 3).run(operation).await
 }
 
 /// Requires ALTER on each topic. Success means that every partition is available.

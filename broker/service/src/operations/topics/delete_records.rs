@@ -1,16 +1,22 @@
-//! Advances the log start offsets of partitions that this node leads.
+//! Advances the log start offsets of partitions.
 
-use alluvium_protocol::{ErrorCode, Str};
+use std::collections::BTreeMap;
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic},
+};
 use futures_util::future::join_all;
 use log_store::config::CleanupPolicy;
 use replication::metadata::access::acl::{Operation::Delete, ResourceType};
 use tokio::time::Instant;
 
-use super::batch::deadline_after;
+use super::batch::{deadline_after, with_api};
 use crate::{
     access::{AccessCheck, authorize_topics},
     broker::{Broker, Context},
-    error::HasErrorCode,
+    caller::{Caller, RouteTarget, only},
+    error::{HasErrorCode, ServiceError},
     partitions::Topic,
 };
 
@@ -68,4 +74,40 @@ async fn delete(
         Ok(trimmed) => trimmed.map_err(|error| error.code()),
         Err(_) => Err(ErrorCode::RequestTimedOut),
     }
+}
+
+/// Deletes the records before `offsets` at each partition's leader. Stops at the first partition that fails.
+pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) -> Result<(), ServiceError> {
+    const TIMEOUT_MS: i32 = 5_000;
+    let caller = &with_api(caller, "DeleteRecords", 2);
+    AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
+    for (&index, &offset) in offsets {
+        let attempt = |node| async move {
+            let name = Str::from(&**topic.name());
+            if caller.is_local(node) {
+                let local = |Caller { broker, context }| async move {
+                    let results =
+                        delete_records(&broker, &context, vec![(name, vec![(index, offset)])], TIMEOUT_MS);
+                    Ok(only(only(results.await)?.1)?.1.map(drop)?)
+                };
+                return caller.run(local).await;
+            }
+            let partitions = vec![DeleteRecordsPartition { partition_index: index, offset }];
+            let request = DeleteRecordsRequest {
+                topics: vec![DeleteRecordsTopic { name, partitions }],
+                timeout_ms: TIMEOUT_MS,
+            };
+            let topic = only(caller.send(node, &request, 2).await?.topics)?;
+            ServiceError::check(only(topic.partitions)?.error_code, None)
+        };
+        caller.route(RouteTarget::Leader(&topic.info, index), attempt).await.map_err(|error| match error
+            .error
+        {
+            ErrorCode::PolicyViolation => {
+                ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed")
+            }
+            _ => error.of(format_args!("{}-{index}", topic.name())),
+        })?;
+    }
+    Ok(())
 }

@@ -1,0 +1,187 @@
+//! Endpoints to list, create, delete and check ACLs.
+
+use std::net::IpAddr;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::authorizer::CLUSTER;
+use alluvium_service::{
+    error::ServiceError,
+    operations::security::{self, AclFilter, routed},
+};
+use axum::{Json, http::StatusCode};
+use replication::metadata::access::acl::{self, EVERY, Operation, Pattern, Permission, ResourceType};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, body::Sent, users::check_text};
+use crate::{failure::HttpError, parameters::Query};
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(list_acls, create_acls, delete_acl)).routes(routes!(check_access))
+}
+
+#[derive(Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Acls {
+    acls: Vec<Acl>,
+}
+
+#[derive(Deserialize, Serialize, ToSchema, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Acl {
+    /// `User:NAME`, or `User:*` for everyone.
+    principal: String,
+    /// `read`, `write`, `create`, `delete`, `alter`, `describe`, `all` and so on.
+    operation: String,
+    /// `topic`, `group`, `transactional-id` or `cluster`.
+    resource_type: String,
+    /// `*` matches every name. The cluster needs none.
+    name: Option<String>,
+    /// `literal` (the default) or `prefixed`.
+    pattern: Option<String>,
+    /// `allow` (the default) or `deny`.
+    permission: Option<String>,
+    /// The client's IP address, or `*` (the default).
+    host: Option<String>,
+}
+
+fn named<T: Copy>(
+    what: &str,
+    text: &str,
+    values: &[T],
+    name: fn(T) -> &'static str,
+) -> Result<T, ServiceError> {
+    values.iter().copied().find(|it| name(*it) == text).ok_or_else(|| {
+        let known = Vec::from_iter(values.iter().copied().map(name)).join(", ");
+        ServiceError::invalid(format!("the {what} '{text:.100}' is not one of {known}"))
+    })
+}
+
+fn resource(kind: &str, name: Option<String>) -> Result<(ResourceType, String), ServiceError> {
+    let kind = named("resource type", kind, ResourceType::VALUES, ResourceType::name)?;
+    let name =
+        name.or_else(|| (kind == ResourceType::Cluster).then(|| CLUSTER.to_owned())).unwrap_or_default();
+    check_text("the resource name", &name).map(|()| (kind, name))
+}
+
+fn check_principal(principal: &str) -> Result<(), ServiceError> {
+    check_text("the principal", principal)?;
+    match principal.split_once(':') {
+        Some((_, name)) if !name.is_empty() => Ok(()),
+        _ => Err(ServiceError::invalid("a principal is a type and a name, such as User:ann")),
+    }
+}
+
+impl Acl {
+    fn parse(self) -> Result<acl::Acl, ServiceError> {
+        let (resource_type, name) = resource(&self.resource_type, self.name)?;
+        let host = self.host.as_deref().unwrap_or(EVERY);
+        check_text("the host", host)?;
+        check_principal(&self.principal)?;
+        Ok(acl::Acl {
+            resource_type,
+            name: name.into(),
+            pattern: named(
+                "pattern",
+                self.pattern.as_deref().unwrap_or("literal"),
+                Pattern::VALUES,
+                Pattern::name,
+            )?,
+            principal: self.principal.into(),
+            host: host.into(),
+            operation: named("operation", &self.operation, Operation::VALUES, Operation::name)?,
+            permission: named(
+                "permission",
+                self.permission.as_deref().unwrap_or("allow"),
+                Permission::VALUES,
+                Permission::name,
+            )?,
+        })
+    }
+}
+
+/// List the ACLs
+#[utoipa::path(get, path = "/v1/acls", responses((status = 200, body = Acls), (status = "default", body = Failure)))]
+async fn list_acls(user: User) -> Reply<Acls> {
+    let any = AclFilter::ANY;
+    let filter = AclFilter {
+        resource_type: any,
+        resource_name: None,
+        pattern_type: any,
+        principal: None,
+        host: None,
+        operation: any,
+        permission_type: any,
+    };
+    let acls = security::describe_acls(&user.broker, &user.context, &filter)??.into_iter().map(|it| Acl {
+        principal: it.principal.to_string(),
+        operation: it.operation.name().to_owned(),
+        resource_type: it.resource_type.name().to_owned(),
+        name: Some(it.name.to_string()),
+        pattern: Some(it.pattern.name().to_owned()),
+        permission: Some(it.permission.name().to_owned()),
+        host: Some(it.host.to_string()),
+    });
+    Ok(Json(Acls { acls: acls.collect() }))
+}
+
+/// Create ACLs; if one is invalid, none is created
+#[utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = Failure)))]
+async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<StatusCode, HttpError> {
+    let acls = acls.into_iter().enumerate().map(|(at, acl)| {
+        // An ACL for a host name would never match.
+        match acl.host.as_deref().filter(|it| *it != EVERY && it.parse::<IpAddr>().is_err()) {
+            Some(host) => {
+                Err(ServiceError::invalid(format!("the host '{host:.100}' is not an IP address or *")))
+            }
+            None => acl.parse(),
+        }
+        .map_err(|it| it.of(format_args!("acls[{at}]")))
+    });
+    routed::create_acls(&user, &acls.collect::<Result<Vec<_>, _>>()?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Delete one ACL
+#[utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = Failure)))]
+async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, HttpError> {
+    let acl = acl.parse()?;
+    match routed::delete_acl(&user, &acl).await? {
+        true => Ok(StatusCode::NO_CONTENT),
+        false => {
+            Err(ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no ACL '{acl}'")).into())
+        }
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct Access {
+    /// `User:NAME`.
+    principal: String,
+    operation: String,
+    resource_type: String,
+    name: Option<String>,
+    /// The client's IP address. Without it, only ACLs for all hosts apply.
+    #[param(value_type = Option<String>)]
+    host: Option<IpAddr>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Decision {
+    allowed: bool,
+    /// The ACL or the setting that decides.
+    rule: String,
+}
+
+/// Check whether a user may perform an operation, and by which rule
+#[utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = Failure)))]
+async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decision> {
+    check_principal(&access.principal)?;
+    let (kind, name) = resource(&access.resource_type, access.name)?;
+    let operation = named("operation", &access.operation, Operation::VALUES, Operation::name)?;
+    let (allowed, rule) = routed::check(&user, &access.principal, access.host, operation, (kind, &name))?;
+    Ok(Json(Decision { allowed, rule }))
+}

@@ -1,0 +1,125 @@
+// Calls the HTTP API, and continues with another broker if the current one fails.
+
+/** @import { Cluster } from "./types.js" */
+
+const CREDENTIALS = "alluvium.authorization";
+/** The status of the cluster is always quick, so a broker that does not return it within this time has failed. */
+const STATUS_TIMEOUT_MS = 5000;
+/** The number of partitions in the map of replicas. */
+const MAPPED_PARTITIONS = 96;
+
+/** The brokers' base URLs. The first is the address of this page. */
+let bases = [""];
+let base = "";
+/** Aborts the reads that wait for the current broker. */
+let connection = new AbortController();
+
+export class ApiError extends Error {
+  /** @param {string} message @param {number} status 0 if no broker responded. @param {string} [code] */
+  constructor(message, status, code = "") {
+    super(message);
+    this.status = status;
+    this.code = code;
+  }
+}
+
+export const hasCredentials = () => sessionStorage.getItem(CREDENTIALS) !== null;
+
+/** Stores the Authorization header for this tab, or removes it. @param {string | null} header */
+export function setCredentials(header) {
+  if (header === null) sessionStorage.removeItem(CREDENTIALS);
+  else sessionStorage.setItem(CREDENTIALS, header);
+  latest = undefined;
+}
+
+/** The URL of the broker in use, or the empty string for the one that served this page. */
+export const currentBase = () => base;
+
+/** @param {string} failed */
+function moveOn(failed) {
+  if (base !== failed || bases.length === 1) return;
+  base = bases[(bases.indexOf(failed) + 1) % bases.length];
+  connection.abort();
+  connection = new AbortController();
+}
+
+/** @typedef {{ signal?: AbortSignal, body?: unknown, method?: string, timeout?: number }} Options */
+
+/** @param {string} to @param {Options} options @param {AbortSignal[]} signals */
+async function request(to, { method = "GET", body }, signals) {
+  const authorization = sessionStorage.getItem(CREDENTIALS);
+  const response = await fetch(`${base && `${base}/`}v1/${to}`, {
+    method,
+    ...(body !== undefined && { body: JSON.stringify(body) }),
+    headers: { "Content-Type": "application/json", "X-Requested-With": "console", ...(authorization && { Authorization: authorization }) },
+    credentials: "include",
+    signal: AbortSignal.any(signals),
+  });
+  const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
+  const result = isJson ? await response.json() : null;
+  if (response.ok) return result;
+  // Without JSON, the response is that of a proxy whose broker has failed.
+  if (!isJson && response.status >= 502) throw new TypeError(response.statusText);
+  if (response.status === 401) dispatchEvent(new Event("unauthenticated"));
+  throw new ApiError(result?.message ?? `The request failed with status ${response.status}.`, response.status, result?.error);
+}
+
+/** Sends a request that changes nothing, to each broker in turn until one responds. @param {string} to @param {Options} [options] @returns {Promise<any>} */
+export async function read(to, options = {}) {
+  for (let attempts = bases.length; attempts > 0; attempts--) {
+    const used = base;
+    const signals = [connection.signal, options.signal, options.timeout && AbortSignal.timeout(options.timeout)];
+    try {
+      return await request(to, options, signals.filter((it) => it instanceof AbortSignal));
+    } catch (error) {
+      if (error instanceof ApiError || options.signal?.aborted) throw error;
+      moveOn(used);
+    }
+  }
+  throw new ApiError("No broker responds.", 0);
+}
+
+/** Sends a change once. It is not retried, because it may have been applied. @param {string} method @param {string} to @param {unknown} [body] @returns {Promise<any>} */
+export async function send(method, to, body) {
+  const used = base;
+  try {
+    return await request(to, { method, body }, [connection.signal]);
+  } catch (error) {
+    if (error instanceof ApiError) throw error;
+    moveOn(used);
+    throw new ApiError("The broker did not respond, so the change may or may not have been made. Check before you repeat it.", 0);
+  } finally {
+    latest = undefined;
+    dispatchEvent(new Event("changed"));
+  }
+}
+
+/** @type {{ until: number, status: Promise<Cluster> } | undefined} */
+let latest;
+let clockOffset = 0;
+
+/** The brokers' time, which the browser's clock may not agree with. */
+export const now = () => Date.now() + clockOffset;
+
+async function readCluster() {
+  /** @returns {Promise<Cluster>} */
+  const status = () => read(`stats/cluster?partitions=${MAPPED_PARTITIONS}`, { timeout: STATUS_TIMEOUT_MS });
+  let cluster = await status();
+  // A broker that is cut off knows less than the others.
+  for (let attempts = bases.length - 1; cluster.stale && attempts > 0; attempts--) {
+    moveOn(base);
+    cluster = await status();
+  }
+  clockOffset = cluster.time - Date.now();
+  bases = ["", ...cluster.brokers.flatMap(({ url }) => (url && url !== location.origin ? [url] : []))];
+  return cluster;
+}
+
+/** The cluster's status. The parts of a page share one request. */
+export function cluster() {
+  if (!latest || performance.now() > latest.until) {
+    const entry = { until: Infinity, status: readCluster().finally(() => (entry.until = performance.now() + 500)) };
+    latest = entry;
+  }
+  return latest.status;
+}

@@ -1,0 +1,153 @@
+// The Brokers page: where the replicas are, what is moving, and maintenance and decommissioning.
+
+import { cluster, send } from "./api.js";
+import { ask, confirmByName } from "./dialog.js";
+import { badge, button, card, figures, h, link, meter, path, span } from "./dom.js";
+import { and, byteRate, count, NONE, plural, size } from "./format.js";
+import { brokerStatus } from "./health.js";
+import { live } from "./live.js";
+import { table } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { Broker, Cluster, Page, Partition, View } from "./types.js" */
+
+const ROLES = { leader: "leader", follower: "follower", behind: "out of sync", adding: "being added", removing: "being removed", down: "down" };
+
+/** @param {Broker} broker @param {Partition} partition @returns {keyof typeof ROLES | undefined} */
+function roleOf({ id, alive }, { replicas, leader }) {
+  const replica = replicas.find((it) => it.broker === id);
+  if (!replica) return undefined;
+  if (!alive) return "down";
+  return replica.adding ? "adding" : replica.removing ? "removing" : leader === id ? "leader" : replica.in_sync ? "follower" : "behind";
+}
+
+/** One square for each partition. A partition has the same place in every broker's row. @param {Broker} broker @param {Cluster} cluster */
+function replicaMap(broker, { placement }) {
+  const squares = placement.map((partition, at) => {
+    const role = roleOf(broker, partition);
+    const style = `${role ?? "absent"}${at > 0 && partition.partition === 0 ? " first" : ""}`;
+    return h("i", { class: style, title: `${partition.topic}-${partition.partition}: ${role ? ROLES[role] : "no replica here"}` });
+  });
+  const held = placement.filter((it) => roleOf(broker, it)).length;
+  const text = `Broker ${broker.id} leads ${placement.filter((it) => it.leader === broker.id).length} of its ${plural(held, "replica")}`;
+  return placement.length ? h("div", { class: "replicas", role: "img", "aria-label": text }, squares) : span("faint", NONE);
+}
+
+/** @param {Cluster} cluster */
+function legend({ brokers, placement, user_partitions: total }) {
+  const used = new Set(brokers.flatMap((broker) => placement.map((it) => roleOf(broker, it))));
+  const roles = Object.entries(ROLES).filter(([role]) => used.has(/** @type {keyof typeof ROLES} */ (role)));
+  const shown = total > placement.length && span("", `first ${placement.length} of ${count(total)} partitions`);
+  return h("div", { class: "legend" }, shown, roles.map(([role, text]) => span("replicas", h("i", { class: role }), text)));
+}
+
+/** @param {Broker} broker */
+function disk({ disk_total_bytes: total, disk_free_bytes: free }) {
+  if (!total || free === null) return NONE;
+  const share = 1 - free / total;
+  return span("inline", meter(share, share > 0.9 ? "bad" : share > 0.8 ? "warn" : ""), `${size(total - free)} of ${size(total)}`);
+}
+
+/** @param {Broker} broker @param {string} state */
+const setState = ({ id }, state) => send("PATCH", `brokers/${id}`, { state });
+
+/** @param {Broker} broker */
+function actions(broker) {
+  const { id, state, leaders, replicas } = broker;
+  /** @param {string} text @param {() => unknown} click */
+  const action = (text, click) => button(text, click, { "aria-label": `${text}: broker ${id}` });
+  /** @param {string} title @param {string} text @param {string} verb @param {string} next @param {string} done */
+  const confirm = (title, text, verb, next, done) => () => ask(title, h("p", {}, text), verb, () => setState(broker, next).then(() => done));
+  if (state !== "up") {
+    const verb = state === "maintenance" ? "End maintenance" : "Cancel decommission";
+    return action(verb, confirm(`Return broker ${id} to service?`, "Leaders and replicas return to it automatically.", "Return to service", "up", `Broker ${id} is back in service.`));
+  }
+  const maintain = `Its ${plural(leaders, "leader")} move to other brokers, so that it can be stopped without a pause for clients. Its replicas stay. A partition with no other replica is offline while the broker is stopped.`;
+  const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.`;
+  return [
+    action("Maintenance", confirm(`Put broker ${id} into maintenance?`, maintain, "Start maintenance", "maintenance", `Broker ${id} is in maintenance.`)),
+    action("Decommission", () =>
+      confirmByName(`Decommission broker ${id}?`, `broker ${id}`, remove, "Decommission", () => setState(broker, "decommissioning").then(() => `Broker ${id} is being decommissioned.`))),
+  ];
+}
+
+/** @param {Cluster} cluster @returns {Record<string, Column<Broker>>} */
+const columnsOf = (cluster) => ({
+  id: { title: "Broker", cell: (it) => span("inline", h("strong", { class: "accent" }, String(it.id)), it.address) },
+  status: { title: "Status", cell: (it) => brokerStatus(it, cluster) },
+  rack: { title: "Rack", cell: (it) => it.rack ?? NONE },
+  disk: { title: "Disk", cell: disk },
+  into: { title: "In", style: "number", cell: (it) => byteRate(it.rates?.bytes_in) },
+  out: { title: "Out", style: "number", cell: (it) => byteRate(it.rates?.bytes_out) },
+  leaders: { title: "Leaders", style: "number", cell: (it) => count(it.leaders) },
+  replicas: { title: "Replicas", style: "number", cell: (it) => count(it.replicas) },
+  map: { title: "Replicas of user topics", style: "map", cell: (it) => replicaMap(it, cluster) },
+});
+
+/** @param {Broker} broker */
+const key = ({ id }) => String(id);
+
+/** The overview's card. @param {Cluster} cluster */
+export function brokersCard(cluster) {
+  const { id, status, rack, disk, into, out, map } = columnsOf(cluster);
+  return card("Brokers", legend(cluster), table("Brokers", [id, status, cluster.brokers.some((it) => it.rack) && rack, disk, into, out, map], cluster.brokers, { key }));
+}
+
+/** @param {Cluster} cluster */
+function affectedCard({ affected, affected_topics: total }) {
+  /** @type {Column<Cluster["affected"][0]>[]} */
+  const columns = [
+    { title: "Topic", style: "wide", cell: (it) => link(path`topics/${it.name}/partitions`, it.name) },
+    { title: "Offline", style: "number", cell: ({ partitions: it }) => (it.offline ? badge("bad", count(it.offline)) : "0") },
+    { title: "Under-replicated", style: "number", cell: ({ partitions: it }) => (it.under_replicated ? badge("warn", count(it.under_replicated)) : "0") },
+    { title: "Partitions", style: "number", cell: (it) => count(it.partitions.total) },
+  ];
+  const shown = affected.slice(0, 20);
+  return card("Affected topics", total > shown.length && span("faint", `${shown.length} of ${count(total)}`), table("Affected topics", columns, shown, { key: (it) => it.name }));
+}
+
+/** @param {Cluster} cluster */
+function movesCard({ moves, moves_paused: isPaused, partitions }) {
+  /** @param {Partition} partition @param {"adding" | "removing"} kind */
+  const brokers = ({ replicas }, kind) => and(replicas.filter((it) => it[kind]).map((it) => `broker ${it.broker}`)) || NONE;
+  /** @param {Partition} partition */
+  const progress = ({ replicas, bytes }) => {
+    const copied = Math.min(bytes ?? 0, ...replicas.filter((it) => it.adding).map((it) => it.bytes ?? 0));
+    return span("inline", meter(bytes ? copied / bytes : 1), `${size(copied)} of ${size(bytes)}`);
+  };
+  /** @type {Column<Partition>[]} */
+  const columns = [
+    { title: "Partition", cell: (it) => link(path`topics/${it.topic}/partitions`, `${it.topic}-${it.partition}`) },
+    { title: "From", cell: (it) => brokers(it, "removing") },
+    { title: "To", cell: (it) => brokers(it, "adding") },
+    { title: "Copied", style: "wide", cell: progress },
+  ];
+  const aside = isPaused ? badge("warn", "Paused") : span("faint", plural(partitions.moving, "partition"));
+  return card("Replica moves", aside, table("Replica moves", columns, moves.slice(0, 20), { key: (it) => `${it.topic}-${it.partition}` }));
+}
+
+/** @param {Cluster} cluster */
+function render(cluster) {
+  const { brokers, partitions, controller } = cluster;
+  const { id, status, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
+  const voters = brokers.filter((it) => it.voter).map((it) => it.id);
+  const columns = [id, status, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: actions }];
+  const faults = cluster.problems.filter((it) => it.check === "broker_faults");
+  return [
+    figures({
+      "Brokers up": `${brokers.filter((it) => it.alive).length} of ${brokers.length}`,
+      Controller: controller === null ? span("bad", "None") : `Broker ${controller}`,
+      "Metadata voters": voters.join(", ") || NONE,
+      Partitions: count(partitions.total),
+      "Under-replicated": span(partitions.under_replicated ? "warn" : "", count(partitions.under_replicated)),
+      Offline: span(partitions.offline ? "bad" : "", count(partitions.offline)),
+    }),
+    h("div", { class: "card" }, table("Brokers", columns, brokers, { key }), faults.map((it) => h("footer", { class: "bad" }, `Broker ${it.message}`))),
+    card("Placement", legend(cluster), table("Placement", [{ title: "Broker", cell: (it) => h("strong", { class: "accent" }, String(it.id)) }, leaders, replicas, map], brokers, { key })),
+    cluster.moves.length > 0 && movesCard(cluster),
+    cluster.affected.length > 0 && affectedCard(cluster),
+  ];
+}
+
+/** @param {Page} page @returns {View} */
+export const brokersPage = ({ signal }) => ({ content: live(signal, cluster, render).element });

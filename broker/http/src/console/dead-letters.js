@@ -1,0 +1,114 @@
+// A queue's dead letters with their causes, and redriving one, a selection or all of them.
+
+import { read, send } from "./api.js";
+import { preview, toText } from "./bytes.js";
+import { ask, valuesOf } from "./dialog.js";
+import { badge, button, empty, h, link, path, replace, search, span } from "./dom.js";
+import { count, dateTime, label, plural, printable } from "./format.js";
+import { failure } from "./live.js";
+import { pager } from "./pager.js";
+import { showRecord } from "./record.js";
+import { recordKey } from "./records.js";
+import { go } from "./route.js";
+import { table } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { Child, LogRecord, Page, View } from "./types.js" */
+/** @typedef {{ partition: number, below: number, ranges: [number, number][] }} Progress */
+
+/** @param {LogRecord} record @param {string} name */
+const header = ({ headers }, name) => printable(toText(headers.findLast(([it]) => it === `__dlq.errors.${name}`)?.[1] ?? null));
+
+/** @param {string} queue @returns {Promise<Progress[]>} Empty if the user may not see the redrive's group. */
+const readProgress = (queue) => read(path`queues/${queue}/redrive`).then((it) => it.partitions, () => []);
+
+/** @param {Page} page @param {string} topic @param {Progress[]} progress @returns {Child} */
+function letters(page, topic, progress) {
+  const { name: queue, query } = page;
+  /** @type {Set<string>} */
+  const chosen = new Set();
+  /** @param {LogRecord} record */
+  const isHandled = ({ partition, offset }) =>
+    progress.some((it) => it.partition === partition && (offset < it.below || it.ranges.some(([first, last]) => first <= offset && offset <= last)));
+  const canRedrive = (/** @type {LogRecord} */ record) => !isHandled(record) && !header(record, "record.omitted");
+
+  /** @param {string[] | undefined} letters All if undefined. @param {() => void} [done] */
+  function redrive(letters, done) {
+    const what = letters ? plural(letters.length, "dead letter") : "all dead letters";
+    const text = `${letters ? `The selection (${letters.slice(0, 5).join(", ")}${letters.length > 5 ? ", …" : ""})` : "Every dead letter that has not been redriven, whatever the search shows,"} goes back to its source topic, and ${label(queue)} delivers it again.`;
+    ask(`Redrive ${what} of ${label(queue)}?`, h("p", {}, text), `Redrive ${what}`, async () => {
+      const { sent, omitted, refused } = await send("POST", path`queues/${queue}/redrive`, letters && { letters });
+      progress = await readProgress(queue);
+      chosen.clear();
+      done?.();
+      draw();
+      const problems = [omitted > 0 && `${count(omitted)} skipped, because the original record is not stored`, refused > 0 && `${count(refused)} rejected by the source topic`];
+      return `${[`${count(sent)} redriven`, ...problems].filter(Boolean).join("; ")}.`;
+    });
+  }
+
+  /** @param {LogRecord} record */
+  function inspect(record) {
+    const action = button("Redrive this record", () => redrive([recordKey(record)], () => element.close()), { class: "primary", disabled: !canRedrive(record) });
+    const element = showRecord(record, topic, action);
+  }
+
+  /** @param {LogRecord} record */
+  function tick(record, key = recordKey(record)) {
+    const change = () => {
+      if (!chosen.delete(key)) chosen.add(key);
+      draw();
+    };
+    return canRedrive(record) && h("input", { type: "checkbox", "aria-label": `Select dead letter ${key}`, checked: chosen.has(key), change });
+  }
+
+  /** @type {Column<LogRecord>[]} */
+  const columns = [
+    { title: "Select", style: "actions", cell: (it) => tick(it) },
+    { title: "Time", cell: (it) => h("time", {}, dateTime(it.timestamp)) },
+    { title: "Cause", style: "cause", cell: (it) => header(it, "message") },
+    { title: "Source", cell: (it) => link(path`topics/${header(it, "topic")}/records?record=${`${header(it, "partition")}:${header(it, "offset")}`}`, `${header(it, "topic")}-${header(it, "partition")} at ${header(it, "offset")}`) },
+    { title: "Deliveries", style: "number", cell: (it) => header(it, "delivery.count") },
+    { title: "Value", style: "wide clipped", cell: (it) => h("button", { type: "button", class: "cell", click: () => inspect(it) }, span("hidden", `Open dead letter ${recordKey(it)}: `), preview(it.value, "not stored")) },
+    // The progress of a redrive does not show whether the source topic accepted the record.
+    { title: "Redrive", style: "actions", cell: (it) => (canRedrive(it) ? button("Redrive", () => redrive([recordKey(it)]), { "aria-label": `Redrive ${recordKey(it)}` }) : badge("plain", isHandled(it) ? "Redrive attempted" : "Not stored")) },
+  ];
+  const list = pager(page, {
+    topic,
+    request: { header: `__dlq.errors.group=${queue}`, text: query.filter || null },
+    isSearch: Boolean(query.filter),
+    // The search ignores case, and group IDs do not.
+    rows: (records) => table("Dead letters", columns, records.filter((it) => header(it, "group") === printable(queue)), { key: recordKey }),
+    none: empty(query.filter ? "No matching dead letters" : "No dead letters", "Records that are rejected, or that reach the delivery limit, appear here."),
+  });
+  const selection = button("Redrive selected", () => redrive([...chosen]), { disabled: true });
+  function draw() {
+    list.draw();
+    selection.disabled = !chosen.size;
+    selection.textContent = chosen.size ? `Redrive ${chosen.size} selected` : "Redrive selected";
+  }
+  /** @param {Event} event */
+  const submit = (event) => {
+    event.preventDefault();
+    go(`${path`queues/${queue}/dead-letters`}${search(valuesOf(toolbar))}`);
+  };
+  const toolbar = h("form", { class: "toolbar", role: "search", submit },
+    h("input", { type: "search", name: "filter", "aria-label": "Search", placeholder: "Search causes and values", value: query.filter }),
+    h("button", {}, "Search"),
+    span("grow faint", "Stored in ", link(path`topics/${topic}`, topic)),
+    selection,
+    button("Redrive all", () => redrive(undefined)));
+  return [toolbar, list.element];
+}
+
+/** @param {Page} page @returns {View} */
+export function deadLettersView(page) {
+  const content = h("div", { class: "stack" }, h("div", { class: "card loading", "aria-busy": "true" }, "Loading…"));
+  const none = h("div", { class: "card" }, empty("This queue has no dead-letter topic", "Records that are rejected or reach the delivery limit are dropped. To keep them, set",
+    link(path`queues/${page.name}/settings?filter=deadletter`, "errors.deadletterqueue.topic.name")));
+  Promise.all([read(path`groups/${page.name}`, { signal: page.signal }), readProgress(page.name)]).then(
+    ([{ dead_letters: topic }, progress]) => replace(content, topic ? letters(page, topic, progress) : none),
+    (error) => replace(content, failure(error)),
+  );
+  return { content };
+}

@@ -1,0 +1,43 @@
+// Explains why a consumer group is behind, and when it will have caught up.
+
+import { h, notice } from "./dom.js";
+import { amount, count, label, longDuration, plural, sum } from "./format.js";
+import { recent, trendOf } from "./groups.js";
+
+/** @import { ClusterEvent, Group, History, Series } from "./types.js" */
+
+/** This many rebalances within the period keep a group from working. */
+const [STORM_REBALANCES, STORM_MS] = [5, 120_000];
+
+/** @param {string} name @param {Group} group @param {History} history @param {ClusterEvent[]} rebalances @param {number} now */
+export function diagnosis(name, { state, members, partitions }, history, rebalances, now) {
+  /** @param {"good" | "warn" | "bad" | "plain"} tone @param {string} finding @param {string} reason */
+  const say = (tone, finding, reason) => notice(tone, h("strong", {}, finding), ` ${reason}`);
+  const mean = (/** @type {Series | undefined} */ values) => sum(recent(history, values), (it) => it) / (recent(history, values).length || 1);
+  const series = history.groups.find((it) => it.name === name);
+  const [lag, trend] = [sum(partitions, (it) => it.lag), trendOf(history, name)];
+  const [consumed, produced] = [mean(series?.consumed), sum(history.topics, (it) => mean(it.records_in))];
+  const rates = `It consumes ${amount(consumed)} records per second, and producers write ${amount(produced)}.`;
+
+  const unknown = partitions.filter((it) => it.lag === null).length;
+  if (unknown) return say("bad", "Its lag is not known.", `The leader of ${plural(unknown, "partition")} does not respond.`);
+  if (!partitions.length) return say("plain", "It has not committed an offset yet.", "Lag appears with the first commit.");
+  if (!lag) return say("good", "Caught up.", "It has consumed every record.");
+  if (state === "Empty") return say("warn", `${plural(lag, "record")} waiting, and no members.`, "The lag remains until a consumer joins the group.");
+  const storm = rebalances.filter((it) => now - it.time < STORM_MS).length;
+  if (storm >= STORM_REBALANCES) return say("warn", "It keeps rebalancing.", `${storm} rebalances within ${longDuration(STORM_MS)} have interrupted its members; their causes are below.`);
+  if (state !== "Stable") return say("warn", "It is rebalancing.", "Its members continue once they have their new partitions.");
+  if (recent(history, series?.lag).length < 4) return say("plain", `${plural(lag, "record")} behind.`, "There are too few measurements for a trend.");
+  if (!consumed) return say("warn", "It is not committing offsets.", "Its members are connected, so they may be stuck on a record, or commit rarely.");
+  if (trend < 0) return say("good", `Catching up, in about ${longDuration((lag / -trend) * 1000)}.`, rates);
+  if (trend === 0) return say(lag > 60 * consumed ? "warn" : "good", lag > 60 * consumed ? "Behind, and not catching up." : "Keeping up.", rates);
+
+  const worst = partitions.reduce((most, it) => ((it.lag ?? 0) > (most.lag ?? 0) ? it : most));
+  const owner = members.find((it) => Object.hasOwn(it.assignment, worst.topic) && it.assignment[worst.topic].includes(worst.partition));
+  const advice = partitions.length > 2 && (worst.lag ?? 0) > 0.7 * lag
+    ? `Most of the lag is in ${worst.topic}-${worst.partition}, which ${owner ? `${label(owner.client)} on ${owner.host}` : "no member"} reads.`
+    : members.length && members.length < partitions.length
+      ? `It has ${plural(members.length, "member")} for ${count(partitions.length)} partitions, so more members would share the work.`
+      : "To share the work among more members, the topic needs more partitions.";
+  return say("warn", `Falling behind by ${amount(trend)} records per second.`, `${rates} At this rate it never catches up. ${advice}`);
+}

@@ -1,0 +1,68 @@
+// Downloads records as JSON lines or CSV.
+
+import { download, toText } from "./bytes.js";
+import { ask, choice } from "./dialog.js";
+import { h } from "./dom.js";
+import { count, plural } from "./format.js";
+import { scan } from "./pager.js";
+import { whole } from "./record.js";
+
+/** @import { Request } from "./pager.js" */
+/** @import { LogRecord } from "./types.js" */
+
+/** The limits of one export, which the browser holds in memory. */
+const [MAX_RECORDS, MAX_CHARACTERS] = [100_000, 200e6];
+const BATCH = 500;
+
+/** The format of `alluvium consume --jsonl`, which `produce --jsonl` reads. @param {LogRecord} record */
+const jsonLine = ({ topic, partition, offset, timestamp, key, value, headers }) => `${JSON.stringify({ topic, partition, offset, timestamp, key, value, headers })}\n`;
+
+/** Quotes a cell. An apostrophe keeps a spreadsheet from running text as a formula. @param {string} text */
+const cell = (text) => `"${(/^\s*[=+\-@]/.test(text) && Number.isNaN(Number(text)) ? `'${text}` : text).replaceAll('"', '""')}"`;
+
+/** @param {LogRecord} record */
+const csvLine = ({ partition, offset, timestamp, key, value, headers, transaction }) =>
+  `${[partition, offset, new Date(timestamp).toJSON(), ...[toText(key), toText(value), JSON.stringify(headers)].map(cell), transaction].join(",")}\r\n`;
+
+/** Yields all results of a search, a batch at a time. @param {string} topic @param {Request} request @param {AbortSignal} signal */
+async function* results(topic, request, signal) {
+  for (let [from, remaining] = [request.from, 1]; remaining > 0; ) {
+    for await (const page of scan(topic, { ...request, from }, BATCH, signal)) {
+      if (page.unavailable.length) throw new Error(`Partition ${page.unavailable[0]} could not be read, so the export would be incomplete.`);
+      [from, remaining] = [page.next, page.remaining];
+      if (!remaining || page.records.length >= BATCH) yield page.records;
+    }
+  }
+}
+
+/** @param {string} topic @param {Request} request @param {LogRecord[]} shown */
+export function exportRecords(topic, request, shown) {
+  const [progress, closed] = [h("p", { class: "faint", role: "status" }), new AbortController()];
+  const content = [
+    choice("Records", "scope", { page: `This page (${plural(shown.length, "record")})`, all: `All results, up to ${count(MAX_RECORDS)}` }),
+    choice("Format", "format", { jsonl: "JSON lines, which alluvium produce --jsonl reads", csv: "CSV for spreadsheets" }),
+    progress,
+  ];
+  const element = ask(`Export from ${topic}`, content, "Export", async ({ scope, format }) => {
+    const lines = format === "csv" ? ["\ufeffpartition,offset,time,key,value,headers,transaction\r\n"] : [];
+    let [exported, aborted, characters, isCut] = [0, 0, 0, false];
+    for await (const records of scope === "all" ? results(topic, request, closed.signal) : [shown]) {
+      for (const record of records) {
+        closed.signal.throwIfAborted();
+        isCut = exported === MAX_RECORDS || characters > MAX_CHARACTERS;
+        if (isCut) break;
+        // JSON lines have no place for the mark, so producing them again would revive an aborted record.
+        if (format === "jsonl" && record.transaction === "aborted" && ++aborted) continue;
+        const line = (format === "csv" ? csvLine : jsonLine)(await whole(record));
+        lines.push(line);
+        [exported, characters] = [exported + 1, characters + line.length];
+      }
+      progress.textContent = `${plural(exported, "record")} so far`;
+      if (isCut) break;
+    }
+    download(`${topic}.${format}`, lines);
+    const notes = [aborted > 0 && `, without ${count(aborted)} from aborted transactions`, isCut && ". That is the limit: use alluvium consume for the rest"];
+    return `Exported ${plural(exported, "record")}${notes.filter(Boolean).join("")}.`;
+  });
+  element.addEventListener("close", () => closed.abort());
+}

@@ -1,0 +1,119 @@
+// Formats numbers, sizes, times and users' text, and parses what users type.
+
+/** @typedef {number | null | undefined} Figure */
+
+export const NONE = "–";
+const MAX_LONG = "9223372036854775807";
+const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+/** @type {[string, string, number][]} */
+const TIME_UNITS = [["d", "day", 864e5], ["h", "hour", 36e5], ["min", "minute", 6e4], ["s", "second", 1e3]];
+
+/** @param {number} value */
+const digits = (value) => (value < 9.95 ? String(Number(value.toFixed(value < 0.1 ? 2 : 1))) : WHOLE.format(value));
+
+/** @param {Figure} value */
+export const count = (value) => (value == null ? NONE : WHOLE.format(value));
+/** @param {Figure} value */
+export const amount = (value) => (value == null ? NONE : value < 1e5 ? digits(value) : SHORT.format(value));
+/** @param {Figure} value */
+export const short = (value) => (value == null ? NONE : SHORT.format(value));
+/** @param {Figure} value */
+export const rate = (value) => (value == null ? NONE : `${amount(value)}/s`);
+/** @param {Figure} value */
+export const byteRate = (value) => (value == null ? NONE : `${size(value)}/s`);
+/** @param {number} number @param {string} noun */
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+/** @param {string} text */
+export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** @param {(string | number)[]} items */
+export const and = (items) => new Intl.ListFormat("en").format(items.map(String));
+/** @template T @param {T[]} items @param {(item: T) => Figure} of */
+export const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
+
+/** @param {Figure} bytes */
+export function size(bytes) {
+  if (bytes == null) return NONE;
+  const power = Math.min(5, Math.floor(Math.log10(Math.max(1, bytes * 1.0005)) / 3));
+  return `${digits(bytes / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
+}
+
+/** @param {Figure} ms */
+export function duration(ms) {
+  if (ms == null) return NONE;
+  const [unit, , length] = TIME_UNITS.find(([, , length]) => ms >= (length > 1e3 ? 2 : 1) * length) ?? ["ms", "", 1];
+  return `${length > 1e3 ? Math.round(ms / length) : digits(ms / length)} ${unit}`;
+}
+
+/** A duration for use in a sentence. @param {number} ms */
+export function longDuration(ms) {
+  const [, unit, length] = TIME_UNITS.find(([, , length]) => ms >= 2 * length) ?? TIME_UNITS[3];
+  return plural(Math.max(1, Math.round(ms / length)), unit);
+}
+
+/** @param {number} value */
+const two = (value) => String(value).padStart(2, "0");
+
+/** The local time of day. @param {number} ms */
+export function clock(ms, withSeconds = true) {
+  const it = new Date(ms);
+  return [it.getHours(), it.getMinutes(), ...(withSeconds ? [it.getSeconds()] : [])].map(two).join(":");
+}
+
+/** The local date and time. @param {number} ms */
+export function dateTime(ms, withMilliseconds = false) {
+  const it = new Date(ms);
+  if (ms < 0 || Number.isNaN(it.getTime())) return ms === -1 ? NONE : String(ms);
+  const fraction = withMilliseconds ? `.${String(it.getMilliseconds()).padStart(3, "0")}` : "";
+  return `${it.getFullYear()}-${two(it.getMonth() + 1)}-${two(it.getDate())} ${clock(ms)}${fraction}`;
+}
+
+/** Escapes the characters that are invisible or change the direction of text. Tabs and line feeds stay. @param {string} text */
+export const printable = (text) =>
+  text.replace(/[^\P{Cc}\t\n]|\p{Bidi_Control}/gu, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+/** Formats the name of a group, user or client, which may be any text. @param {string} name */
+export const label = (name) => (name ? printable(name).replaceAll("\n", "\\n") : '""');
+
+/** Writes a setting's value in the largest unit that divides it. @param {string} name @param {string} value */
+export function settingValue(name, value) {
+  if (value === MAX_LONG) return "unlimited";
+  if (!/\.(ms|bytes)$/.test(name) || !/^-?\d+$/.test(value)) return value;
+  const number = Number(value);
+  if (number === -1 && name.includes("retention")) return "unlimited";
+  if (number <= 0) return value;
+  if (name.endsWith(".ms")) {
+    const unit = TIME_UNITS.find(([, , length]) => number % length === 0);
+    return unit ? plural(number / unit[2], unit[1]) : `${count(number)} ms`;
+  }
+  const power = [4, 3, 2, 1].find((it) => number % 1024 ** it === 0);
+  return power ? `${count(number / 1024 ** power)} ${"KMGT"[power - 1]}iB` : plural(number, "byte");
+}
+
+/** @type {[RegExp, number][]} */
+const DURATIONS = [[/^ms$/, 1], [/^s(ec(ond)?s?)?$/, 1e3], [/^m(in(ute)?s?)?$/, 6e4], [/^h(ours?)?$/, 36e5], [/^d(ays?)?$/, 864e5], [/^w(eeks?)?$/, 6048e5]];
+/** @type {[RegExp, number][]} */
+const SIZES = [
+  [/^b(ytes?)?$/, 1],
+  ...["k", "m", "g", "t"].flatMap((it, at) => /** @type {[RegExp, number][]} */ ([[RegExp(`^${it}b$`), 1000 ** (at + 1)], [RegExp(`^${it}ib$`), 1024 ** (at + 1)]])),
+];
+
+/** Converts `7d` or `2 GiB` to the setting's own unit. Other text is left for the broker to check. @param {string} name @param {string} text */
+export function parseSetting(name, text) {
+  const units = name.endsWith(".ms") ? DURATIONS : /\.bytes$|_byte_rate$/.test(name) ? SIZES : [];
+  if (/^\s*(unlimited|forever)\s*$/i.test(text)) return name.includes("retention") ? "-1" : MAX_LONG;
+  const [, number, unit] = /^(\d{1,3}(?:,\d{3})+|\d+(?:\.\d+)?) *([a-z]+)$/.exec(text.trim().toLowerCase()) ?? [];
+  const factor = units.find(([pattern]) => pattern.test(unit))?.[1];
+  return number && factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text.trim();
+}
+
+/** Converts a position in a log to the API's syntax. A time without a zone is local, like the times shown. @param {string} typed */
+export function position(typed) {
+  const text = typed.trim();
+  const [, date, time] = /^@?(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text) ?? [];
+  const ms = new Date(`${date}T${time ?? "00:00"}`).getTime();
+  if (date && !Number.isNaN(ms)) return `@${new Date(ms).toISOString()}`;
+  return /^\d{1,3}(,\d{3})+$/.test(text) ? text.replaceAll(",", "") : text.replace(/^(\d+) *([smhd])[a-z]* ago$/i, "@-$1$2");
+}
+
+export const POSITION_HELP = "start, end, an offset, a local time such as 2026-02-14 08:00, or 15m ago";

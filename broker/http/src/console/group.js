@@ -1,0 +1,146 @@
+// The page of a consumer group or a queue.
+
+import { now, read, send } from "./api.js";
+import { chart, headline, latest, windowChoice, windowOf } from "./chart.js";
+import { deadLettersView } from "./dead-letters.js";
+import { diagnosis } from "./diagnosis.js";
+import { confirmByName } from "./dialog.js";
+import { badge, button, card, empty, figures, h, link, meter, path, span } from "./dom.js";
+import { eventsTable, marksOf, readEvents } from "./events.js";
+import { amount, count, duration, label, NONE, short, sum } from "./format.js";
+import { stateBadge } from "./groups.js";
+import { live } from "./live.js";
+import { deadLetters } from "./queues.js";
+import { go, remember, tabs } from "./route.js";
+import { seek } from "./seek.js";
+import { settingsList } from "./settings.js";
+import { PAGE_ROWS, table } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { ClusterEvent, Group, History, Page, View } from "./types.js" */
+
+/** @param {Group} group */
+const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
+
+/** @param {string} name @param {Group} group @param {History} history */
+function summary(name, group, history) {
+  const { kind, state, members, counts } = group;
+  const status = stateBadge({ name, state, members: 0, lag: lagOf(group) }, history);
+  if (kind !== "share") {
+    const behind = latest(history.groups[0]?.behind_ms);
+    const age = behind == null ? NONE : behind < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(behind / 1000) * 1000)}`;
+    return figures({ State: status, Members: count(members.length), Lag: count(lagOf(group)), Behind: age, Protocol: kind });
+  }
+  return figures({
+    State: status,
+    Backlog: count(lagOf(group)),
+    Ready: count(counts?.ready),
+    "In flight": count(counts?.in_flight),
+    Delayed: count(counts?.delayed),
+    "Dead-lettered": deadLetters(name, counts?.dead_lettered),
+    Oldest: duration(counts?.oldest_age_ms),
+  });
+}
+
+/** @param {History} history @param {ClusterEvent[]} rebalances @param {boolean} isQueue */
+function charts(history, rebalances, isQueue) {
+  const [{ lag = [], consumed = [] } = {}] = history.groups;
+  const produced = history.total.records_in.map((_, at) =>
+    history.topics.length && history.topics.every((it) => it.records_in[at] !== null) ? sum(history.topics, (it) => it.records_in[at]) : null);
+  const [marks, title, verb] = [marksOf(rebalances), isQueue ? "Backlog" : "Lag", isQueue ? "finished" : "consumed"];
+  const none = "No history: it is kept for the 32 busiest groups";
+  return h("div", { class: "halves" },
+    chart({ title, headline: headline([count(latest(lag)), "records"]), history, lines: [{ name: title.toLowerCase(), values: lag }], format: count, axis: short, marks, none }),
+    chart({
+      title: "Records per second",
+      headline: headline([amount(latest(consumed)), verb], [amount(latest(produced)), "produced"]),
+      history,
+      lines: [{ name: verb, values: consumed }, { name: "produced", values: produced }],
+      format: amount,
+      axis: short,
+      marks,
+      none,
+    }));
+}
+
+/** @param {Group} group @returns {(Column<Group["partitions"][0]> | false)[]} */
+function partitionColumns({ kind, members, partitions }) {
+  const [isQueue, most] = [kind === "share", partitions.reduce((most, it) => Math.max(most, it.lag ?? 0), 1)];
+  const owners = new Map(members.flatMap((member) => Object.entries(member.assignment).flatMap(([topic, all]) => all.map((it) => [`${topic}-${it}`, member]))));
+  /** @param {string} partition */
+  const owner = (partition, member = owners.get(partition)) => (member ? [label(member.client), span("faint", ` ${member.host}`)] : span("faint", "none"));
+  return [
+    { title: "Partition", cell: (it) => link(path`topics/${it.topic}/records?partition=${it.partition}&offset=${Math.max(0, it.offset)}`, `${it.topic}-${it.partition}`) },
+    !isQueue && { title: "Member", cell: (it) => owner(`${it.topic}-${it.partition}`) },
+    { title: isQueue ? "Start offset" : "Committed offset", style: "number", cell: (it) => count(it.offset) },
+    isQueue && { title: "Ready", style: "number", cell: (it) => count(it.counts?.ready) },
+    isQueue && { title: "In flight", style: "number", cell: (it) => count(it.counts?.in_flight) },
+    isQueue && { title: "Delayed", style: "number", cell: (it) => count(it.counts?.delayed) },
+    { title: isQueue ? "Backlog" : "Lag", style: "number", cell: ({ lag }) => (lag === null ? badge("bad", "No leader") : span("inline", count(lag), meter(lag / most))) },
+  ];
+}
+
+/** @param {Group["members"][0]} member */
+function assigned({ assignment }) {
+  const topics = Object.entries(assignment).map(([topic, all]) => `${topic} ${all.length > 12 ? `(${count(all.length)} partitions)` : all.join(", ")}`);
+  return topics.length ? topics.slice(0, 5).join("; ") + (topics.length > 5 ? `; and ${topics.length - 5} more topics` : "") : span("faint", "none");
+}
+
+/** @type {Column<Group["members"][0]>[]} */
+const MEMBER_COLUMNS = [
+  { title: "Client", cell: (it) => label(it.client) },
+  { title: "Host", cell: (it) => it.host },
+  { title: "Partitions", style: "wide", cell: assigned },
+  { title: "Member ID", style: "minor", cell: (it) => h("code", { class: "faint" }, label(it.id).slice(0, 80)) },
+];
+
+/** @param {Page} page @returns {View} */
+function progressView(page) {
+  const { name } = page;
+  /** @type {string[]} */
+  let topics = [];
+  /** @param {AbortSignal} signal @returns {Promise<[Group, History, ClusterEvent[]]>} */
+  const load = (signal) =>
+    Promise.all([read(path`groups/${name}`, { signal }), read(path`history?group=${name}&window=${windowOf(page)}`, { signal }), readEvents(signal, { group: name, limit: 20 })]);
+  const view = live(page.signal, load, ([group, history, rebalances]) => {
+    const { kind, members, partitions } = group;
+    const [isQueue, limit] = [kind === "share", Number(page.query.rows) || PAGE_ROWS];
+    topics = [...new Set(partitions.map((it) => it.topic))];
+    const more = () => {
+      remember(page, { rows: String(2 * limit) });
+      view.redraw();
+    };
+    const footer = (/** @type {unknown[]} */ all) => all.length > limit && h("footer", {}, span("faint", `${count(limit)} of ${count(all.length)}`), button("Show more", more));
+    // A list that does not fit shows the partitions that are furthest behind.
+    const shown = partitions.length > limit ? partitions.toSorted((a, b) => (b.lag ?? 1e18) - (a.lag ?? 1e18)).slice(0, limit) : partitions;
+    return [
+      !isQueue && diagnosis(name, group, history, rebalances, now()),
+      summary(name, group, history),
+      charts(history, rebalances, isQueue),
+      card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),
+      card("Members", null,
+        members.length ? table("Members", MEMBER_COLUMNS, members.slice(0, limit), { key: (it) => it.id }) : empty("No members", isQueue && "Workers that use HTTP are not listed."),
+        footer(members)),
+      rebalances.length > 0 && card("Rebalances", null, eventsTable("Rebalances", rebalances.slice(0, 10))),
+    ];
+  });
+  return { content: view.element, actions: [windowChoice(page), button("Seek", () => seek(name, topics), { class: "primary" })] };
+}
+
+/** @param {Page} page @returns {View} */
+function settingsView(page) {
+  const { name, section } = page;
+  const noun = section === "queues" ? "queue" : "group";
+  const remove = () =>
+    confirmByName(`Delete ${noun} ${label(name)}?`, name, "Its offsets are deleted, so its consumers lose their positions. The records stay in their topics.", `Delete ${noun}`, async () => {
+      await send("DELETE", path`groups/${name}`);
+      go(section);
+      return `The ${noun} ${label(name)} was deleted.`;
+    });
+  const content = settingsList(page, path`groups/${name}`, (it) => it.name.startsWith("consumer.") === (noun === "group"));
+  return { content, actions: button(`Delete ${noun}`, remove, { class: "destructive" }) };
+}
+
+/** @param {Page} page @returns {View} */
+export const groupPage = (page) =>
+  tabs(page, { Progress: progressView, ...(page.section === "queues" && { "Dead letters": deadLettersView }), Settings: settingsView });

@@ -1,0 +1,94 @@
+// Loads a page of records in as many requests as the search takes, and shows its progress.
+
+import { read } from "./api.js";
+import { button, h, meter, notice, path, replace, search, span, update } from "./dom.js";
+import { and, count, plural } from "./format.js";
+import { failure } from "./live.js";
+
+/** @import { Child, LogRecord, Page, SearchPage } from "./types.js" */
+/** @typedef {Record<string, string | number | boolean | null | undefined>} Request The body of a search request. */
+
+export const PAGE_RECORDS = 50;
+
+/**
+ * Searches until `limit` records are found or none is left, and yields the result so far after each request.
+ * @param {string} topic @param {Request} request @param {number} limit @param {AbortSignal} signal
+ * @returns {AsyncGenerator<SearchPage>}
+ */
+export async function* scan(topic, request, limit, signal) {
+  /** @type {SearchPage | undefined} */
+  let all;
+  do {
+    const body = { ...request, from: all?.next ?? request.from, limit: Math.min(500, limit - (all?.records.length ?? 0)) };
+    /** @type {SearchPage} */
+    const page = await read(path`topics/${topic}/search`, { method: "POST", body, signal });
+    all = all
+      ? { ...all, records: [...all.records, ...page.records], next: page.next, scanned: all.scanned + page.scanned, remaining: page.remaining, unavailable: [...new Set([...all.unavailable, ...page.unavailable])] }
+      : page;
+    yield all;
+  } while (all.remaining > 0 && all.records.length < limit);
+}
+
+/** @param {number[]} partitions */
+export const unavailableNotice = (partitions) =>
+  partitions.length > 0 && notice("bad",
+    h("strong", {}, partitions.length > 5 ? `${count(partitions.length)} partitions are unavailable.` : `${partitions.length > 1 ? "Partitions" : "Partition"} ${and(partitions)} could not be read.`),
+    " Records from there are missing below.");
+
+/**
+ * One page of a search, with links to the pages before and after it. The URL's `cursor` is where the page begins, and
+ * `back` means that it ends there instead.
+ * @param {Page} page
+ * @param {object} pager
+ * @param {string} pager.topic
+ * @param {Request} pager.request
+ * @param {boolean} pager.isSearch Whether the request has conditions.
+ * @param {(records: LogRecord[]) => Child} pager.rows
+ * @param {Child} pager.none
+ */
+export function pager(page, { topic, request, isSearch, rows, none }) {
+  const element = h("div", { class: "stack" });
+  const { cursor, back, record: _, ...query } = page.query;
+  const [earlier, later] = request.forward ? ["Older", "Newer"] : ["Newer", "Older"];
+  /** @type {SearchPage | undefined} */
+  let result;
+  let [run, isRunning] = [new AbortController(), false];
+  const shown = () => (back ? result?.records.toReversed() : result?.records) ?? [];
+
+  function draw() {
+    const [records, { scanned = 0, remaining = 0, preceding = 0, unavailable = [] } = {}] = [shown(), result];
+    /** @param {string} text @param {number} left @param {Record<string, string | undefined>} changes */
+    const step = (text, left, changes) =>
+      left > 0 ? h("a", { class: "button", href: `${location.hash.split("?")[0]}${search({ ...query, ...changes })}` }, text) : button(text, () => {}, { disabled: true });
+    const isCancelled = !isRunning && (!result || (remaining > 0 && records.length < PAGE_RECORDS));
+    const progress = isSearch && result ? `${plural(records.length, "result")} in ${count(scanned)} of ${plural(scanned + remaining, "record")}` : plural(records.length, "record");
+    const bar = h("header", { class: "pager" },
+      h("span", { class: "inline", role: "status" },
+        isRunning && result && meter(scanned / (scanned + remaining)),
+        isRunning ? (result ? `Searching: ${progress}` : "Loading…") : `${isCancelled ? "Cancelled: " : ""}${progress}`),
+      isRunning ? button("Cancel", () => run.abort()) : span("buttons",
+        step(earlier, back ? remaining : preceding, { cursor: back ? result?.next : result?.first, back: "1" }),
+        step(later, back ? preceding : remaining, { cursor: back ? result?.first : result?.next })));
+    const body = records.length ? rows(records) : !isRunning && !isCancelled && !unavailable.length && none;
+    update(element, [unavailableNotice(unavailable), h("div", { class: "card", "data-key": "records", "aria-busy": String(isRunning) }, bar, body)]);
+  }
+
+  async function load() {
+    run.abort();
+    const own = (run = new AbortController());
+    [result, isRunning] = [undefined, true];
+    draw();
+    try {
+      const directed = { ...request, from: cursor ?? request.from, forward: Boolean(request.forward) !== Boolean(back) };
+      for await (result of scan(topic, directed, PAGE_RECORDS, AbortSignal.any([page.signal, own.signal]))) draw();
+    } catch (error) {
+      if (!own.signal.aborted) return replace(element, failure(error));
+    }
+    if (own !== run) return;
+    isRunning = false;
+    draw();
+  }
+
+  void load();
+  return { element, load, draw, shown };
+}

@@ -1,0 +1,71 @@
+// The list of queues (share groups), with their records by state.
+
+import { read } from "./api.js";
+import { latest, sparkline } from "./chart.js";
+import { badge, empty, h, link, path, span } from "./dom.js";
+import { count, duration, rate } from "./format.js";
+import { groupLink, incomplete, loadGroups, topicLinks } from "./groups.js";
+import { listing } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { Counts, GroupRow, History, Page, View } from "./types.js" */
+
+const CONCURRENT_READS = 3;
+/** Counting is work for the leaders, so a longer list is refreshed less often. */
+const MS_PER_QUEUE = 300;
+
+/** @type {Map<string, { counts?: Counts, at: number, isLoading: boolean }>} */
+const known = new Map();
+
+/** Reads the counts that are due, without holding up the table. @param {GroupRow[]} queues @param {() => void} redraw */
+function refreshCounts(queues, redraw) {
+  const maxAge = Math.max(1500, MS_PER_QUEUE * queues.length);
+  for (const [name, it] of known) if (!it.isLoading && performance.now() - it.at > 2 * maxAge + 5000) known.delete(name);
+  for (const { name } of queues) {
+    const entry = known.get(name) ?? { at: -Infinity, isLoading: false };
+    if (entry.isLoading || performance.now() - entry.at < maxAge) continue;
+    if ([...known.values()].filter((it) => it.isLoading).length >= CONCURRENT_READS) return;
+    known.set(name, { ...entry, isLoading: true });
+    void read(path`groups/${name}`).catch(() => ({})).then(({ counts }) => {
+      known.set(name, { counts, at: performance.now(), isLoading: false });
+      redraw();
+    });
+  }
+}
+
+/** @param {string} name @param {number | undefined} dead */
+export const deadLetters = (name, dead) => (dead ? link(path`queues/${name}/dead-letters`, badge("bad", count(dead))) : count(dead));
+
+/** @param {History} history @param {GroupRow[]} queues @param {() => void} redraw @returns {Record<string, Column<GroupRow>>} */
+export function queueColumns(history, queues, redraw) {
+  refreshCounts(queues, redraw);
+  const counts = (/** @type {GroupRow} */ { name }) => known.get(name)?.counts;
+  const series = (/** @type {GroupRow} */ { name }) => history.groups.find((it) => it.name === name);
+  return {
+    name: { title: "Queue", style: "name", sort: "name", cell: groupLink },
+    topics: { title: "Topics", cell: topicLinks },
+    trend: { title: "Trend", style: "minor", cell: (it) => sparkline(history, series(it)?.lag) },
+    backlog: { title: "Backlog", style: "number", sort: "lag", cell: (it) => span("inline", it.state === "Empty" && Boolean(it.lag) && badge("warn", "No workers"), count(it.lag)) },
+    ready: { title: "Ready", style: "number", cell: (it) => count(counts(it)?.ready) },
+    inFlight: { title: "In flight", style: "number", cell: (it) => count(counts(it)?.in_flight) },
+    delayed: { title: "Delayed", style: "number", cell: (it) => count(counts(it)?.delayed) },
+    dead: { title: "Dead-lettered", style: "number", cell: (it) => deadLetters(it.name, counts(it)?.dead_lettered) },
+    oldest: { title: "Oldest", style: "number", cell: (it) => duration(counts(it)?.oldest_age_ms) },
+    done: { title: "Finished", style: "number", cell: (it) => rate(latest(series(it)?.consumed)) },
+  };
+}
+
+/** @param {Page} page @returns {View} */
+export function queuesPage(page) {
+  const redraw = () => void (page.signal.aborted || list.redraw());
+  const list = listing(page, {
+    name: "Queues",
+    sort: "-lag",
+    load: (selection, signal) => loadGroups({ ...selection, queues: true }, signal),
+    columns: ({ history, groups }) => Object.values(queueColumns(history, groups, redraw)),
+    key: (it) => it.name,
+    above: incomplete,
+    empty: () => empty("No queues yet", "Any topic can be consumed as a queue:", h("code", {}, "alluvium consume TOPIC --share-group NAME")),
+  });
+  return { content: list.content };
+}

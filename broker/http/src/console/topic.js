@@ -1,0 +1,127 @@
+// A topic's page: its figures, and the tabs for its records, traffic, partitions, consumers and settings.
+
+import { read, send } from "./api.js";
+import { trafficCharts, windowChoice, windowOf } from "./chart.js";
+import { ask, askWithPreview, confirmByName, field, row } from "./dialog.js";
+import { badge, button, empty, figures, h, link, meter, notice, path, span } from "./dom.js";
+import { marksOf, readEvents } from "./events.js";
+import { count, NONE, plural, position, POSITION_HELP, rate, size, sum } from "./format.js";
+import { groupsList } from "./groups.js";
+import { live } from "./live.js";
+import { recordsView } from "./records.js";
+import { go, tabs } from "./route.js";
+import { settingsList } from "./settings.js";
+import { listing, selected } from "./table.js";
+import { condition, retention } from "./topics.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { History, Page, Partition, Topic, View } from "./types.js" */
+
+/** @param {string} name @param {AbortSignal} [signal] @returns {Promise<{ topic: Topic, partitions: Partition[] }>} */
+const readTopic = (name, signal) => read(path`stats/topics/${name}`, { signal });
+
+/** @param {Page} page @returns {View} */
+function trafficView(page) {
+  /** @param {AbortSignal} signal */
+  const load = (signal) =>
+    Promise.all([/** @type {Promise<History>} */ (read(path`history?topic=${page.name}&window=${windowOf(page)}`, { signal })), readEvents(signal, { limit: 100 })]);
+  const view = live(page.signal, load, ([history, events]) =>
+    h("div", { class: "halves tall" }, trafficCharts(history, history.topics[0], marksOf(events.filter((it) => it.kind !== "rebalance")))));
+  return { content: view.element, actions: windowChoice(page) };
+}
+
+/** @param {string} name */
+function addPartitions(name) {
+  const content = [
+    field("Total number of partitions", "count", { type: "number", min: 2, required: true }),
+    notice("warn", "Partitions cannot be removed again. Keys may map to other partitions from now on, which changes their order."),
+  ];
+  ask(`Add partitions to ${name}`, content, "Add partitions", async (it) => {
+    await send("POST", path`topics/${name}/partitions`, { count: Number(it.count) });
+    return `Topic ${name} has ${it.count} partitions.`;
+  });
+}
+
+/** @param {string} name */
+function trim(name) {
+  const content = row(field("Delete records before", "before", { required: true }, POSITION_HELP), field("Partition", "partition", { type: "number", min: 0, placeholder: "all" }));
+  askWithPreview(`Trim topic ${name}`, content, async (it) => {
+    const to = path`topics/${name}/trim`;
+    const body = { before: position(it.before), partition: it.partition ? Number(it.partition) : null, preview: true };
+    const { records, before } = await read(to, { method: "POST", body });
+    return {
+      content: records ? notice("warn", `This deletes ${plural(records, "record")} from ${name}. They cannot be restored.`) : notice("plain", "No record is that old."),
+      action: records ? `Delete ${plural(records, "record")}` : undefined,
+      run: async () => `${plural((await send("POST", to, { before })).records, "record")} deleted from ${name}.`,
+    };
+  });
+}
+
+/** @param {Page} page @returns {View} */
+function partitionsView(page) {
+  /** @param {Partition} partition */
+  const replicas = ({ replicas }) =>
+    span("inline", replicas.map((it) =>
+      it.adding || it.removing ? badge("warn", `${it.broker} ${it.adding ? "adding" : "removing"}`) : it.in_sync ? badge("plain", String(it.broker)) : badge("bad", `${it.broker} out of sync`)));
+  /** @param {{ mean: number, largest: number }} sizes @returns {Column<Partition>[]} */
+  const columns = ({ mean, largest }) => [
+    { title: "Partition", sort: "partition", cell: (it) => link(path`topics/${it.topic}/records?partition=${it.partition}`, `Partition ${it.partition}`) },
+    { title: "Leader", sort: "leader", cell: (it) => (it.leader === null || it.offline ? badge("bad", "Offline") : `Broker ${it.leader}`) },
+    { title: "Replicas", cell: replicas },
+    { title: "In sync", style: "number", cell: (it) => `${it.replicas.filter((replica) => replica.in_sync).length} of ${it.replicas.length}` },
+    { title: "Start offset", style: "number", cell: (it) => count(it.start) },
+    { title: "End offset", style: "number", sort: "end", cell: (it) => count(it.end) },
+    { title: "Size", style: "number", sort: "size", cell: (it) => size(it.bytes) },
+    { title: "Skew", cell: ({ bytes }) => (bytes === null || !mean ? NONE : span("inline", meter(bytes / largest, bytes > 2 * mean ? "warn" : ""), `${(bytes / mean).toFixed(2)} × average`)) },
+  ];
+  const list = listing(page, {
+    name: "Partitions",
+    sort: "partition",
+    async load(selection, signal) {
+      const { partitions } = await readTopic(page.name, signal);
+      const data = { mean: sum(partitions, (it) => it.bytes) / partitions.length, largest: partitions.reduce((most, it) => Math.max(most, it.bytes ?? 0), 0) };
+      const text = (/** @type {Partition} */ it) => `partition ${it.partition} ${it.offline ? "offline" : `broker ${it.leader}`}`;
+      /** @type {Record<string, (it: Partition) => number>} */
+      const orders = { partition: (it) => it.partition, leader: (it) => it.leader ?? -1, end: (it) => it.end ?? -1, size: (it) => it.bytes ?? -1 };
+      return { ...selected(partitions, selection, text, orders), data };
+    },
+    columns,
+    key: (it) => String(it.partition),
+    empty: () => empty("No partitions"),
+  });
+  return { content: list.content, actions: [button("Trim", () => trim(page.name)), button("Add partitions", () => addPartitions(page.name))] };
+}
+
+/** @param {Page} page @returns {View} */
+function settingsView(page) {
+  const { name } = page;
+  const remove = () =>
+    confirmByName(`Delete topic ${name}?`, name, "All its records are deleted, and so are the offsets that groups have committed for it.", "Delete topic", async () => {
+      await send("DELETE", path`topics/${name}`);
+      go("topics");
+      return `Topic ${name} was deleted.`;
+    });
+  return { content: settingsList(page, path`topics/${name}`), actions: button("Delete topic", remove, { class: "destructive" }) };
+}
+
+/** @param {Page} page @returns {View} */
+export function topicPage(page) {
+  const summary = live(page.signal, (signal) => readTopic(page.name, signal), ({ topic }) =>
+    figures({
+      Records: count(topic.records),
+      Size: size(topic.bytes),
+      In: rate(topic.rates.records_in),
+      Out: rate(topic.rates.records_out),
+      Partitions: span("inline", count(topic.partitions), condition(topic)),
+      "Replication factor": count(topic.replicas),
+      Retention: retention(topic),
+    }));
+  const { content, actions } = tabs(page, {
+    Records: recordsView,
+    Traffic: trafficView,
+    Partitions: partitionsView,
+    Consumers: () => ({ content: groupsList(page, page.name) }),
+    Settings: settingsView,
+  });
+  return { content: [summary.element, h("div", { class: "stack dependent" }, content)], actions };
+}

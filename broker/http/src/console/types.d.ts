@@ -1,0 +1,152 @@
+// The shapes of the /v1 responses that the console reads. /v1/openapi.json describes their fields.
+
+export type Bytes = string | { base64: string } | null;
+export type Series = (number | null)[];
+export type Rates = { records_in: number; records_out: number; bytes_in: number; bytes_out: number };
+export type TrafficSeries = Record<keyof Rates, Series>;
+export type GroupSeries = { name: string; lag: Series; behind_ms: Series; consumed: Series };
+
+export interface History {
+  start_ms: number;
+  step_ms: number;
+  total: TrafficSeries;
+  produce_p50_ms: Series;
+  produce_p99_ms: Series;
+  topics: (TrafficSeries & { name: string })[];
+  groups: GroupSeries[];
+}
+
+export interface ClusterEvent {
+  time: number;
+  kind: string;
+  message: string;
+  reported_by: number;
+  group: string | null;
+  count: number;
+  partitions: string[];
+}
+
+export interface Partition {
+  topic: string;
+  partition: number;
+  leader: number | null;
+  replicas: { broker: number; in_sync: boolean; adding: boolean; removing: boolean; bytes: number | null }[];
+  start: number | null;
+  end: number | null;
+  bytes: number | null;
+  offline: boolean;
+}
+
+export type Conditions = Record<"total" | "offline" | "under_replicated" | "under_min_isr" | "at_min_isr" | "moving", number>;
+
+export interface Broker {
+  id: number;
+  address: string | null;
+  url: string | null;
+  rack: string | null;
+  alive: boolean;
+  reporting: boolean;
+  state: string;
+  down_since: number | null;
+  leaders: number;
+  replicas: number;
+  voter: boolean | null;
+  disk_total_bytes: number | null;
+  disk_free_bytes: number | null;
+  rates: Rates | null;
+}
+
+export interface Cluster {
+  time: number;
+  healthy: boolean;
+  problems: { check: string; message: string }[];
+  stale: boolean;
+  controller: number | null;
+  brokers: Broker[];
+  topics: number;
+  groups: number;
+  queues: number;
+  partitions: Conditions;
+  affected: { name: string; partitions: Conditions }[];
+  affected_topics: number;
+  placement: Partition[];
+  user_partitions: number;
+  moves: Partition[];
+  moves_paused: boolean;
+}
+
+export interface Topic {
+  name: string;
+  internal: boolean;
+  partitions: number;
+  replicas: number;
+  bytes: number | null;
+  records: number | null;
+  rates: Rates;
+  retention_ms: number | null;
+  compacted: boolean | null;
+  offline: number;
+  under_replicated: number;
+}
+export type Topics = { total: number; topics: Topic[] };
+
+export interface GroupRow {
+  name: string;
+  kind: string;
+  state: string;
+  members: number;
+  topics: string[];
+  lag: number | null;
+  behind_ms: number | null;
+}
+export type Groups = { total: number; complete: boolean; groups: GroupRow[] };
+
+export type Counts = { ready: number; in_flight: number; delayed: number; dead_lettered: number; oldest_age_ms: number | null };
+
+export interface Group {
+  kind: string;
+  state: string;
+  members: { id: string; client: string; host: string; assignment: Record<string, number[]> }[];
+  partitions: { topic: string; partition: number; offset: number; lag: number | null; counts?: Counts }[];
+  dead_letters: string | null;
+  counts?: Counts;
+}
+
+export interface LogRecord {
+  topic: string;
+  partition: number;
+  offset: number;
+  timestamp: number;
+  key: Bytes;
+  value: Bytes;
+  headers: [Bytes, Bytes][];
+  bytes: number | null;
+  truncated: boolean;
+  transaction: string | null;
+}
+
+export interface SearchPage {
+  records: LogRecord[];
+  next: string;
+  first: string;
+  preceding: number;
+  scanned: number;
+  remaining: number;
+  unavailable: number[];
+}
+
+export type Setting = { name: string; value: string; set: boolean; meaning: string };
+export type Acl = Record<"principal" | "operation" | "resource_type" | "name" | "pattern" | "permission" | "host", string>;
+export type Quota = { entity: Record<string, string | null>; values: Record<string, number> };
+
+/** What a page gets from the router. `signal` aborts when the user leaves the page. */
+export interface Page {
+  section: string;
+  name: string;
+  tab: string;
+  query: Record<string, string>;
+  signal: AbortSignal;
+}
+/** What a page returns: its content, and the buttons beside its title. */
+export type View = { content: Child; actions?: Child };
+export type Child = Node | string | null | undefined | false | Child[];

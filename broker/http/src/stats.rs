@@ -1,0 +1,299 @@
+//! Endpoints for the current sizes, rates and lag of topics and groups.
+
+use std::cmp::Ordering;
+
+use alluvium_service::operations::monitoring::{self, PartitionStatus, TopicStatus, Traffic};
+use axum::Json;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, history::rounded};
+use crate::parameters::{Path, Query};
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list_topic_stats))
+        .routes(routes!(topic_stats))
+        .routes(routes!(list_group_stats))
+}
+
+/// Rates per second, over the last sampling interval.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Rates {
+    records_in: f32,
+    records_out: f32,
+    bytes_in: f32,
+    bytes_out: f32,
+}
+
+impl From<Traffic> for Rates {
+    fn from(it: Traffic) -> Self {
+        let [records_in, records_out, bytes_in, bytes_out] =
+            [it.records_in, it.records_out, it.bytes_in, it.bytes_out].map(rounded);
+        Self { records_in, records_out, bytes_in, bytes_out }
+    }
+}
+
+/// Returns a test for whether a name contains `filter`, ignoring case.
+fn name_filter(filter: Option<&str>) -> impl Fn(&str) -> bool {
+    let filter = filter.unwrap_or_default().to_lowercase();
+    move |name| filter.is_empty() || name.to_lowercase().contains(&filter)
+}
+
+/// Sorts `rows`, keeps the first `limit`, and returns how many there were.
+fn page<T>(
+    rows: &mut Vec<T>,
+    descending: Option<bool>,
+    limit: Option<usize>,
+    order: impl Fn(&T, &T) -> Ordering,
+) -> usize {
+    rows.sort_by(|a, b| if descending == Some(true) { order(b, a) } else { order(a, b) });
+    let total = rows.len();
+    rows.truncate(limit.unwrap_or(total));
+    total
+}
+
+#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum TopicOrder {
+    #[default]
+    Name,
+    RecordsIn,
+    RecordsOut,
+    Bytes,
+    Records,
+    Partitions,
+    Replicas,
+    Retention,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct TopicParams {
+    /// Only names that contain this text, in any case.
+    filter: Option<String>,
+    /// Whether to include internal topics.
+    internal: Option<bool>,
+    #[param(inline)]
+    sort: Option<TopicOrder>,
+    descending: Option<bool>,
+    limit: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct TopicList {
+    /// The number of topics before `limit` applies.
+    total: usize,
+    topics: Vec<TopicStats>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct TopicStats {
+    name: String,
+    internal: bool,
+    partitions: usize,
+    replicas: usize,
+    /// The size of one replica of each partition; null if a partition does not report.
+    bytes: Option<u64>,
+    /// The number of retained offsets; null if a leader does not report.
+    records: Option<i64>,
+    rates: Rates,
+    /// -1 if records do not expire by age. This and `compacted` are null without DESCRIBE_CONFIGS.
+    retention_ms: Option<i64>,
+    compacted: Option<bool>,
+    /// The number of partitions in each condition.
+    offline: usize,
+    under_replicated: usize,
+}
+
+impl TopicStats {
+    fn of(user: &User, TopicStatus { topic, traffic, partitions }: &TopicStatus) -> Self {
+        let retention = monitoring::retention(user, topic);
+        Self {
+            name: topic.name().to_string(),
+            internal: topic.is_internal(),
+            partitions: partitions.len(),
+            replicas: partitions
+                .first()
+                .map_or(0, |it| it.replicas.iter().filter(|it| !it.is_adding).count()),
+            bytes: partitions.iter().map(PartitionStatus::bytes).sum(),
+            records: partitions.iter().map(|it| it.offsets.as_ref().map(|it| it.end - it.start)).sum(),
+            rates: (*traffic).into(),
+            retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
+            compacted: retention.map(|it| it.is_compacted),
+            offline: partitions.iter().filter(|it| it.is_offline).count(),
+            under_replicated: partitions.iter().filter(|it| it.is_under_replicated).count(),
+        }
+    }
+}
+
+/// List topics with their sizes and rates
+#[utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
+    responses((status = 200, body = TopicList), (status = "default", body = Failure)))]
+async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply<TopicList> {
+    let (mut all, is_selected) = (monitoring::topics(&user).await?, name_filter(query.filter.as_deref()));
+    all.retain(|it| {
+        is_selected(it.topic.name()) && (query.internal == Some(true) || !it.topic.is_internal())
+    });
+    let mut topics = Vec::from_iter(all.iter().map(|it| TopicStats::of(&user, it)));
+    let total =
+        page(&mut topics, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
+            TopicOrder::Name => a.name.cmp(&b.name),
+            TopicOrder::RecordsIn => {
+                a.rates.records_in.total_cmp(&b.rates.records_in).then(a.bytes.cmp(&b.bytes))
+            }
+            TopicOrder::RecordsOut => a.rates.records_out.total_cmp(&b.rates.records_out),
+            TopicOrder::Bytes => a.bytes.cmp(&b.bytes),
+            TopicOrder::Records => a.records.cmp(&b.records),
+            TopicOrder::Partitions => a.partitions.cmp(&b.partitions),
+            TopicOrder::Replicas => a.replicas.cmp(&b.replicas),
+            TopicOrder::Retention => {
+                a.retention_ms.map(i64::cast_unsigned).cmp(&b.retention_ms.map(i64::cast_unsigned))
+            }
+        });
+    Ok(Json(TopicList { total, topics }))
+}
+
+#[derive(Serialize, ToSchema)]
+struct TopicDetails {
+    topic: TopicStats,
+    partitions: Vec<PartitionStats>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct PartitionStats {
+    topic: String,
+    partition: usize,
+    leader: Option<i32>,
+    replicas: Vec<ReplicaStats>,
+    /// The log start offset and the high watermark; null if the leader does not report.
+    start: Option<i64>,
+    end: Option<i64>,
+    /// The size of the largest replica.
+    bytes: Option<u64>,
+    offline: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ReplicaStats {
+    broker: i32,
+    in_sync: bool,
+    /// Whether a reassignment adds or removes this replica.
+    adding: bool,
+    removing: bool,
+    bytes: Option<u64>,
+}
+
+impl PartitionStats {
+    pub(super) fn of(topic: &TopicStatus, partition: usize) -> Self {
+        let it = &topic.partitions[partition];
+        let replicas = it.replicas.iter().map(|it| ReplicaStats {
+            broker: it.node,
+            in_sync: it.is_in_sync,
+            adding: it.is_adding,
+            removing: it.is_removing,
+            bytes: it.bytes,
+        });
+        Self {
+            topic: topic.topic.name().to_string(),
+            partition,
+            leader: it.leader,
+            replicas: replicas.collect(),
+            start: it.offsets.as_ref().map(|it| it.start),
+            end: it.offsets.as_ref().map(|it| it.end),
+            bytes: it.bytes(),
+            offline: it.is_offline,
+        }
+    }
+}
+
+/// Show a topic's size and rates, with the replicas and size of each partition
+#[utoipa::path(get, path = "/v1/stats/topics/{topic}",
+    responses((status = 200, body = TopicDetails), (status = "default", body = Failure)))]
+async fn topic_stats(user: User, Path(topic): Path<String>) -> Reply<TopicDetails> {
+    let status = monitoring::topic(&user, &topic).await?;
+    let partitions = (0..status.partitions.len()).map(|index| PartitionStats::of(&status, index)).collect();
+    Ok(Json(TopicDetails { topic: TopicStats::of(&user, &status), partitions }))
+}
+
+#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum GroupOrder {
+    #[default]
+    Name,
+    State,
+    Members,
+    Lag,
+    Behind,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct GroupParams {
+    /// Only names that contain this text, in any case.
+    filter: Option<String>,
+    /// Only queues if true, and only consumer groups if false.
+    queues: Option<bool>,
+    /// Only groups with offsets in this topic. Their lag then covers only this topic.
+    topic: Option<String>,
+    #[param(inline)]
+    sort: Option<GroupOrder>,
+    descending: Option<bool>,
+    limit: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct GroupList {
+    /// The number of groups before `limit` applies.
+    total: usize,
+    /// False if groups may be missing, because a coordinator is unavailable or has too many.
+    complete: bool,
+    groups: Vec<GroupStats>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct GroupStats {
+    name: String,
+    /// `classic`, `consumer`, or `share` for a queue.
+    kind: String,
+    state: String,
+    members: usize,
+    topics: Vec<String>,
+    /// In records, as last sampled; null if the group has no offsets yet. For a queue, its backlog.
+    lag: Option<i64>,
+    /// A lower bound on the age of the oldest unconsumed record.
+    behind_ms: Option<i64>,
+}
+
+/// List groups and queues with their lag
+#[utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
+    responses((status = 200, body = GroupList), (status = "default", body = Failure)))]
+async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
+    let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));
+    let groups = all.groups.into_iter().filter_map(|(name, mut it)| {
+        it.lags.retain(|(topic, ..)| query.topic.as_ref().is_none_or(|only| **topic == **only));
+        let is_listed = is_selected(&name)
+            && query.queues.is_none_or(|queues| queues == (it.kind == "share"))
+            && (query.topic.is_none() || !it.lags.is_empty());
+        is_listed.then(|| GroupStats {
+            name,
+            kind: it.kind,
+            state: it.state,
+            members: it.members,
+            topics: it.lags.iter().map(|it| it.0.to_string()).collect(),
+            lag: it.lags.iter().map(|it| it.1).reduce(i64::saturating_add),
+            behind_ms: it.lags.iter().map(|it| it.2).max(),
+        })
+    });
+    let mut groups = Vec::from_iter(groups);
+    let total =
+        page(&mut groups, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
+            GroupOrder::Name => a.name.cmp(&b.name),
+            GroupOrder::State => a.state.cmp(&b.state),
+            GroupOrder::Members => a.members.cmp(&b.members),
+            GroupOrder::Lag => a.lag.cmp(&b.lag),
+            GroupOrder::Behind => a.behind_ms.cmp(&b.behind_ms),
+        });
+    Ok(Json(GroupList { total, complete: all.is_complete, groups }))
+}

@@ -1,0 +1,189 @@
+//! Endpoints for users and their quotas.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    error::ServiceError,
+    operations::security::{self, EntityComponent, QuotaAlteration, QuotaChange, routed},
+};
+use axum::{Json, http::StatusCode};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, body::Sent};
+use crate::{failure::HttpError, parameters::Path};
+
+/// The longest user name, client ID or password.
+const MAX_TEXT_BYTES: usize = 1000;
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(describe_session))
+        .routes(routes!(list_users, create_user))
+        .routes(routes!(change_password, delete_user))
+        .routes(routes!(list_quotas, change_quotas))
+}
+
+pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
+    match (1..=MAX_TEXT_BYTES).contains(&text.len()) {
+        true => Ok(()),
+        false => Err(ServiceError::invalid(format!("{what} must have 1 to {MAX_TEXT_BYTES} bytes"))),
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct Session {
+    /// Null if the client has not authenticated.
+    user: Option<String>,
+    /// The node ID of the broker that responds.
+    broker: i32,
+    /// Whether ACLs are enforced.
+    acls: bool,
+}
+
+/// Show who the caller is
+#[utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = Failure)))]
+async fn describe_session(user: User) -> Reply<Session> {
+    let (principal, config) = (&user.context.principal, &user.broker.config);
+    let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
+    Ok(Json(Session { user: name, broker: config.node_id, acls: config.security.authorizer.is_some() }))
+}
+
+#[derive(Serialize, ToSchema)]
+struct Users {
+    users: Vec<ListedUser>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ListedUser {
+    name: String,
+    mechanisms: Vec<&'static str>,
+}
+
+/// List the users that have a stored password
+#[utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = Failure)))]
+async fn list_users(user: User) -> Reply<Users> {
+    let users = security::describe_credentials(&user.broker, &user.context, [])?.into_iter();
+    let users = users.map(|(name, credentials)| ListedUser {
+        name: name.to_string(),
+        mechanisms: credentials.into_iter().flatten().map(|(mechanism, _)| mechanism.name()).collect(),
+    });
+    Ok(Json(Users { users: users.collect() }))
+}
+
+fn exists(user: &User, name: &str) -> Result<bool, ServiceError> {
+    check_text("the user name", name)?;
+    let described = security::describe_credentials(&user.broker, &user.context, [name.into()])?;
+    Ok(described.iter().any(|(_, credentials)| credentials.is_ok()))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewUser {
+    name: String,
+    password: String,
+}
+
+/// Create a user with a password
+#[utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = Failure)))]
+async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode, HttpError> {
+    if exists(&user, &new.name)? {
+        return Err(ServiceError::new(
+            ErrorCode::DuplicateResource,
+            format!("the user '{}' already exists", new.name),
+        )
+        .into());
+    }
+    check_text("the password", &new.password)?;
+    routed::set_password(&user, &new.name, &new.password).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewPassword {
+    password: String,
+}
+
+/// Change a user's password
+#[utoipa::path(patch, path = "/v1/users/{name}", request_body = NewPassword, responses((status = 204), (status = "default", body = Failure)))]
+async fn change_password(
+    user: User,
+    Path(name): Path<String>,
+    Sent(new): Sent<NewPassword>,
+) -> Result<StatusCode, HttpError> {
+    if !exists(&user, &name)? {
+        return Err(
+            ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no user '{name}'")).into()
+        );
+    }
+    check_text("the password", &new.password)?;
+    routed::set_password(&user, &name, &new.password).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Delete a user's password; its ACLs and quotas stay
+#[utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = Failure)))]
+async fn delete_user(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
+    check_text("the user name", &name)?;
+    routed::delete_user(&user, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Serialize, ToSchema)]
+struct QuotaList {
+    quotas: Vec<Quotas>,
+}
+
+#[derive(Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Quotas {
+    /// Names by entity type: `user`, `client-id` or `ip`. A null name is the default for its type.
+    #[schema(example = json!({"user": "ann"}))]
+    entity: BTreeMap<String, Option<String>>,
+    /// Values by quota name. In a change, null removes the quota.
+    #[schema(example = json!({"producer_byte_rate": 1_000_000}))]
+    values: BTreeMap<String, Option<f64>>,
+}
+
+/// List the quotas
+#[utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = Failure)))]
+async fn list_quotas(user: User) -> Reply<QuotaList> {
+    let quotas =
+        security::describe_quotas(&user.broker, &user.context, &[], false)??.into_iter().map(|it| Quotas {
+            entity: it
+                .entity
+                .iter()
+                .map(|it| (it.entity_type.to_string(), it.entity_name.as_deref().map(str::to_owned)))
+                .collect(),
+            values: it
+                .values
+                .iter()
+                .map(|(quota, rate)| (quota.name().to_owned(), Some(rate.value())))
+                .collect(),
+        });
+    Ok(Json(QuotaList { quotas: quotas.collect() }))
+}
+
+/// Set or remove quotas of a user, a client ID or an address
+#[utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = Failure)))]
+async fn change_quotas(
+    user: User,
+    Sent(Quotas { entity, values }): Sent<Quotas>,
+) -> Result<StatusCode, HttpError> {
+    let mut names = entity.keys().chain(entity.values().flatten()).chain(values.keys());
+    names.try_for_each(|name| check_text("a name", name))?;
+    let entity = entity
+        .into_iter()
+        .map(|(kind, name)| EntityComponent { entity_type: kind.into(), entity_name: name.map(Into::into) });
+    let changes = values.into_iter().map(|(key, value)| QuotaChange {
+        key: key.into(),
+        value: value.unwrap_or(0.0),
+        remove: value.is_none(),
+    });
+    routed::alter_quotas(&user, QuotaAlteration { entity: entity.collect(), changes: changes.collect() })
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,143 @@
+//! The current status of the whole cluster, assembled from the metadata and the nodes' reports.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use futures_util::future::{join, join_all};
+use replication::{Assessment, PartitionName, metadata::MetadataImage};
+use tokio::time::{Instant, timeout};
+use uuid::Uuid;
+
+use super::{
+    calls::{Call, live_peers},
+    history::Traffic,
+    report::{self, Report},
+};
+use crate::{broker::Broker, error::ServiceError, partitions::Topic};
+
+/// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
+const MAX_AGE: Duration = Duration::from_secs(1);
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) struct Snapshot {
+    taken: Instant,
+    pub(crate) image: Arc<MetadataImage>,
+    pub(crate) assessment: Assessment,
+    /// The reports of the nodes that responded.
+    pub(crate) reports: BTreeMap<i32, Report>,
+    /// Sorted by name.
+    pub(crate) topics: Vec<Arc<TopicStatus>>,
+}
+
+pub struct TopicStatus {
+    pub topic: Arc<Topic>,
+    pub traffic: Traffic,
+    pub partitions: Vec<PartitionStatus>,
+}
+
+#[derive(Default)]
+pub struct PartitionStatus {
+    pub leader: Option<i32>,
+    pub replicas: Vec<ReplicaStatus>,
+    /// From the log start offset to the high watermark. `None` if the leader does not report.
+    pub offsets: Option<Range<i64>>,
+    pub is_offline: bool,
+    pub is_under_replicated: bool,
+    /// How many more replicas may fail before `acks=all` writes stop. Negative if they have stopped.
+    pub spare_replicas: i32,
+}
+
+impl PartitionStatus {
+    /// The size of the largest replica that reports.
+    pub fn bytes(&self) -> Option<u64> {
+        self.replicas.iter().filter_map(|it| it.bytes).max()
+    }
+}
+
+pub struct ReplicaStatus {
+    pub node: i32,
+    pub is_in_sync: bool,
+    /// Whether a reassignment adds or removes this replica.
+    pub is_adding: bool,
+    pub is_removing: bool,
+    pub bytes: Option<u64>,
+}
+
+pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, ServiceError> {
+    let arrived = Instant::now();
+    let mut cached = broker.monitor.snapshot.lock().await;
+    let is_fresh = |it: &&Arc<Snapshot>| {
+        it.taken >= arrived || arrived - it.taken < MAX_AGE && Arc::ptr_eq(&it.image, &broker.node.metadata())
+    };
+    if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
+        return Ok(Arc::clone(snapshot));
+    }
+    let remote = live_peers(broker)
+        .into_iter()
+        .map(|node| async move { Some((node, Call::Report.send::<Report>(broker, node).await?)) });
+    let (local, remote) = join(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote)).await;
+    let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
+    let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
+    let snapshot = tokio::task::spawn_blocking(move || assemble(&shared, reports)).await;
+    Ok(Arc::clone(cached.insert(Arc::new(snapshot.map_err(|_| ErrorCode::BrokerNotAvailable)?))))
+}
+
+fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {
+    let (image, assessment) = (broker.node.metadata(), broker.node.assess());
+    let set = |names: &[PartitionName]| names.iter().cloned().collect::<HashSet<_>>();
+    let (offline, under_replicated) = (set(&assessment.offline), set(&assessment.under_replicated));
+    let mut traffic: HashMap<Uuid, Traffic> = HashMap::new();
+    for (topic, rates) in reports.values().flat_map(|it| &it.traffic) {
+        *traffic.entry(*topic).or_default() += *rates;
+    }
+    let mut topics = broker.partitions.topics();
+    topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+    let topics = topics.into_iter().map(|topic| {
+        let mut partitions = Vec::from_iter((0..topic.partition_count() as i32).map(|index| {
+            let name = (Arc::clone(topic.name()), index);
+            PartitionStatus {
+                is_offline: offline.contains(&name),
+                is_under_replicated: under_replicated.contains(&name),
+                ..placement(broker, &topic, index, &assessment.down_nodes)
+            }
+        }));
+        for (node, report) in &mut reports {
+            for reported in report.replicas.remove(&topic.id()).unwrap_or_default() {
+                let Some(partition) = partitions.get_mut(reported.partition as usize) else { continue };
+                if let Some(replica) = partition.replicas.iter_mut().find(|it| it.node == *node) {
+                    replica.bytes = Some(reported.bytes);
+                }
+                if partition.leader == Some(*node) {
+                    partition.offsets = reported.offsets;
+                }
+            }
+        }
+        let traffic = traffic.get(&topic.id()).copied().unwrap_or_default();
+        Arc::new(TopicStatus { topic, traffic, partitions })
+    });
+    Snapshot { topics: topics.collect(), taken: Instant::now(), image, assessment, reports }
+}
+
+fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
+    let leader = broker.node.leader(&topic.info, index).filter(|it| !down.contains(&it.node));
+    let (adding, removing) = topic.info.moving(index);
+    let replicas = Vec::from_iter(topic.info.partitions[index as usize].iter().map(|node| ReplicaStatus {
+        node: *node,
+        is_in_sync: leader.as_ref().is_some_and(|it| it.in_sync.contains(node)) && !down.contains(node),
+        is_adding: adding.contains(node),
+        is_removing: removing.contains(node),
+        bytes: None,
+    }));
+    let in_sync = replicas.iter().filter(|it| it.is_in_sync).count();
+    PartitionStatus {
+        leader: leader.map(|it| it.node),
+        spare_replicas: in_sync as i32 - topic.required_in_sync(index).needed as i32,
+        replicas,
+        ..PartitionStatus::default()
+    }
+}
