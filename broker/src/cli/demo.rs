@@ -5,6 +5,7 @@
 //! ports -> brokers    threads, or child processes with --chaos
 //! traffic             producer -> orders -> group dashboard (two members at the tail)
 //!                                        -> group replay (rereads everything)
+//!                                        -> group analytics (falls behind, then catches up)
 //! tally                                  -> with --chaos, a consumer that counts lost and duplicated records
 //! queue               producer -> emails -> share group mailers -> emails.dead
 //! card, status        the output
@@ -41,7 +42,7 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tally::Tally;
 use tokio::sync::Notify;
-use traffic::{dashboard, produce, replay};
+use traffic::{analytics, dashboard, produce, replay};
 
 use super::{Context, interrupted, settings::Settings};
 use crate::{cli::error::CommandError, server::Addresses};
@@ -190,6 +191,11 @@ async fn run_workload(
     }
     tasks.spawn(replay(
         Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
+        Arc::clone(counters),
+    ));
+    tasks.spawn(analytics(
+        Settings { client_id: "analytics-1".to_owned(), ..settings.clone() },
+        arguments.rate,
         Arc::clone(counters),
     ));
     // Each demo run numbers its sample orders from 0. With `--keep`, the topic may still hold orders from an earlier

@@ -46,7 +46,7 @@ fn summary(arguments: &DemoArgs, addresses: &[Addresses]) -> String {
         ("Metrics:", format!("http://{}/metrics", addresses[0].admin.as_deref().unwrap_or("none"))),
         ("Data:", format!("{data}; acknowledged once {durable}")),
         ("Topic:", format!("{TOPIC}, {PARTITIONS} partitions, {rate} records/s")),
-        ("Groups:", "dashboard (two members at the tail), replay (rereads everything)".to_owned()),
+        ("Groups:", "dashboard (at the tail), replay (rereads all), analytics (too slow)".to_owned()),
         ("Queue:", format!("{JOB_TOPIC}, share group {GROUP}; rejected jobs go to {DEAD_LETTER_TOPIC}")),
     ];
     rows.iter().map(|(label, text)| wrap(&format!("{label:>9} "), text.split(' '), 10, "")).collect()

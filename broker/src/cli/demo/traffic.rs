@@ -1,4 +1,4 @@
-//! The traffic on the topic `orders`: one producer and two consumer groups.
+//! The traffic on the topic `orders`: one producer and three consumer groups.
 
 use std::{
     collections::BTreeMap,
@@ -18,9 +18,9 @@ use alluvium_formats::records::json::ProducedRecord;
 use alluvium_service::clock::{Clock, entropy};
 use bytes::Bytes;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 
-use super::{Counters, TOPIC};
+use super::{Counters, PARTITIONS, TOPIC};
 use crate::cli::settings::Settings;
 
 /// Generates a random sample order.
@@ -160,6 +160,54 @@ pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
                         break;
                     }
                     () = tokio::time::sleep(Duration::from_secs(5)) => {}
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// `analytics` reads at half of the producer's rate for this many seconds, and then catches up at three times that rate.
+const SLOW_SECONDS: u64 = 180;
+
+/// Runs the `analytics` group, which is too slow for a while, so that the console has lag to show.
+pub(super) async fn analytics(settings: Settings, rate: u64, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member = GroupMember::new(Arc::clone(&client), "analytics", vec![TOPIC.into()])
+            .with_instance_id("analytics-1");
+        let (mut seconds, mut ticks) = (0, tokio::time::interval(Duration::from_secs(1)));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            let (owned, committed) = (member.join().await?, client.committed("analytics").await?);
+            let mut positions: BTreeMap<_, _> =
+                owned.into_iter().map(|it| (it.clone(), committed.get(&it).copied().unwrap_or(0))).collect();
+            let mut fetcher = Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+            // The group fetches ahead, and commits what it has processed.
+            let mut fetched = positions.clone();
+            loop {
+                tokio::select! {
+                    Some(records) = fetcher.next() => {
+                        let records = records?;
+                        fetched.insert(records.partition, records.next_offset);
+                    }
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
+                        break;
+                    }
+                    _ = ticks.tick() => {
+                        let is_slow = seconds % (SLOW_SECONDS * 4 / 3) < SLOW_SECONDS;
+                        let pace = if is_slow { rate / 2 } else { rate.saturating_mul(3) };
+                        let share = i64::try_from(pace).unwrap_or(i64::MAX) / i64::from(PARTITIONS);
+                        for (partition, position) in &mut positions {
+                            *position = fetched[partition].min(position.saturating_add(share.max(1)));
+                        }
+                        seconds += 1;
+                        member.commit(&positions).await?;
+                    }
                 }
             }
         }
