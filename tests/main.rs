@@ -9,6 +9,7 @@ mod support;
 mod cli;
 mod clients;
 mod conformance;
+mod console;
 mod crash;
 mod faults;
 mod flights;

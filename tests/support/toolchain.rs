@@ -272,9 +272,17 @@ pub(crate) struct Printed {
 
 /// Runs a command to completion with `input` on stdin. It is killed after two minutes.
 pub(crate) fn run(command: &mut Command, input: &str) -> Printed {
+    run_within(120, command, input)
+}
+
+/// Like `run`, with another limit.
+pub(crate) fn run_within(seconds: u32, command: &mut Command, input: &str) -> Printed {
     let started = Instant::now();
     let mut limited = Command::new("timeout");
-    limited.args(["--kill-after=5", "120"]).arg(command.get_program()).args(command.get_args());
+    limited
+        .args(["--kill-after=5", &seconds.to_string()])
+        .arg(command.get_program())
+        .args(command.get_args());
     for (key, value) in command.get_envs() {
         if let Some(value) = value {
             limited.env(key, value);

@@ -1,0 +1,75 @@
+// What the pages show: at first sight, while brokers die, and on a healthy, a degraded and an empty cluster.
+const assert = require("node:assert/strict");
+
+const row = (page, table, text) => page.getByRole("group", { name: table }).getByRole("row").filter({ hasText: text });
+const map = (page, broker, text) => page.getByRole("img", { name: RegExp(`^Broker ${broker} ${text}`) });
+
+exports.firstLook = async ({ page, open, sees, press }) => {
+  await open("");
+  await page.getByRole("img", { name: /^Records per second. in: now [1-9]/ }).waitFor();
+  await sees(/\d in analytics/);
+  for (const broker of [1, 2, 3]) await map(page, broker, "leads \\d of its 8 replicas").waitFor();
+  await row(page, "Slowest groups", "analytics").getByText("Falling behind").waitFor();
+  await press("analytics");
+  await sees(/^Falling behind by [\d.]+ records per second/);
+  await sees("It has 1 member for 6 partitions");
+  await row(page, "Members", "analytics-1").getByText("orders 0, 1, 2, 3, 4, 5").waitFor();
+  await row(page, "Rebalances", "joined").first().waitFor();
+};
+
+/** The demo kills broker 1, which served the page, then broker 2, and so on. */
+exports.chaos = async ({ page, open, sees, press }) => {
+  page.setDefaultTimeout(100_000);
+  await open("");
+  await sees(/^Broker 1 (has been|is) down/);
+  await map(page, 1, "leads 0 of").waitFor();
+  await page.screenshot({ path: `${process.argv[4]}/chaos.png` });
+  await sees(/Connected to broker [23]/);
+  await sees("Broker 1 stopped responding");
+  await sees(/^Broker 2 (has been|is) down/);
+  await map(page, 2, "leads 0 of").waitFor();
+  await press("orders");
+  await sees("50 records");
+  await press("Produce");
+  await page.getByLabel("Value", { exact: true }).fill("still here");
+  await press("Produce");
+  await sees(/^Produced to partition/);
+};
+
+const LISTS = ["overview", "topics", "groups", "queues", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
+const ITEMS = [
+  "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
+  "groups/analytics/progress", "groups/analytics/settings",
+];
+const TOURS = {
+  empty: {
+    pages: [...LISTS, "topics/missing", "queues/missing"],
+    texts: { overview: "No topics yet", topics: "alluvium produce", groups: "--group NAME", queues: "--share-group NAME", "topics/missing": "Not found", "queues/missing": "Not found" },
+  },
+  healthy: {
+    pages: [...LISTS, ...ITEMS, "topics/orders/records?live=1", "topics/orders/records?record=0:0", "queues/mailers/progress", "queues/mailers/dead-letters", "queues/mailers/settings"],
+    texts: { brokers: "3 of 3", "topics/orders/settings": "7 days" },
+  },
+  degraded: {
+    pages: [...LISTS, ...ITEMS, "topics/emails/records"],
+    texts: { overview: /^Broker 3 has been down for/, brokers: "Affected topics", "topics/orders/partitions": "3 out of sync", "topics/emails/records": /could not be read/ },
+  },
+};
+
+exports.tour = async ({ page, open, sees, inspect }, state) => {
+  const { pages, texts } = TOURS[state];
+  for (const where of pages) {
+    await open(where);
+    if (texts[where]) await sees(texts[where]);
+    const views = [["dark", 360], ["light", where === "brokers" ? 2560 : 1440], ...(process.env.ALLUVIUM_ALL_VIEWS ? [["dark", 1440]] : [])];
+    await inspect(`${state}-${where.replace(/\W/g, "-")}`, views);
+    if (!where.includes("missing")) assert.equal(await page.locator(".card[role=alert]").count(), 0, where);
+  }
+  // Data that is no longer refreshed must not look current.
+  await open("overview");
+  await sees("Recent events");
+  await page.route("**/v1/**", (route) => route.abort());
+  await sees(/^Not updated since/);
+  await sees("Disconnected");
+  await inspect(`${state}-disconnected`);
+};

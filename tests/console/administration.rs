@@ -1,0 +1,87 @@
+//! Users, ACLs and quotas over HTTP.
+
+use serde_json::{Value, json};
+
+use super::{PASSWORD, call_as, run, start_secured};
+use crate::support::http::{each, send};
+
+#[test]
+fn a_user_is_created_granted_limited_and_deleted() {
+    let broker = start_secured(&[]);
+    let admin = |line: &str, body: Value| call_as(&broker, "admin", line, body);
+    let produce = || call_as(&broker, "ann", "POST /v1/topics/orders-eu/records", json!([{"value": "x"}])).0;
+    let check = |name: &str| {
+        admin(
+            &format!("GET /v1/acls/check?principal=User:ann&operation=write&resource_type=topic&name={name}"),
+            Value::Null,
+        )
+        .1
+    };
+    run(&broker.bootstrap, "topic create orders-eu", "");
+    assert_eq!(produce(), 401);
+    let ann = json!({"name": "ann", "password": PASSWORD});
+    assert_eq!(
+        [admin("POST /v1/users", ann.clone()).0, admin("POST /v1/users", ann).0, produce()],
+        [204, 409, 403]
+    );
+    assert_eq!(each(&admin("GET /v1/users", Value::Null).1["users"], "name"), json!(["admin", "ann"]));
+    assert_eq!(call_as(&broker, "ann", "GET /v1/session", Value::Null).1["user"], "ann");
+
+    let acl = json!({"principal": "User:ann", "operation": "write", "resource_type": "topic", "name": "orders-", "pattern": "prefixed"});
+    for (field, value) in
+        [("operation", "wirte"), ("principal", "ann"), ("host", "example.com"), ("name", "")]
+    {
+        let mut wrong = acl.clone();
+        wrong[field] = value.into();
+        let (status, error) = admin("POST /v1/acls", json!({"acls": [acl, wrong]}));
+        assert!(status == 400 && error["message"].to_string().contains("acls[1]"), "{error}");
+    }
+    assert_eq!(admin("GET /v1/acls", Value::Null).1, json!({"acls": []}));
+    assert_eq!([admin("POST /v1/acls", json!({"acls": [acl]})).0, produce()], [204, 200]);
+    assert_eq!(check("orders-eu"), json!({"allowed": true, "rule": "allow User:ann write topic:orders-*"}));
+    assert_eq!(check("payments"), json!({"allowed": false, "rule": "no ACL allows it"}));
+
+    let quota = |value: Value| json!({"entity": {"user": "ann"}, "values": {"producer_byte_rate": value}});
+    assert_eq!(admin("PATCH /v1/quotas", quota(json!(1_000_000))).0, 204);
+    assert_eq!(admin("GET /v1/quotas", Value::Null).1, json!({"quotas": [quota(json!(1e6))]}));
+    let delete = "DELETE /v1/acls?principal=User:ann&operation=write&resource_type=topic&name=orders-&pattern=prefixed";
+    for (line, body) in [
+        ("GET /v1/users", Value::Null),
+        ("POST /v1/users", json!({"name": "bob", "password": "x"})),
+        ("PATCH /v1/users/admin", json!({"password": "x"})),
+        ("DELETE /v1/users/admin", Value::Null),
+        ("GET /v1/acls", Value::Null),
+        ("POST /v1/acls", json!({"acls": [acl]})),
+        (delete, Value::Null),
+        ("GET /v1/acls/check?principal=User:admin&operation=alter&resource_type=cluster", Value::Null),
+        ("GET /v1/quotas", Value::Null),
+        ("PATCH /v1/quotas", quota(Value::Null)),
+    ] {
+        assert_eq!(call_as(&broker, "ann", line, body).0, 403, "{line}");
+    }
+
+    assert_eq!(admin("PATCH /v1/quotas", quota(Value::Null)).0, 204);
+    assert_eq!(admin("GET /v1/quotas", Value::Null).1, json!({"quotas": []}));
+    assert_eq!([admin(delete, Value::Null).0, admin(delete, Value::Null).0, produce()], [204, 404, 403]);
+    assert_eq!([admin("PATCH /v1/users/ann", json!({"password": "another"})).0, produce()], [204, 401]);
+    assert_eq!(["DELETE /v1/users/ann"; 2].map(|line| admin(line, Value::Null).0), [204, 404]);
+    assert!(!broker.log().contains(PASSWORD));
+}
+
+#[test]
+fn only_the_static_files_are_served_without_authentication() {
+    let broker = start_secured(&[]);
+    let status =
+        |line: &str| send(&broker.http, line, &[("Accept", "text/html"), ("X-Requested-With", "x")], b"").0;
+    assert_eq!(
+        ["GET /console/main.js", "GET /", "GET /console/other.js", "GET /v1/openapi.json"].map(status),
+        [200, 401, 401, 401]
+    );
+    let described = call_as(&broker, "admin", "GET /v1/openapi.json", Value::Null).1;
+    for (path, operations) in described["paths"].as_object().expect("paths") {
+        for method in operations.as_object().expect("operations").keys() {
+            let line = format!("{} {}", method.to_uppercase(), path.replace(['{', '}'], ""));
+            assert_eq!(status(&line), 401, "{line}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The console in a real Chromium. `tests/clients/js/console/` has the scenarios, and each checks its result through
+//! the API.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::{PASSWORD, base_of, produce, run, start, start_secured, with_http};
+use crate::support::{
+    broker::program,
+    cluster::{Cluster, StopMode},
+    ports::free_addresses,
+    tokens::Issuer,
+    toolchain::{self, run_within},
+};
+
+/// Runs a scenario. Its screenshots go to `target/tmp/console`.
+fn browse(scenario: &str, base: &str, arguments: &[&str]) {
+    let mut node = toolchain::browser();
+    node.arg(toolchain::sources().join("js/console/run.cjs"));
+    node.args([scenario, base, concat!(env!("CARGO_TARGET_TMPDIR"), "/console")]).args(arguments);
+    let printed = run_within(400, &mut node, "");
+    assert!(
+        printed.success && printed.stdout == "ok\n",
+        "{scenario} after {:?}: {}",
+        printed.took,
+        printed.stderr
+    );
+}
+
+pub(crate) struct Demo {
+    process: Child,
+    pub(crate) base: String,
+}
+
+impl Demo {
+    pub(crate) fn start(arguments: &[&str]) -> Self {
+        // Install the browser's packages first, so that the demo is as young as a newcomer finds it.
+        drop(toolchain::browser());
+        let mut command = Command::new(program());
+        command.args(["demo", "--port", "0", "--print-ready", "json"]).args(arguments);
+        let process = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("the demo");
+        let (mut demo, mut line) = (Self { process, base: String::new() }, String::new());
+        BufReader::new(demo.process.stdout.as_mut().expect("its output"))
+            .read_line(&mut line)
+            .expect("a line");
+        let ready: Value = serde_json::from_str(&line).expect("JSON");
+        ready["http"].as_str().expect("the console's address").clone_into(&mut demo.base);
+        demo
+    }
+}
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
+        _ = self.process.wait();
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_demo_shows_traffic_lag_and_replicas_and_every_page_is_accessible() {
+    let demo = Demo::start(&["--rate", "50"]);
+    browse("firstLook", &demo.base, &[]);
+    browse("tour", &demo.base, &["healthy"]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_page_outlives_its_broker_under_chaos() {
+    let demo = Demo::start(&["--rate", "50", "--chaos"]);
+    browse("chaos", &demo.base, &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn an_empty_cluster_says_what_to_try() {
+    browse("tour", &start(&[]).http, &["empty"]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn one_order_is_found_among_a_million() {
+    let broker = start(&[]);
+    run(&broker.bootstrap, "topic create orders -p 4", "");
+    let order = |n: u32| match n {
+        12_345 => r#"{"id":9007199254740993,"customer":{"id":7,"name":"M\u00fcller"}}"#.to_owned(),
+        _ => format!(r#"{{"id":{n},"customer":{{"id":{}}}}}"#, 10 + n % 5000),
+    };
+    run(&broker.bootstrap, "produce orders", &Vec::from_iter((0..1_000_000).map(order)).join("\n"));
+    browse("findOrder", &broker.http, &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn topics_records_groups_and_dead_letters_are_managed_by_keyboard() {
+    let cluster = Cluster::start(&mut with_http);
+    let base = &base_of(&cluster, 1);
+    run(&cluster.brokers(), "topic create invoices --config retention.ms=-1", "");
+    // One record for each hour from 2026-02-14 00:00 UTC.
+    produce(
+        base,
+        "invoices",
+        (0..100).map(|hour| json!({"timestamp": 1_771_027_200_000_i64 + hour * 3_600_000, "value": hour})),
+    );
+    run(&cluster.brokers(), "consume invoices -g billing -o start -n 60", "");
+    for scenario in ["createAndProduce", "replayGroup", "redriveOne"] {
+        browse(scenario, base, &[]);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_user_is_created_and_granted_a_topic() {
+    let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
+    std::fs::write(&keys, issuer.keys()).expect("the keys");
+    let url = format!("--set=sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
+    let broker = start_secured(&["--set=sasl.enabled.mechanisms=SCRAM-SHA-256,OAUTHBEARER", &url]);
+    for topic in ["orders", "secret"] {
+        run(&broker.bootstrap, &format!("topic create {topic}"), "");
+    }
+    browse(
+        "grantTopic",
+        &broker.http,
+        &[PASSWORD, &issuer.token(&json!({"sub": "ann", "exp": 1_u64 << 34}))],
+    );
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_broker_is_drained_and_a_failure_is_explained() {
+    let mut cluster = Cluster::alone(&mut with_http);
+    cluster.add(&free_addresses(3), &mut with_http);
+    let (base, brokers) = (&base_of(&cluster, 0), &cluster.brokers());
+    run(brokers, "topic create orders -p 8 -r 3", "");
+    run(brokers, "topic create emails -p 4 -r 1", "");
+    // Only a replica that lacks more than 4 MiB is throttled.
+    for partition in 0..3 {
+        produce(
+            base,
+            "orders",
+            (0..150).map(|_| json!({"partition": partition, "value": "x".repeat(100_000)})),
+        );
+    }
+    run(brokers, "consume orders -g analytics -o start -n 10", "");
+    run(brokers, "cluster balance off", "");
+    // The moves take long enough to be seen.
+    cluster.set_for_all("leader.replication.throttled.rate", "1000000");
+    browse("drainBroker", base, &[]);
+    cluster.end(2, StopMode::Killed);
+    browse("tour", base, &["degraded"]);
+}
