@@ -1,14 +1,15 @@
 //! Explains why JSON or URL parameters do not fit a type, without Rust or serde terminology.
 //!
 //! The parsers report such an error only as text. So after a failure, the input is deserialized once more, by a
-//! deserializer whose errors are this module's own.
+//! deserializer whose errors are this module's own. It stops at the same place, and collects no lists or objects.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
 use serde::{
     Deserializer,
     de::{
-        self, DeserializeOwned, Error as _, IntoDeserializer, Unexpected, Visitor,
+        self, DeserializeOwned, DeserializeSeed, Error as _, IgnoredAny, IntoDeserializer, MapAccess,
+        SeqAccess, Unexpected, Visitor,
         value::{MapDeserializer, SeqDeserializer},
     },
 };
@@ -16,6 +17,8 @@ use serde_json::{error::Category, value::RawValue};
 
 /// Maximum number of input characters quoted in an error.
 const QUOTED: usize = 300;
+/// serde_json's own limit on nesting.
+const MAX_DEPTH: u8 = 128;
 
 /// Explains the `error` with which `json` failed to parse as a `T`.
 pub fn explain<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> String {
@@ -24,12 +27,14 @@ pub fn explain<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> St
         Category::Eof => format!("the JSON ends early, at {}", at(error)),
         _ => format!("it is not valid JSON at {}", at(error)),
     };
-    match serde_json::from_str::<&RawValue>(json) {
-        Err(error) => syntax(&error),
-        Ok(json) => match T::deserialize(Input::Json(json)) {
-            Err(mismatch) if error.is_data() => format!("{mismatch} ({})", at(error)),
-            _ => syntax(error),
-        },
+    if !error.is_data() {
+        return syntax(error);
+    }
+    match T::deserialize(Input::Json(json.trim(), 0)) {
+        Ok(_) | Err(Mismatch::Syntax) => {
+            syntax(serde_json::from_str::<IgnoredAny>(json).as_ref().err().unwrap_or(error))
+        }
+        Err(mismatch) => format!("{mismatch} ({})", at(error)),
     }
 }
 
@@ -43,6 +48,7 @@ enum Mismatch {
     /// A value of the wrong kind. The `Input` that holds the value adds what was expected.
     Found(String),
     Explained(String),
+    Syntax,
 }
 
 impl fmt::Display for Mismatch {
@@ -50,6 +56,7 @@ impl fmt::Display for Mismatch {
         match self {
             Self::Found(found) => write!(out, "found {found}"),
             Self::Explained(text) => out.write_str(text),
+            Self::Syntax => out.write_str("it is not valid JSON"),
         }
     }
 }
@@ -108,7 +115,8 @@ impl de::Error for Mismatch {
 
 #[derive(Clone, Copy)]
 enum Input<'a> {
-    Json(&'a RawValue),
+    /// The text of a value, and how deeply it is nested.
+    Json(&'a str, u8),
     Parameters(&'a [(String, String)]),
     /// The name and the value of one parameter.
     Parameter(&'a str, &'a str),
@@ -140,48 +148,105 @@ impl<'a> Input<'a> {
     }
 
     fn visit<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Mismatch> {
-        let json = match self {
-            Self::Json(json) => json.get(),
+        let (json, depth) = match self {
+            Self::Json(json, depth) => (json, depth),
             Self::Parameters(pairs) => {
                 return visitor
                     .visit_map(MapDeserializer::new(pairs.iter().map(|it| (&*it.0, parameter(it)))));
             }
             Self::Parameter(_, text) => return visitor.visit_str(text),
         };
-        let invalid = |_| Mismatch::custom("it is not valid JSON");
-        match json.as_bytes().first() {
-            Some(b'[') => {
-                let items: Vec<&RawValue> = serde_json::from_str(json).map_err(invalid)?;
-                visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Self::Json)))
+        if json.starts_with(['[', '{']) {
+            let mut result = Err(Mismatch::Syntax);
+            if depth < MAX_DEPTH {
+                // serde_json fails if the visitor stops early, but `result` has the outcome by then.
+                _ = serde_json::Deserializer::from_str(json).deserialize_any(Container(
+                    visitor,
+                    depth + 1,
+                    &mut result,
+                ));
             }
-            Some(b'{') => {
-                let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json).map_err(invalid)?;
-                visitor.visit_map(MapDeserializer::new(
-                    fields.into_iter().map(|(name, it)| (name, Self::Json(it))),
-                ))
-            }
-            _ => match serde_json::from_str(json).map_err(invalid)? {
-                serde_json::Value::Bool(it) => visitor.visit_bool(it),
-                serde_json::Value::String(it) => visitor.visit_string(it),
-                serde_json::Value::Number(it) => match it.as_i64() {
-                    Some(whole) => visitor.visit_i64(whole),
-                    None => visitor.visit_f64(it.as_f64().unwrap_or(f64::NAN)),
-                },
-                _ => visitor.visit_unit(),
-            },
+            return result;
+        }
+        match serde_json::from_str(json).map_err(|_| Mismatch::Syntax)? {
+            serde_json::Value::Bool(it) => visitor.visit_bool(it),
+            serde_json::Value::String(it) => visitor.visit_string(it),
+            serde_json::Value::Number(_) => visit_number(json, visitor),
+            _ => visitor.visit_unit(),
         }
     }
 
-    /// Like `expect`, but reads a parameter's text as a JSON number or boolean.
+    /// Like `expect`, but reads a parameter's text as a number or a boolean.
     fn expect_scalar<V: Visitor<'a>>(self, expected: &str, visitor: V) -> Result<V::Value, Mismatch> {
-        match self {
-            Self::Parameters([only]) => parameter(only).expect_scalar(expected, visitor),
-            Self::Parameter(name, text) => serde_json::from_str(text)
-                .map_err(Mismatch::custom)
-                .and_then(|json| Self::Json(json).visit(visitor))
-                .map_err(|_| Mismatch::custom(format_args!("{name}: expected {expected}"))),
-            _ => self.expect(expected, visitor),
-        }
+        let (name, text) = match self {
+            Self::Parameters([(name, text)]) => (name.as_str(), text.as_str()),
+            Self::Parameter(name, text) => (name, text),
+            _ => return self.expect(expected, visitor),
+        };
+        let result = match text.parse() {
+            Ok(flag) => visitor.visit_bool(flag),
+            Err(_) => visit_number(text, visitor),
+        };
+        result.map_err(|mismatch| match mismatch {
+            Mismatch::Explained(reason) => Mismatch::Explained(format!("{name}: {reason}")),
+            _ => Mismatch::custom(format_args!("{name}: expected {expected}")),
+        })
+    }
+}
+
+fn visit_number<'a, V: Visitor<'a>>(text: &str, visitor: V) -> Result<V::Value, Mismatch> {
+    match (text.parse(), text.parse(), text.parse()) {
+        (Ok(signed), ..) => visitor.visit_i64(signed),
+        (_, Ok(unsigned), _) => visitor.visit_u64(unsigned),
+        (.., Ok(float)) => visitor.visit_f64(float),
+        _ => Err(Mismatch::Syntax),
+    }
+}
+
+/// Passes a JSON list or object to a visitor, with the depth of its items, and stores the visitor's result.
+struct Container<'r, V, T>(V, u8, &'r mut Result<T, Mismatch>);
+
+impl<'a, V: Visitor<'a>> Visitor<'a> for Container<'_, V, V::Value> {
+    type Value = ();
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a list or an object")
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, items: A) -> Result<(), A::Error> {
+        *self.2 = self.0.visit_seq(Items(items, self.1));
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, fields: A) -> Result<(), A::Error> {
+        *self.2 = self.0.visit_map(Items(fields, self.1));
+        Ok(())
+    }
+}
+
+/// The items or fields that serde_json reads, one at a time, and their depth.
+struct Items<A>(A, u8);
+
+impl<'a, A: SeqAccess<'a>> SeqAccess<'a> for Items<A> {
+    type Error = Mismatch;
+
+    fn next_element_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<Option<S::Value>, Mismatch> {
+        let item: Option<&RawValue> = self.0.next_element().map_err(|_| Mismatch::Syntax)?;
+        item.map(|it| seed.deserialize(Input::Json(it.get(), self.1))).transpose()
+    }
+}
+
+impl<'a, A: MapAccess<'a>> MapAccess<'a> for Items<A> {
+    type Error = Mismatch;
+
+    fn next_key_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<Option<S::Value>, Mismatch> {
+        let name: Option<String> = self.0.next_key().map_err(|_| Mismatch::Syntax)?;
+        name.map(|it| seed.deserialize(it.into_deserializer())).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<S::Value, Mismatch> {
+        let value: &RawValue = self.0.next_value().map_err(|_| Mismatch::Syntax)?;
+        seed.deserialize(Input::Json(value.get(), self.1))
     }
 }
 
@@ -217,7 +282,7 @@ impl<'a> Deserializer<'a> for Input<'a> {
 
     fn deserialize_option<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Mismatch> {
         match self {
-            Self::Json(json) if json.get() == "null" => visitor.visit_none(),
+            Self::Json("null", _) => visitor.visit_none(),
             _ => visitor.visit_some(self),
         }
     }
@@ -237,9 +302,9 @@ impl<'a> Deserializer<'a> for Input<'a> {
     ) -> Result<V::Value, Mismatch> {
         match self {
             // Only serde_json can deserialize a `RawValue`, whose name is no Rust identifier.
-            Self::Json(json) if name.starts_with('$') => {
-                json.deserialize_newtype_struct(name, visitor).map_err(Mismatch::custom)
-            }
+            Self::Json(json, _) if name.starts_with('$') => serde_json::Deserializer::from_str(json)
+                .deserialize_newtype_struct(name, visitor)
+                .map_err(|_| Mismatch::Syntax),
             _ => visitor.visit_newtype_struct(self),
         }
     }
@@ -267,7 +332,7 @@ impl<'a> Deserializer<'a> for Input<'a> {
         visitor: V,
     ) -> Result<V::Value, Mismatch> {
         match self {
-            Self::Json(json) if json.get().starts_with('[') => {
+            Self::Json(json, _) if json.starts_with('[') => {
                 Err(Mismatch::custom("found a list, expected an object"))
             }
             _ => self.deserialize_map(visitor),
@@ -305,6 +370,10 @@ mod tests {
             ("[]", "found a list, expected an object"),
             (r#"{"partitions": 3000000000}"#, "the number is out of range"),
             (r#"{"raw": [1], "partitions": 1.5}"#, "found '1.5', expected a whole number"),
+            (r#"{"partitions": 18446744073709551615}"#, "the number is out of range"),
+            (r#"{"partitions": 1, "partitions": 2}"#, "duplicate field 'partitions'"),
+            // Nothing after the first mistake is read.
+            (r#"{"partitions": "two", "a": [[[[["#, r#"found "two", expected a whole number"#),
             ("{}", "missing field 'partitions'"),
             ("{\n\"partitions\": 1,", "the JSON ends early, at line 2"),
             ("{partitions}", "it is not valid JSON at line 1, column 2"),
@@ -312,7 +381,14 @@ mod tests {
             let explained = explain::<Topic>(json, &serde_json::from_str::<Topic>(json).unwrap_err());
             assert!(explained.starts_with(words), "{explained}");
         }
-        let pairs = [("partitions".to_owned(), "two".to_owned())];
+        let nested = "[".repeat(50_000) + &"]".repeat(50_000);
+        let error = serde_json::from_str::<serde_json::Value>(&nested).unwrap_err();
+        assert!(explain::<serde_json::Value>(&nested, &error).starts_with("it is not valid JSON"));
+        let pairs = |value: &str| [("partitions".to_owned(), value.to_owned())];
+        assert_eq!(explain_parameters::<Topic>(&pairs("05")), None);
+        let too_large = explain_parameters::<Topic>(&pairs("99999999999"));
+        assert_eq!(too_large.as_deref(), Some("partitions: the number is out of range"));
+        let pairs = pairs("two");
         for explained in [explain_parameters::<Topic>(&pairs), explain_parameters::<i32>(&pairs)] {
             assert_eq!(explained.as_deref(), Some("partitions: expected a whole number"));
         }

@@ -53,7 +53,7 @@ pub fn decided(
 ) {
     use Operation::{Alter, AlterConfigs, Create, Delete};
     static LIMIT: LineLimit = LineLimit::new(LINES);
-    let (ack_type, suppressed) = match decision.allows() {
+    let (outcome, suppressed) = match decision.allows() {
         true if context.is_forwarded || !matches!(operation, Create | Delete | Alter | AlterConfigs) => {
             return;
         }
@@ -74,7 +74,7 @@ pub fn decided(
             resource = format!("{}:{}", resource_type.name(), short(name)),
             rule = decision.to_string(),
             suppressed,
-            "{ack_type}"
+            "{outcome}"
         );
     }
 }

@@ -390,6 +390,8 @@ fn toml_errors_in_values_that_span_lines_have_their_own_causes() {
         ("listeners = [\n\"C:\\data\",\n]", "backslash"),
         ("log.dir = \"\"\"\nC:\\data\n\"\"\"", "backslash"),
         ("log.dir = \"\"\"\nx\n", "not closed"),
+        ("log.dir = \"\"\"\nx\n\"\"\" y", "after the closing quote"),
+        ("log.dir = \"a\\\"b\" c", "after the closing quote"),
         ("a = \"\"\nlog.retention.ms = 99_999_999_999_999_999_999 # big", "too large"),
         ("log = {\ndir = \"x\"\nlevel = \"y\"\n}", "inline table"),
     ] {

@@ -16,7 +16,7 @@ pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
 }
 
 /// How many lines back to look for the beginning of a value that spans lines.
-const MAX_VALUE_LINES: usize = 200;
+const MAX_VALUE_LINES: usize = 2000;
 
 /// The position of the first syntax error in `text`.
 fn error_at(text: &str) -> Option<usize> {
@@ -50,7 +50,7 @@ fn cause(text: &str, start: usize, line: &str) -> &'static str {
     }
     let digits = value.split('#').next().unwrap_or_default().trim().replace('_', "");
     match value.chars().next() {
-        Some(quote @ ('"' | '\'')) if value.matches(quote).count() % 2 == 1 => "a quote is not closed",
+        Some('"' | '\'') if !is_closed(value, &text[start..]) => "a quote is not closed",
         Some('"' | '\'') => "the line continues after the closing quote; a comment begins with #",
         Some('[') => "a list needs commas, quotes around each item and a closing ]",
         Some('{') => TABLE,
@@ -61,8 +61,17 @@ fn cause(text: &str, start: usize, line: &str) -> &'static str {
 
 /// Splits a line into a valid name and the text of its value.
 fn assignment(line: &str) -> Option<(&str, &str)> {
-    let (name, value) = line.split_once('=')?;
-    (!parts(name).is_empty()).then(|| (name, value.trim()))
+    let at = line.match_indices('=').take(8).map(|(at, _)| at).find(|at| !parts(&line[..*at]).is_empty())?;
+    Some((&line[..at], line[at + 1..].trim()))
+}
+
+/// Whether the quote with which `value` begins is closed. Triple quotes may close later in `rest`.
+fn is_closed(value: &str, rest: &str) -> bool {
+    match ["\"\"\"", "'''"].into_iter().find(|quotes| value.starts_with(quotes)) {
+        Some(quotes) => rest.matches(quotes).count() > 1,
+        None if value.starts_with('"') => value[1..].replace("\\\\", "").replace("\\\"", "").contains('"'),
+        None => value[1..].contains('\''),
+    }
 }
 
 /// The parts of a dotted name, or none if it is invalid.
