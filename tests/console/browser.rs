@@ -158,4 +158,7 @@ fn a_broker_is_drained_and_a_failure_is_explained() {
     browse("drainBroker", base, &[]);
     cluster.end(2, StopMode::Killed);
     browse("tour", base, &["degraded"]);
+    cluster.end(1, StopMode::Killed);
+    cluster.end(3, StopMode::Killed);
+    browse("lastBroker", base, &[]);
 }

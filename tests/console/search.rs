@@ -126,8 +126,40 @@ fn a_bad_search_is_explained_and_trimmed_records_are_gone() {
     }
     let trim =
         |preview| ok(&broker.http, "POST /v1/topics/t/trim", json!({"before": "-3", "preview": preview}));
-    assert_eq!(trim(true), json!({"records": 7, "before": "0:7"}));
+    let preview = trim(true);
+    assert_eq!(json!([preview["records"], preview["before"]]), json!([7, "0:7"]));
     assert_eq!(get(&broker.http, "topics/t")["partitions"][0]["start"], 0, "a preview deletes nothing");
     assert_eq!(trim(false)["records"], 7);
     assert_eq!(Vec::from_iter(all(&broker.http, "t", json!({"from": "0:9"})).0.iter().map(number)), [8, 7]);
+}
+
+#[test]
+fn a_preview_does_not_apply_to_another_topic_of_the_same_name() {
+    let broker = start(&[]);
+    let post = |path: &str, body| send_json(&broker.http, &format!("POST /v1/{path}"), body);
+    produce(&broker.http, "t", [json!({"value": "old"})]);
+    let id = &post("topics/t/trim", json!({"before": "end", "preview": true})).1["topic_id"];
+    ok(&broker.http, "DELETE /v1/topics/t", Value::Null);
+    produce(&broker.http, "t", [json!({"value": "new"})]);
+    run(&broker.bootstrap, "consume t -g g -o start -n 1", "");
+    for (status, error) in [
+        post("topics/t/trim", json!({"before": "0:1", "topic_id": id})),
+        post("groups/g/seek", json!({"topic": "t", "to": "0:1", "topic_id": id})),
+    ] {
+        assert!(status == 400 && error.to_string().contains("replaced since the preview"), "{error}");
+    }
+    assert_eq!(all(&broker.http, "t", json!({})).0.len(), 1);
+    run(&broker.bootstrap, "topic create compacted --config cleanup.policy=compact", "");
+    assert_eq!(post("topics/compacted/trim", json!({"before": "end", "preview": true})).0, 400);
+}
+
+#[test]
+fn one_direction_is_the_reverse_of_the_other_if_timestamps_are_equal() {
+    let broker = start(&[]);
+    run(&broker.bootstrap, "topic create t -p 3", "");
+    produce(&broker.http, "t", (0..30).map(|n| json!({"partition": n % 3, "value": {"n": n}})));
+    let [forward, mut backward] =
+        [true, false].map(|forward| all(&broker.http, "t", json!({"forward": forward, "limit": 7})).0);
+    backward.reverse();
+    assert_eq!((forward.len(), &forward), (30, &backward));
 }

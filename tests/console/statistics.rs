@@ -1,5 +1,6 @@
 //! Sizes, rates, lag, history and events: on one broker, under ACLs, and through the failure of a node.
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{PASSWORD, base_of, call_as, get, items, produce, run, start, start_secured, with_http};
@@ -84,7 +85,7 @@ fn traffic_sizes_and_lag_are_reported_with_their_history() {
     );
     assert_eq!(
         preview,
-        json!({"to": "0:100", "members": 0, "partitions": [{"partition": 0, "from": 400, "to": 100}]})
+        json!({"to": "0:100", "topic_id": preview["topic_id"].as_str().expect("an ID"), "members": 0, "partitions": [{"partition": 0, "from": 400, "to": 100}]})
     );
     assert_eq!(get(base, "groups/billing")["partitions"][0]["offset"], 400, "a preview changes nothing");
 }
@@ -136,6 +137,7 @@ fn a_user_sees_only_what_its_acls_allow() {
         ("GET /v1/history?group=secret-group", Value::Null),
         ("POST /v1/topics/mine/search", json!({})),
         ("POST /v1/topics/mine/trim", json!({"before": "end"})),
+        ("POST /v1/topics/mine/trim", json!({"before": "end", "preview": true})),
         ("POST /v1/topics/mine/partitions", json!({"count": 2})),
         ("POST /v1/groups/secret-group/seek/preview", json!({"topic": "mine", "to": "start"})),
         ("PATCH /v1/brokers/1", json!({"state": "maintenance"})),
@@ -173,6 +175,8 @@ fn history_and_events_outlive_the_node_that_measured_them() {
     assert_eq!(ok(&second, "POST /v1/topics/t/trim", json!({"before": "10"}))["records"], 60);
     ok(&second, "POST /v1/topics/t/partitions", json!({"count": 7}));
 
+    run(&cluster.brokers(), "consume alone -g g -o start -n 1", "");
+    ok(&second, "POST /v1/groups/g/seek", json!({"topic": "alone", "to": "start"}));
     let before = produced(&second);
     cluster.end(0, StopMode::Killed);
     eventually("the outage is described", || {
@@ -182,12 +186,16 @@ fn history_and_events_outlive_the_node_that_measured_them() {
                 it["partitions"]["offline"],
                 it["partitions"]["at_min_isr"],
                 each(&it["affected"], "name")
-            ]) == json!([1, 7, ["alone", "t"]])
+            ]) == json!([1, 10, ["alone", "t", "__consumer_offsets"]])
     });
     assert!(produced(&second) >= before);
     assert_eq!(from(&first), 200, "the page of the dead node may still call");
     let page = ok(&second, "POST /v1/topics/alone/search", json!({}));
     assert_eq!((items(&page["records"]).len(), items(&page["unavailable"]).len()), (2, 1), "{page}");
+    eventually("the lag is marked as partial", || {
+        let group = &get(&second, "stats/groups")["groups"][0];
+        json!([group["lag"], group["partial"]]) == json!([2, true])
+    });
     let topics = get(&second, "stats/topics");
     assert_eq!(each(&topics["topics"], "records"), json!([null, 5940]), "a partial sum is not reported");
 
@@ -202,4 +210,26 @@ fn history_and_events_outlive_the_node_that_measured_them() {
         );
         produced(&restarted) >= before && kinds.starts_with(&[&json!("broker_up"), &json!("broker_down")])
     });
+    let later = ok(&second, "POST /v1/topics/alone/search", json!({"from": page["next"]}));
+    assert_eq!(later["unavailable"], page["unavailable"], "a later page lacks the same partition");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_paused_broker_does_not_report_the_others_as_down() {
+    let cluster = Cluster::start(&mut with_http);
+    let bases = [0, 1, 2].map(|at| base_of(&cluster, at));
+    bases.iter().for_each(|it| wait_for_first_samples(it));
+    let reports = |base: &str, kind: &str| {
+        let events = get(base, "events");
+        Vec::from_iter(items(&events["events"]).iter().filter(|it| it["kind"] == kind).cloned())
+    };
+    let paused = cluster.nodes[2].as_ref().expect("a node");
+    paused.signal(Signal::STOP);
+    eventually("the outage is listed", || !reports(&bases[0], "broker_down").is_empty());
+    paused.signal(Signal::CONT);
+    eventually("the paused broker has the others' samples", || !reports(&bases[2], "broker_up").is_empty());
+    for outage in bases.iter().flat_map(|it| reports(it, "broker_down")) {
+        assert_ne!(outage["reported_by"], 3, "{outage}");
+    }
 }

@@ -23,7 +23,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
 use crate::failure::HttpError;
-use crate::parameters::Path;
+use crate::{parameters::Path, topics::previewed};
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
@@ -188,11 +188,13 @@ struct Seek {
     to: String,
     /// Seek only in this partition.
     partition: Option<i32>,
+    /// From the preview. The request is rejected if the topic has been deleted and created again since.
+    topic_id: Option<String>,
 }
 
 impl Seek {
     async fn positions(&self, user: &User) -> Result<Positions, ServiceError> {
-        let topic = find(user, &self.topic, false).await?;
+        let topic = previewed(user, &self.topic, self.topic_id.as_deref()).await?;
         let mut positions = locate(user, &topic, self.partition, &self.to).await?;
         let ends = locate(user, &topic, self.partition, "end").await?;
         positions.iter_mut().for_each(|(index, offset)| *offset = ends[index].min(*offset));
@@ -204,6 +206,7 @@ impl Seek {
 struct SeekPreview {
     /// Pass this as `to`, to seek to exactly these offsets.
     to: String,
+    topic_id: String,
     /// The number of members, which must stop before the seek.
     members: usize,
     partitions: Vec<Jump>,
@@ -212,7 +215,7 @@ struct SeekPreview {
 #[derive(Serialize, ToSchema)]
 struct Jump {
     partition: i32,
-    /// The current offset; null if the group has none.
+    /// The current offset, or the log start offset if that is higher; null if the group has no offset.
     from: Option<i64>,
     to: i64,
 }
@@ -222,16 +225,19 @@ struct Jump {
     responses((status = 200, body = SeekPreview), (status = "default", body = Failure)))]
 async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
     let Json(now) = describe_group(user.clone(), Path(group)).await?;
-    let positions = seek.positions(&user).await?;
+    let topic = find(&user, &seek.topic, false).await?;
+    let (positions, starts) =
+        (seek.positions(&user).await?, locate(&user, &topic, seek.partition, "start").await?);
     let current = now.partitions.iter().filter(|it| it.topic == seek.topic && it.offset >= 0);
     let current = Positions::from_iter(current.map(|it| (it.partition, it.offset)));
     let partitions = positions.iter().map(|(&partition, &to)| Jump {
         partition,
-        from: current.get(&partition).copied(),
+        from: current.get(&partition).map(|it| *it.max(starts.get(&partition).unwrap_or(it))),
         to,
     });
     Ok(Json(SeekPreview {
         to: format_cursor(&positions),
+        topic_id: topic.id().to_string(),
         members: now.members.len(),
         partitions: partitions.collect(),
     }))

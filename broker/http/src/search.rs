@@ -4,10 +4,7 @@ use alluvium_formats::records::matcher::Matcher;
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        read::{
-            format_cursor,
-            search::{self, Outcome, Search},
-        },
+        read::search::{self, Outcome, Search},
         topics::find,
     },
 };
@@ -77,7 +74,8 @@ struct SearchPage {
     preceding: i64,
     scanned: i64,
     remaining: i64,
-    /// Partitions that could not be read, whose records are missing.
+    /// Partitions that could not be read, whose records are missing. One that was unavailable when the search began is
+    /// listed on every page, and has `?` for its offset in `next` and `first`.
     unavailable: Vec<i32>,
 }
 
@@ -125,8 +123,8 @@ async fn search_records(
     });
     Ok(Json(SearchPage {
         records: records.collect(),
-        next: format_cursor(&page.next),
-        first: format_cursor(&page.first),
+        next: page.next,
+        first: page.first,
         preceding: page.preceding,
         scanned: page.scanned,
         remaining: page.remaining,

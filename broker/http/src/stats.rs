@@ -264,6 +264,8 @@ struct GroupStats {
     lag: Option<i64>,
     /// A lower bound on the age of the oldest unconsumed record.
     behind_ms: Option<i64>,
+    /// Whether `lag` and `behind_ms` omit a partition that is offline. Such a group is sorted as if it lagged most.
+    partial: bool,
 }
 
 /// List groups and queues with their lag
@@ -272,7 +274,7 @@ struct GroupStats {
 async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
     let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));
     let groups = all.groups.into_iter().filter_map(|(name, mut it)| {
-        it.lags.retain(|(topic, ..)| query.topic.as_ref().is_none_or(|only| **topic == **only));
+        it.lags.retain(|it| query.topic.as_ref().is_none_or(|only| *it.topic == **only));
         let is_listed = is_selected(&name)
             && query.queues.is_none_or(|queues| queues == (it.kind == "share"))
             && (query.topic.is_none() || !it.lags.is_empty());
@@ -281,9 +283,10 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             kind: it.kind,
             state: it.state,
             members: it.members,
-            topics: it.lags.iter().map(|it| it.0.to_string()).collect(),
-            lag: it.lags.iter().map(|it| it.1).reduce(i64::saturating_add),
-            behind_ms: it.lags.iter().map(|it| it.2).max(),
+            topics: it.lags.iter().map(|it| it.topic.to_string()).collect(),
+            lag: it.lags.iter().map(|it| it.lag).reduce(i64::saturating_add),
+            behind_ms: it.lags.iter().map(|it| it.behind_ms).max(),
+            partial: it.lags.iter().any(|it| it.is_partial),
         })
     });
     let mut groups = Vec::from_iter(groups);
@@ -292,8 +295,8 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             GroupOrder::Name => a.name.cmp(&b.name),
             GroupOrder::State => a.state.cmp(&b.state),
             GroupOrder::Members => a.members.cmp(&b.members),
-            GroupOrder::Lag => a.lag.cmp(&b.lag),
-            GroupOrder::Behind => a.behind_ms.cmp(&b.behind_ms),
+            GroupOrder::Lag => (a.partial, a.lag).cmp(&(b.partial, b.lag)),
+            GroupOrder::Behind => (a.partial, a.behind_ms).cmp(&(b.partial, b.behind_ms)),
         });
     Ok(Json(GroupList { total, complete: all.is_complete, groups }))
 }

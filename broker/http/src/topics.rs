@@ -1,5 +1,7 @@
 //! Endpoints for topics and cluster health.
 
+use std::sync::Arc;
+
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
@@ -166,6 +168,8 @@ struct Trim {
     /// Only report what would be deleted.
     #[serde(default)]
     preview: bool,
+    /// From the preview. The request is rejected if the topic has been deleted and created again since.
+    topic_id: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -174,13 +178,29 @@ struct Trimmed {
     records: i64,
     /// The new log start offsets. After a preview, pass them as `before` to delete exactly those records.
     before: String,
+    topic_id: String,
+}
+
+/// Finds a topic, which must be the one that a preview was made for, if there was one.
+pub(super) async fn previewed(
+    user: &User,
+    name: &str,
+    id: Option<&str>,
+) -> Result<Arc<topics::Topic>, ServiceError> {
+    let topic = find(user, name, false).await?;
+    if id.is_some_and(|it| it != topic.id().to_string()) {
+        return Err(ServiceError::invalid(format!(
+            "topic '{name}' has been replaced since the preview: preview again"
+        )));
+    }
+    Ok(topic)
 }
 
 /// Delete the oldest records of a topic
 #[utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
     responses((status = 200, body = Trimmed), (status = "default", body = Failure)))]
 async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
-    let topic = find(&user, &topic, false).await?;
+    let topic = previewed(&user, &topic, trim.topic_id.as_deref()).await?;
     let wanted = locate(&user, &topic, trim.partition, &trim.before).await?;
     let (starts, ends) = (
         locate(&user, &topic, trim.partition, "start").await?,
@@ -192,11 +212,11 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
     let trimmed = Trimmed {
         records: offsets.iter().map(|(index, it)| it - starts[index]).sum(),
         before: format_cursor(&offsets),
+        topic_id: topic.id().to_string(),
     };
-    if !trim.preview {
-        offsets.retain(|index, offset| *offset > starts[index]);
-        topics::trim(&user, &topic, &offsets).await?;
-    }
+    // A preview trims no partition, but is rejected for the same reasons.
+    offsets.retain(|index, offset| !trim.preview && *offset > starts[index]);
+    topics::trim(&user, &topic, &offsets).await?;
     Ok(Json(trimmed))
 }
 

@@ -63,9 +63,15 @@ fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
     samples.get(behind).map(|(time, _)| *time)
 }
 
+pub(crate) struct Lags {
+    pub(crate) known: Vec<GroupLag>,
+    /// The committed offsets in partitions that are offline, whose `lag` and `behind_ms` are not known.
+    pub(crate) unknown: Vec<GroupLag>,
+}
+
 /// The lag of every group and queue on every partition with a committed offset. Coordinators are locked only while their offsets
 /// are copied.
-pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
+pub(crate) async fn lags(broker: &Broker) -> Lags {
     let mut lags = broker.groups.commits(broker);
     // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
     // committed offset.
@@ -74,9 +80,14 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let now_ms = broker.clock.now_ms();
     let mut history = broker.groups.ends.0.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = std::mem::take(&mut *history);
+    let mut unknown = Vec::new();
     lags.retain_mut(|lag| {
         let key = (Arc::clone(&lag.topic), lag.partition);
-        let Some((offsets, replica)) = ends.get(&key) else { return false };
+        let Some((offsets, replica)) = ends.get(&key) else {
+            let topic = broker.partitions.topic(&lag.topic);
+            unknown.extend(topic.filter(|it| it.check_partition(lag.partition).is_ok()).map(|_| lag.clone()));
+            return false;
+        };
         let samples = history.entry(key).or_insert_with_key(|key| {
             let mut samples = before.remove(key).unwrap_or_default();
             add_sample(&mut samples, now_ms, offsets.end);
@@ -95,7 +106,7 @@ pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
         }
         true
     });
-    lags
+    Lags { known: lags, unknown }
 }
 
 /// A partition's `log_start..high_watermark` range and its local replica. The replica is included only if it still has

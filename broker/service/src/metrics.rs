@@ -326,7 +326,7 @@ impl SeriesBudget {
 
 /// Renders the `/metrics` response.
 pub(crate) async fn render(broker: &Arc<Broker>) -> String {
-    let (mut lags, assessment) = (lags(broker).await, health::assess(broker).await);
+    let (mut lags, assessment) = (lags(broker).await.known, health::assess(broker).await);
     lags.retain(|it| !it.is_queue);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();

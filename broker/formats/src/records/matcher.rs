@@ -110,7 +110,12 @@ impl Matcher {
     }
 
     fn fold<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.matches_case { text.into() } else { text.to_lowercase().into() }
+        if self.matches_case {
+            return text.into();
+        }
+        // A sigma has another lowercase form at the end of a word, which the end of a search text need not be.
+        let lower = text.to_lowercase();
+        if lower.contains('ς') { lower.replace('ς', "σ") } else { lower }.into()
     }
 
     pub fn matches(&self, record: &Record<'_>) -> bool {
@@ -275,6 +280,11 @@ mod tests {
         batch.append(0, Some(b"Key-1"), Some(value.as_bytes()), &[(b"Trace", Some(b"a=b"))]);
         super::super::for_each(&batch.build(), |it| holds = matcher.matches(&it)).expect("a batch");
         holds
+    }
+
+    #[test]
+    fn a_final_sigma_matches_inside_a_word() {
+        assert!(matches(&Matcher::default().with_text("ΟΔΟΣ"), "ΟΔΟΣΑ"));
     }
 
     #[test]

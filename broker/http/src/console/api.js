@@ -5,8 +5,10 @@
 const CREDENTIALS = "alluvium.authorization";
 /** The status of the cluster is always quick, so a broker that does not return it within this time has failed. */
 const STATUS_TIMEOUT_MS = 5000;
+const PROBE_TIMEOUT_MS = 2000;
 /** The number of partitions in the map of replicas. */
 const MAPPED_PARTITIONS = 96;
+const STATUS = `stats/cluster?partitions=${MAPPED_PARTITIONS}`;
 
 /** The brokers' base URLs. The first is the address of this page. */
 let bases = [""];
@@ -35,20 +37,24 @@ export function setCredentials(header) {
 /** The URL of the broker in use, or the empty string for the one that served this page. */
 export const currentBase = () => base;
 
-/** @param {string} failed */
-function moveOn(failed) {
-  if (base !== failed || bases.length === 1) return;
-  base = bases[(bases.indexOf(failed) + 1) % bases.length];
+/** @param {string} next */
+function connect(next) {
+  base = next;
   connection.abort();
   connection = new AbortController();
 }
 
+/** @param {string} failed */
+function moveOn(failed) {
+  if (base === failed && bases.length > 1) connect(bases[(bases.indexOf(failed) + 1) % bases.length]);
+}
+
 /** @typedef {{ signal?: AbortSignal, body?: unknown, method?: string, timeout?: number }} Options */
 
-/** @param {string} to @param {Options} options @param {AbortSignal[]} signals */
-async function request(to, { method = "GET", body }, signals) {
+/** @param {string} to @param {Options} options @param {AbortSignal[]} signals @param {string} [broker] */
+async function request(to, { method = "GET", body }, signals, broker = base) {
   const authorization = sessionStorage.getItem(CREDENTIALS);
-  const response = await fetch(`${base && `${base}/`}v1/${to}`, {
+  const response = await fetch(`${broker && `${broker}/`}v1/${to}`, {
     method,
     ...(body !== undefined && { body: JSON.stringify(body) }),
     headers: { "Content-Type": "application/json", "X-Requested-With": "console", ...(authorization && { Authorization: authorization }) },
@@ -101,15 +107,24 @@ let clockOffset = 0;
 /** The brokers' time, which the browser's clock may not agree with. */
 export const now = () => Date.now() + clockOffset;
 
+/** Changes to a broker that is not cut off, if there is one, and returns its status. Until then, reads go on. */
+async function findCurrent() {
+  const probes = bases.filter((it) => it !== base).map(async (broker) => {
+    /** @type {Cluster} */
+    const cluster = await request(STATUS, {}, [AbortSignal.timeout(PROBE_TIMEOUT_MS)], broker);
+    if (cluster.stale) throw new Error("The broker is cut off.");
+    return { broker, cluster };
+  });
+  const found = await Promise.any(probes).catch(() => undefined);
+  if (found && found.broker !== base) connect(found.broker);
+  return found?.cluster;
+}
+
 async function readCluster() {
-  /** @returns {Promise<Cluster>} */
-  const status = () => read(`stats/cluster?partitions=${MAPPED_PARTITIONS}`, { timeout: STATUS_TIMEOUT_MS });
-  let cluster = await status();
+  /** @type {Cluster} */
+  const own = await read(STATUS, { timeout: STATUS_TIMEOUT_MS });
   // A broker that is cut off knows less than the others.
-  for (let attempts = bases.length - 1; cluster.stale && attempts > 0; attempts--) {
-    moveOn(base);
-    cluster = await status();
-  }
+  const cluster = (own.stale && (await findCurrent())) || own;
   clockOffset = cluster.time - Date.now();
   bases = ["", ...cluster.brokers.flatMap(({ url }) => (url && url !== location.origin ? [url] : []))];
   return cluster;

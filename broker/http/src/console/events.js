@@ -33,7 +33,8 @@ const textOf = ({ group, message }) => (group === null ? capitalized(printable(m
 function described(event) {
   const { group, message, partitions, count: total } = event;
   if (group !== null) return ["Group ", link(path`groups/${group}`, label(group)), ` rebalanced: ${shortened(message)}`];
-  const named = partitions.slice(0, 3);
+  // The names of internal topics' partitions tell a reader nothing.
+  const named = partitions.filter((it) => !it.startsWith("__")).slice(0, 3);
   const others = total > named.length && `${count(total - named.length)} ${named.length ? "more" : "partitions"}`;
   return [textOf(event), total > 0 && span("faint", ` · ${[named.join(", "), others].filter(Boolean).join(" and ")}`)];
 }

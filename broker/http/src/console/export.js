@@ -24,35 +24,41 @@ const cell = (text) => `"${(/^\s*[=+\-@]/.test(text) && Number.isNaN(Number(text
 const csvLine = ({ partition, offset, timestamp, key, value, headers, transaction }) =>
   `${[partition, offset, new Date(timestamp).toJSON(), ...[toText(key), toText(value), JSON.stringify(headers)].map(cell), transaction].join(",")}\r\n`;
 
+/** @param {{ unavailable: number[] }} page */
+function requireComplete({ unavailable }) {
+  if (unavailable.length) throw new Error(`Partition ${unavailable[0]} could not be read, so the export would be incomplete.`);
+}
+
 /** Yields all results of a search, a batch at a time. @param {string} topic @param {Request} request @param {AbortSignal} signal */
 async function* results(topic, request, signal) {
   for (let [from, remaining] = [request.from, 1]; remaining > 0; ) {
     for await (const page of scan(topic, { ...request, from }, BATCH, signal)) {
-      if (page.unavailable.length) throw new Error(`Partition ${page.unavailable[0]} could not be read, so the export would be incomplete.`);
+      requireComplete(page);
       [from, remaining] = [page.next, page.remaining];
       if (!remaining || page.records.length >= BATCH) yield page.records;
     }
   }
 }
 
-/** @param {string} topic @param {Request} request @param {LogRecord[]} shown */
+/** @param {string} topic @param {Request} request @param {{ records: LogRecord[], unavailable: number[] }} shown */
 export function exportRecords(topic, request, shown) {
   const [progress, closed] = [h("p", { class: "faint", role: "status" }), new AbortController()];
   const content = [
-    choice("Records", "scope", { page: `This page (${plural(shown.length, "record")})`, all: `All results, up to ${count(MAX_RECORDS)}` }),
+    choice("Records", "scope", { page: `This page (${plural(shown.records.length, "record")})`, all: `All results, up to ${count(MAX_RECORDS)}` }),
     choice("Format", "format", { jsonl: "JSON lines, which alluvium produce --jsonl reads", csv: "CSV for spreadsheets" }),
     progress,
   ];
   const element = ask(`Export from ${topic}`, content, "Export", async ({ scope, format }) => {
+    if (scope === "page") requireComplete(shown);
     const lines = format === "csv" ? ["\ufeffpartition,offset,time,key,value,headers,transaction\r\n"] : [];
-    let [exported, aborted, characters, isCut] = [0, 0, 0, false];
-    for await (const records of scope === "all" ? results(topic, request, closed.signal) : [shown]) {
+    let [exported, omitted, characters, isCut] = [0, 0, 0, false];
+    for await (const records of scope === "all" ? results(topic, request, closed.signal) : [shown.records]) {
       for (const record of records) {
         closed.signal.throwIfAborted();
         isCut = exported === MAX_RECORDS || characters > MAX_CHARACTERS;
         if (isCut) break;
-        // JSON lines have no place for the mark, so producing them again would revive an aborted record.
-        if (format === "jsonl" && record.transaction === "aborted" && ++aborted) continue;
+        // JSON lines have no place for the mark, so producing them again would commit a record that is or may be aborted.
+        if (format === "jsonl" && record.transaction && record.transaction !== "committed" && ++omitted) continue;
         const line = (format === "csv" ? csvLine : jsonLine)(await whole(record));
         lines.push(line);
         [exported, characters] = [exported + 1, characters + line.length];
@@ -61,7 +67,7 @@ export function exportRecords(topic, request, shown) {
       if (isCut) break;
     }
     download(`${topic}.${format}`, lines);
-    const notes = [aborted > 0 && `, without ${count(aborted)} from aborted transactions`, isCut && ". That is the limit: use alluvium consume for the rest"];
+    const notes = [omitted > 0 && `, without ${count(omitted)} from aborted or pending transactions`, isCut && ". That is the limit: use alluvium consume for the rest"];
     return `Exported ${plural(exported, "record")}${notes.filter(Boolean).join("")}.`;
   });
   element.addEventListener("close", () => closed.abort());

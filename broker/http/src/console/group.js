@@ -44,13 +44,14 @@ function summary(name, group, history) {
 
 /** @param {History} history @param {ClusterEvent[]} rebalances @param {boolean} isQueue */
 function charts(history, rebalances, isQueue) {
-  const [{ lag = [], consumed = [] } = {}] = history.groups;
+  const [{ lag = [], consumed = [], behind_ms: behind = [] } = {}] = history.groups;
   const produced = history.total.records_in.map((_, at) =>
     history.topics.length && history.topics.every((it) => it.records_in[at] !== null) ? sum(history.topics, (it) => it.records_in[at]) : null);
   const [marks, title, verb] = [marksOf(rebalances), isQueue ? "Backlog" : "Lag", isQueue ? "finished" : "consumed"];
-  const none = "No history: it is kept for the 32 busiest groups";
-  return h("div", { class: "halves" },
+  const none = "No history for this period";
+  return h("div", { class: "thirds" },
     chart({ title, headline: headline([count(latest(lag)), "records"]), history, lines: [{ name: title.toLowerCase(), values: lag }], format: count, axis: short, marks, none }),
+    chart({ title: "Time behind", headline: headline([duration(latest(behind)), "or more"]), history, lines: [{ name: "age of the oldest record", values: behind }], format: duration, marks, none }),
     chart({
       title: "Records per second",
       headline: headline([amount(latest(consumed)), verb], [amount(latest(produced)), "produced"]),

@@ -44,6 +44,9 @@ export function stateBadge({ name, state, members, lag }, history) {
 }
 
 /** @param {GroupRow} group */
+export const lagOf = ({ lag, partial }) => (!partial ? count(lag) : lag ? `≥ ${count(lag)}` : "unknown");
+
+/** @param {GroupRow} group */
 export const groupLink = ({ name, kind }) => link(path`${kind === "share" ? "queues" : "groups"}/${name}`, label(name));
 
 /** @param {GroupRow} group */
@@ -53,12 +56,12 @@ export const topicLinks = ({ topics }) =>
 /** @param {History} history @returns {Record<string, Column<GroupRow>>} */
 export const groupColumns = (history) => ({
   name: { title: "Group", style: "name", sort: "name", cell: groupLink },
-  state: { title: "State", sort: "state", cell: (it) => stateBadge(it, history) },
+  state: { title: "State", sort: "state", cell: (it) => (it.partial ? badge("bad", "Partition offline") : stateBadge(it, history)) },
   topics: { title: "Topics", cell: topicLinks },
   members: { title: "Members", style: "number", sort: "members", cell: (it) => count(it.members) },
   trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, trendOf(history, name) > 0 ? "warn" : "") },
-  lag: { title: "Lag", style: "number", sort: "lag", cell: (it) => count(it.lag) },
-  behind: { title: "Behind", style: "number", sort: "behind", cell: ({ behind_ms: ms }) => (ms === null ? NONE : ms < 1000 ? "< 1 s" : duration(Math.round(ms / 1000) * 1000)) },
+  lag: { title: "Lag", style: "number", sort: "lag", cell: lagOf },
+  behind: { title: "Behind", style: "number", sort: "behind", cell: ({ behind_ms: ms, partial }) => (ms === null || partial ? NONE : ms < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(ms / 1000) * 1000)}`) },
 });
 
 /** @param {Record<string, string | number | boolean | undefined>} query @param {AbortSignal} signal */

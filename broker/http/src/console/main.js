@@ -56,7 +56,7 @@ function drawFrame() {
     h("a", { href: `#/${name}`, "aria-current": name === section && "page" }, span("", title), figures[name] && h("small", {}, figures[name]))));
   const problem = error ? notice("bad", h("strong", {}, "The cluster's status is unknown."), ` ${messageOf(error)} Retrying.`) : cluster && banner(cluster, section !== "brokers");
   update(health, !isSignedOut && problem);
-  const [tone, word] = error ? ["bad", "Disconnected"] : cluster?.healthy && !cluster.stale ? ["good", "Healthy"] : ["warn", "Degraded"];
+  const [tone, word] = error ? ["bad", "Disconnected"] : !cluster?.healthy || cluster.stale ? ["warn", "Degraded"] : problem ? ["warn", "Incomplete"] : ["good", "Healthy"];
   update(footer, !isSignedOut && (cluster || Boolean(error)) && [
     h("p", { class: tone }, h("i", { class: "dot" }), word),
     // Reloading this page fails while the broker that served it is down.

@@ -6,7 +6,7 @@ import { chart, headline, latest, trafficCharts, windowChoice, windowOf } from "
 import { button, card, empty, h, link } from "./dom.js";
 import { eventsTable, marksOf, readEvents } from "./events.js";
 import { count, duration, label, short } from "./format.js";
-import { groupColumns } from "./groups.js";
+import { groupColumns, incomplete, lagOf } from "./groups.js";
 import { live } from "./live.js";
 import { queueColumns } from "./queues.js";
 import { table } from "./table.js";
@@ -34,19 +34,19 @@ function latencyChart(history, marks) {
 }
 
 /** @param {History} history @param {Groups} groups @param {Mark[]} marks */
-function lagChart(history, { groups }, marks) {
+function lagChart(history, { groups, complete }, marks) {
   // The order decides the colours, which should not swap whenever one group overtakes another.
   const names = groups.slice(0, 3).map(key).sort();
   const slowest = names.flatMap((name) => history.groups.filter((it) => it.name === name));
   return chart({
     title: "Consumer lag",
-    headline: groups[0]?.lag ? headline([count(groups[0].lag), `in ${label(groups[0].name)}`]) : headline([count(groups[0]?.lag), "records"]),
+    headline: groups[0]?.lag || groups[0]?.partial ? headline([lagOf(groups[0]), `in ${label(groups[0].name)}`]) : headline([count(groups[0]?.lag), "records"]),
     history,
     lines: slowest.map((it) => ({ name: label(it.name), values: it.lag })),
     format: count,
     axis: short,
     marks,
-    none: "No consumer groups",
+    none: groups.length || !complete ? undefined : "No consumer groups",
   });
 }
 
@@ -74,7 +74,8 @@ export function overviewPage(page) {
         card("Busiest topics", link("topics", "All topics"),
           topics.length ? table("Busiest topics", [topic.name, topic.trend, topic.into, topic.bytes, topic.partitions], topics, { key }) : noTopics),
         card("Consumers", link("groups", "All groups"),
-          groups.groups.length ? table("Slowest groups", [group.name, group.state, group.trend, group.lag, group.behind], groups.groups, { key }) : !queues.length && noGroups,
+          groups.groups.length ? table("Slowest groups", [group.name, group.state, group.trend, group.lag, group.behind], groups.groups, { key }) : !queues.length && groups.complete && noGroups,
+          incomplete(groups),
           queues.length > 0 && table("Queues", [queue.name, queue.ready, queue.inFlight, queue.delayed, queue.dead], queues, { key }))),
       card("Recent events", link("events", "All events"), events.length ? eventsTable("Recent events", events.slice(0, ROWS)) : empty("No events")),
     ];

@@ -33,7 +33,7 @@ export async function* scan(topic, request, limit, signal) {
 export const unavailableNotice = (partitions) =>
   partitions.length > 0 && notice("bad",
     h("strong", {}, partitions.length > 5 ? `${count(partitions.length)} partitions are unavailable.` : `${partitions.length > 1 ? "Partitions" : "Partition"} ${and(partitions)} could not be read.`),
-    " Records from there are missing below.");
+    " Records from there are missing below. Start from the first page to try again.");
 
 /**
  * One page of a search, with links to the pages before and after it. The URL's `cursor` is where the page begins, and
@@ -90,5 +90,5 @@ export function pager(page, { topic, request, isSearch, rows, none }) {
   }
 
   void load();
-  return { element, load, draw, shown };
+  return { element, load, draw, shown, unavailable: () => result?.unavailable ?? [] };
 }

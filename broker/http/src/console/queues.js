@@ -4,7 +4,7 @@ import { read } from "./api.js";
 import { latest, sparkline } from "./chart.js";
 import { badge, empty, h, link, path, span } from "./dom.js";
 import { count, duration, rate } from "./format.js";
-import { groupLink, incomplete, loadGroups, topicLinks } from "./groups.js";
+import { groupLink, incomplete, lagOf, loadGroups, topicLinks } from "./groups.js";
 import { listing } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -45,7 +45,7 @@ export function queueColumns(history, queues, redraw) {
     name: { title: "Queue", style: "name", sort: "name", cell: groupLink },
     topics: { title: "Topics", cell: topicLinks },
     trend: { title: "Trend", style: "minor", cell: (it) => sparkline(history, series(it)?.lag) },
-    backlog: { title: "Backlog", style: "number", sort: "lag", cell: (it) => span("inline", it.state === "Empty" && Boolean(it.lag) && badge("warn", "No workers"), count(it.lag)) },
+    backlog: { title: "Backlog", style: "number", sort: "lag", cell: (it) => span("inline", it.state === "Empty" && Boolean(it.lag) && badge("warn", "No workers"), lagOf(it)) },
     ready: { title: "Ready", style: "number", cell: (it) => count(counts(it)?.ready) },
     inFlight: { title: "In flight", style: "number", cell: (it) => count(counts(it)?.in_flight) },
     delayed: { title: "Delayed", style: "number", cell: (it) => count(counts(it)?.delayed) },

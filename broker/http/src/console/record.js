@@ -13,7 +13,7 @@ import { table } from "./table.js";
 
 /** Marks a record that `read_committed` consumers do not get, or not yet. @param {LogRecord} record */
 export const transactionBadge = ({ transaction }) =>
-  transaction === "aborted" ? badge("bad", "Aborted") : transaction === "open" && badge("warn", "Open transaction");
+  transaction === "aborted" ? badge("bad", "Aborted") : transaction === "open" && h("span", { title: "Its transaction, or an earlier one, is still open" }, badge("warn", "Pending"));
 
 /** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record @returns {Promise<LogRecord>} */
 export async function whole(record) {

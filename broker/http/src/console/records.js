@@ -76,7 +76,7 @@ function tail(page, request) {
     /** @type {SearchPage} */
     const found = await read(path`topics/${page.name}/search`, { method: "POST", body, signal });
     if (ends.size) [arrived, isBehind] = [arrived + found.scanned + found.remaining, found.remaining > 0];
-    for (const pair of found.first.split(",").filter(Boolean)) ends.set(pair.split(":")[0], pair);
+    for (const pair of found.first.split(",").filter((it) => /\d$/.test(it))) ends.set(pair.split(":")[0], pair);
     // Older rows would hide the gap between themselves and the new ones.
     [records, unavailable] = [[...found.records, ...(isBehind ? [] : records)].slice(0, LIVE_RECORDS), found.unavailable];
   }
@@ -93,7 +93,7 @@ function tail(page, request) {
         button(isPaused ? "Resume" : "Pause", toggle)),
       records.length ? rows(page, records) : empty("Waiting for records")),
   ]);
-  return { element: view.element, shown: () => records };
+  return { element: view.element, shown: () => records, unavailable: () => unavailable };
 }
 
 /** @param {Page} page */
@@ -110,7 +110,7 @@ function searchForm({ name, query }) {
   const element = h("form", { class: "toolbar", role: "search", autocomplete: "off", submit },
     input,
     h("select", { name: "in", "aria-label": "Search in", change }, options(MODES, query.in)),
-    h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "From offset or time", title: POSITION_HELP }),
+    h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "Offset or time", title: POSITION_HELP }),
     h("input", { name: "partition", id: "partition", class: "narrow", type: "number", min: 0, "aria-label": "Partition", value: query.partition, placeholder: "Partition" }),
     checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case) }),
     h("button", { id: "find" }, "Search"),
@@ -133,6 +133,6 @@ export function recordsView(page) {
   const asField = "field" in request && !query.in && notice("plain", "Searching by JSON field.");
   return {
     content: [searchForm(page), asField, view.element],
-    actions: [button("Export", () => exportRecords(name, request, view.shown())), button("Produce", () => produce(name), { class: "primary" })],
+    actions: [button("Export", () => exportRecords(name, request, { records: view.shown(), unavailable: view.unavailable() })), button("Produce", () => produce(name), { class: "primary" })],
   };
 }

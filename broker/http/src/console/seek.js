@@ -31,7 +31,7 @@ export function seek(name, topics) {
   ];
   askWithPreview(`Seek ${label(name)}`, content, async ({ topic, partition, to }) => {
     const body = { topic, to: position(to), partition: partition ? Number(partition) : null };
-    /** @type {{ to: string, members: number, partitions: Jump[] }} */
+    /** @type {{ to: string, topic_id: string, members: number, partitions: Jump[] }} */
     const preview = await read(path`groups/${name}/seek/preview`, { method: "POST", body });
     const [replayed, skipped] = [1, -1].map((sign) => sum(preview.partitions, ({ from, to }) => Math.max(0, sign * ((from ?? to) - to))));
     const outcome = [replayed > 0 && `replays ${plural(replayed, "record")}`, skipped > 0 && `skips ${plural(skipped, "record")}`].filter(Boolean).join(" and ");
@@ -42,7 +42,7 @@ export function seek(name, topics) {
         preview.members > 0 && notice("warn", `Stop the group's ${plural(preview.members, "member")} first, and then preview again. A running member would overwrite the new offsets.`),
       ],
       action: preview.members ? undefined : `Reset offsets of ${label(name)}`,
-      run: () => send("POST", path`groups/${name}/seek`, { topic, to: preview.to }).then(() => `The offsets of ${label(name)} were reset.`),
+      run: () => send("POST", path`groups/${name}/seek`, { topic, to: preview.to, topic_id: preview.topic_id }).then(() => `The offsets of ${label(name)} were reset.`),
     };
   });
 }

@@ -48,11 +48,11 @@ function trim(name) {
   askWithPreview(`Trim topic ${name}`, content, async (it) => {
     const to = path`topics/${name}/trim`;
     const body = { before: position(it.before), partition: it.partition ? Number(it.partition) : null, preview: true };
-    const { records, before } = await read(to, { method: "POST", body });
+    const { records, before, topic_id } = await read(to, { method: "POST", body });
     return {
       content: records ? notice("warn", `This deletes ${plural(records, "record")} from ${name}. They cannot be restored.`) : notice("plain", "No record is that old."),
       action: records ? `Delete ${plural(records, "record")}` : undefined,
-      run: async () => `${plural((await send("POST", to, { before })).records, "record")} deleted from ${name}.`,
+      run: async () => `${plural((await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };
   });
 }

@@ -98,6 +98,7 @@ export interface GroupRow {
   topics: string[];
   lag: number | null;
   behind_ms: number | null;
+  partial: boolean;
 }
 export type Groups = { total: number; complete: boolean; groups: GroupRow[] };
 

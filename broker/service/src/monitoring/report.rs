@@ -52,6 +52,8 @@ pub(crate) struct TopicLag {
     pub(crate) topic: Uuid,
     pub(crate) lag: i64,
     pub(crate) behind_ms: i64,
+    /// Whether `lag` omits a partition that is offline.
+    pub(crate) is_partial: bool,
 }
 
 /// Returns `None` if the broker is shutting down.

@@ -1,7 +1,7 @@
 //! Measures this node's traffic, produce latency, consumer lag and events at a fixed interval.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -30,6 +30,8 @@ const MAX_GROUP_TOPICS: usize = 8;
 const MAX_SAMPLE_EVENTS: usize = 50;
 /// A broker that this node has never heard from counts as down after this many intervals.
 const STARTUP_STEPS: u64 = 5;
+/// After a longer interval, the process may have been paused, so that missing heartbeats say nothing about the others.
+const MAX_INTERVAL: Duration = Duration::from_millis(STEP_MS as u64 + 300);
 
 pub(crate) async fn run(broker: Weak<Broker>) {
     let Some(mut sampler) = broker.upgrade().map(|it| Sampler::new(&it)) else { return };
@@ -39,11 +41,13 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         let now_ms = broker.clock.now_ms();
         let wait_ms = STEP_MS - now_ms.rem_euclid(STEP_MS);
         sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
-        let sample = sampler.sample(&broker, now_ms + wait_ms - STEP_MS).await;
+        let mut sample = sampler.sample(&broker, now_ms + wait_ms - STEP_MS).await;
         {
             let (mut history, mut outbox) = (lock(&broker.monitor.history), lock(&broker.monitor.outbox));
             history.add(broker.config.node_id, &sample);
             history.age(broker.clock.now_ms());
+            // To a broker that is cut off, all others seem down. They must not take its word for that.
+            sample.events.retain(|it| !(sampler.is_cut_off && matches!(it.kind, EventKind::BrokerDown(_))));
             if outbox.len() == OUTBOX_SAMPLES {
                 outbox.pop_front();
             }
@@ -71,6 +75,9 @@ struct Sampler {
     /// Whether each broker was up, if that is known yet, and its state.
     brokers: BTreeMap<i32, (Option<bool>, NodeState)>,
     is_controller: bool,
+    /// Whether this node reached no majority of the brokers when it last checked which are up.
+    is_cut_off: bool,
+    was_paused: bool,
 }
 
 impl Sampler {
@@ -89,6 +96,8 @@ impl Sampler {
             rebalances_until_ms: 0,
             brokers: BTreeMap::new(),
             is_controller: false,
+            is_cut_off: false,
+            was_paused: false,
         };
         lock(&broker.monitor.history).since_ms.get_or_insert(sampler.started_ms);
         sampler.measure_traffic(broker);
@@ -97,6 +106,8 @@ impl Sampler {
 
     async fn sample(&mut self, broker: &Broker, start_ms: i64) -> Sample {
         self.id.sequence += 1;
+        // If every interval is long, the node is only slow.
+        self.was_paused = !self.was_paused && self.at.elapsed() > MAX_INTERVAL;
         let mut point = self.measure_traffic(broker);
         let latency = broker.metrics.produce_latency();
         for (count, (now, before)) in point.latency.iter_mut().zip(latency.iter().zip(&self.latency)) {
@@ -139,7 +150,13 @@ impl Sampler {
     }
 
     async fn measure_lag(&mut self, broker: &Broker) {
-        let lags = lag::lags(broker).await;
+        let lag::Lags { known: mut lags, unknown } = lag::lags(broker).await;
+        let partial: HashSet<_> =
+            unknown.iter().map(|it| (Arc::clone(&it.group), Arc::clone(&it.topic))).collect();
+        if !unknown.is_empty() {
+            lags.extend(unknown);
+            lags.sort_by(|a, b| (&a.group, &a.topic).cmp(&(&b.group, &b.topic)));
+        }
         self.lag_due = self.id.sequence + 1 + (lags.len() / OFFSETS_PER_STEP) as u64;
         let seconds = std::mem::replace(&mut self.lag_measured, Instant::now()).elapsed().as_secs_f32();
         let (before, mut by_group, mut loads) =
@@ -150,22 +167,25 @@ impl Sampler {
                     topic: broker.partitions.topic(&of_topic[0].topic)?.id(),
                     lag: of_topic.iter().map(|it| it.lag).fold(0, i64::saturating_add),
                     behind_ms: of_topic.iter().map(|it| it.behind_ms).max()?,
+                    is_partial: partial
+                        .contains(&(Arc::clone(&of_topic[0].group), Arc::clone(&of_topic[0].topic))),
                 })
             });
             let (group, topics) = (&of_group[0].group, Vec::from_iter(topics));
             let committed = of_group.iter().map(|it| it.committed).fold(0, i64::saturating_add);
             // The sums are comparable only if they cover the same partitions.
             let earlier = before.get(group).filter(|(_, count)| *count == of_group.len());
-            let load = GroupLoad {
+            // What is not known is a gap in the history.
+            let is_charted = group.len() <= MAX_TEXT_BYTES && !topics.iter().any(|it| it.is_partial);
+            let load = earlier.filter(|_| is_charted).map(|(earlier, _)| GroupLoad {
                 count: 1,
                 lag: topics.iter().map(|it| it.lag as f64).sum(),
                 behind_ms: topics.iter().map(|it| it.behind_ms).max().unwrap_or(0) as f64,
-                consumed: earlier
-                    .map_or(0.0, |(sum, _)| committed.saturating_sub(*sum).max(0) as f32 / seconds),
+                consumed: committed.saturating_sub(*earlier).max(0) as f32 / seconds,
                 topics: (topics.len() <= MAX_GROUP_TOPICS)
                     .then(|| topics.iter().map(|it| it.topic).collect()),
-            };
-            loads.extend((group.len() <= MAX_TEXT_BYTES).then_some((group, load)));
+            });
+            loads.extend(load.map(|it| (group, it)));
             self.committed.insert(Arc::clone(group), (committed, of_group.len()));
             by_group.insert(Arc::clone(group), topics);
         }
@@ -189,8 +209,8 @@ impl Sampler {
         for &id in image.brokers.keys() {
             let state = image.node_state(id);
             let (was_up, earlier_state) = before.remove(&id).unwrap_or((None, state));
-            let is_up = Some(broker.node.is_alive(id))
-                .filter(|is_up| *is_up || was_up.is_some() || self.id.sequence > STARTUP_STEPS);
+            let may_be_down = !self.was_paused && (was_up.is_some() || self.id.sequence > STARTUP_STEPS);
+            let is_up = Some(broker.node.is_alive(id)).filter(|is_up| *is_up || may_be_down).or(was_up);
             match is_up.filter(|_| is_up != was_up) {
                 Some(true) => add(now_ms, EventKind::BrokerUp(id)),
                 Some(false) => {
@@ -204,6 +224,7 @@ impl Sampler {
             }
             self.brokers.insert(id, (is_up, state));
         }
+        self.is_cut_off = broker.node.is_cut_off();
         for id in before.into_keys().filter(|_| is_controller) {
             add(now_ms, EventKind::BrokerState(id, "removed".to_owned()));
         }

@@ -73,3 +73,15 @@ exports.tour = async ({ page, open, sees, inspect }, state) => {
   await sees("Disconnected");
   await inspect(`${state}-disconnected`);
 };
+
+/** The only broker that is left is cut off, but it still responds. */
+exports.lastBroker = async ({ page, open, sees, inspect }) => {
+  await open("overview");
+  await sees("unreachable from this broker");
+  await sees("Recent events");
+  for (let refreshes = 0; refreshes < 4; refreshes++) {
+    await page.waitForResponse((it) => it.url().includes("/v1/history") && it.ok());
+    assert.equal(await page.getByText("No broker responds").count(), 0);
+  }
+  await inspect("last-broker");
+};

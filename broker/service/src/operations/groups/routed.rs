@@ -168,7 +168,7 @@ pub async fn consumer_heartbeat(
         }
     }
     let local = move |Caller { broker, context }| async move {
-        Ok(super::member_heartbeat(&broker, &context, Kind::Consumer, copy).await?)
+        super::member_heartbeat(&broker, &context, Kind::Consumer, copy).await
     };
     let remote = |node| remote::consumer_heartbeat(caller, node, update);
     on_coordinator(caller, &update.group_id, "ConsumerGroupHeartbeat", local, remote).await
@@ -243,7 +243,7 @@ pub async fn commit(
 pub async fn share_offsets(caller: &Caller, group: &str) -> Result<Vec<ShareTopic>, ServiceError> {
     let groups = vec![(truncated(group), None)];
     let local = move |Caller { broker, context }| async move {
-        Ok(only(super::describe_share_offsets(&broker, &context, groups, true).await)?.1?)
+        only(super::describe_share_offsets(&broker, &context, groups, true).await)?.1
     };
     let remote = |node| remote::share_offsets(caller, node, group);
     on_coordinator(caller, group, "DescribeShareGroupOffsets", local, remote).await

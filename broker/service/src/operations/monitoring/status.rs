@@ -78,9 +78,17 @@ pub struct GroupStatus {
     pub kind: String,
     pub state: String,
     pub members: usize,
-    /// For each topic that the caller may describe: its name, the lag, and the least age in milliseconds of the oldest
-    /// unconsumed record.
-    pub lags: Vec<(Arc<str>, i64, i64)>,
+    /// For each topic that the caller may describe.
+    pub lags: Vec<TopicLag>,
+}
+
+pub struct TopicLag {
+    pub topic: Arc<str>,
+    pub lag: i64,
+    /// A lower bound on the age of the oldest unconsumed record.
+    pub behind_ms: i64,
+    /// Whether `lag` omits a partition that is offline.
+    pub is_partial: bool,
 }
 
 /// The groups and queues that the caller may describe.
@@ -91,7 +99,12 @@ pub async fn groups(caller: &Caller) -> Result<Groups, ServiceError> {
         groups.filter(|it| access.is_allowed(Describe, (ResourceType::Group, &it.id))).map(|group| {
             let lags = group.lags.iter().filter_map(|it| {
                 let name = &snapshot.image.topics_by_id.get(&it.topic)?.name;
-                access.may_describe_topic(name).then(|| (Arc::clone(name), it.lag, it.behind_ms))
+                access.may_describe_topic(name).then(|| TopicLag {
+                    topic: Arc::clone(name),
+                    lag: it.lag,
+                    behind_ms: it.behind_ms,
+                    is_partial: it.is_partial,
+                })
             });
             let (kind, state) = (group.kind.clone(), group.state.clone());
             (group.id.clone(), GroupStatus { kind, state, members: group.members, lags: lags.collect() })

@@ -5,7 +5,11 @@
 
 mod scan;
 
-use std::{collections::BinaryHeap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, BinaryHeap},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_formats::{
     offset_spec::Bound,
@@ -15,8 +19,8 @@ use futures_util::future::try_join_all;
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
-use self::scan::Scan;
-use super::positions::{Position, Positions};
+use self::scan::{BACKOFF, Scan};
+use super::positions::{Position, Positions, format_cursor};
 use crate::{
     access::AccessCheck,
     budget::{Share, exhausted},
@@ -30,6 +34,10 @@ pub const MAX_LIMIT: usize = 500;
 /// A page that has made progress ends after this time.
 const PAGE_TIME: Duration = Duration::from_millis(700);
 const CONCURRENT_SCANS: usize = 8;
+/// How long a page waits for partitions that have no leader. This outlasts an ordinary failover.
+const LEADER_WAIT: Duration = Duration::from_millis(1200);
+/// In a cursor, follows the index of a partition that was unavailable when the search began.
+const NO_POSITION: &str = ":?";
 
 pub struct Search {
     pub is_backward: bool,
@@ -44,9 +52,9 @@ pub struct Search {
 
 pub struct Page {
     pub records: Vec<Found>,
-    /// Where this page began. A search in the other direction continues here.
-    pub first: Positions,
-    pub next: Positions,
+    /// The cursor at which this page began. A search in the other direction continues here.
+    pub first: String,
+    pub next: String,
     /// The number of offsets that this page covers, and that are left after it.
     pub scanned: i64,
     pub remaining: i64,
@@ -81,11 +89,20 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
     if !(1..=MAX_LIMIT).contains(&search.limit) {
         return Err(ServiceError::invalid(format!("the limit must be from 1 to {MAX_LIMIT}")));
     }
-    let Opened { mut scans, first, preceding, mut unavailable } = open(caller, topic, search).await?;
+    let deadline = Instant::now() + LEADER_WAIT;
+    let Opened { mut scans, first, preceding, mut unavailable, unpositioned } = loop {
+        let opened = open(caller, topic, search).await?;
+        if opened.unavailable.is_empty() || Instant::now() >= deadline {
+            break opened;
+        }
+        tokio::time::sleep(BACKOFF).await;
+    };
     let left = |scans: &[Scan]| scans.iter().map(|it| it.remaining(search)).sum::<i64>();
     let (total, started, budget) = (left(&scans), Instant::now(), caller.budget());
     let (mut records, mut memory) = (Vec::new(), budget.charge(0));
-    let priority = |at: usize, scan: &Scan| Some((scan.priority(search)?, at));
+    // Equal timestamps are ordered by partition, so that one direction is the reverse of the other.
+    let direction = if search.is_backward { 1 } else { -1 };
+    let priority = |at: usize, scan: &Scan| Some(((scan.priority(search)?, direction * scan.index), at));
     let mut queue: BinaryHeap<_> = scans.iter().enumerate().filter_map(|(at, it)| priority(at, it)).collect();
     while let Some((_, at)) = queue.pop().filter(|_| records.len() < search.limit) {
         if let Some(found) = scans[at].found.pop_front() {
@@ -116,11 +133,13 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
         queue.extend(due.into_iter().filter_map(|at| priority(at, &scans[at])));
     }
     unavailable.extend(scans.iter().filter(|it| it.is_unavailable).map(|it| it.index));
+    unavailable.extend(&unpositioned);
     unavailable.sort_unstable();
+    unavailable.dedup();
     Ok(Page {
         records,
-        first,
-        next: scans.iter().map(|it| (it.index, it.position(search))).collect(),
+        first: cursor(&first, &unpositioned),
+        next: cursor(&scans.iter().map(|it| (it.index, it.position(search))).collect(), &unpositioned),
         scanned: total - left(&scans),
         remaining: scans.iter().filter(|it| !it.is_unavailable).map(|it| it.remaining(search)).sum(),
         preceding,
@@ -134,13 +153,39 @@ struct Opened {
     first: Positions,
     preceding: i64,
     unavailable: Vec<i32>,
+    /// The partitions that were unavailable when the search began. Every page lists them as unavailable, because
+    /// their records cannot be merged in any more.
+    unpositioned: BTreeSet<i32>,
+}
+
+fn cursor(positions: &Positions, unpositioned: &BTreeSet<i32>) -> String {
+    let known = Some(format_cursor(positions)).filter(|it| !it.is_empty());
+    Vec::from_iter(known.into_iter().chain(unpositioned.iter().map(|it| format!("{it}{NO_POSITION}"))))
+        .join(",")
+}
+
+/// Parses a position, or a cursor with the partitions for which it has no offset.
+fn parse_cursor(
+    caller: &Caller,
+    topic: &Topic,
+    text: &str,
+) -> Result<(Position, BTreeSet<i32>), ServiceError> {
+    let index = |pair: &str| pair.strip_suffix(NO_POSITION)?.parse().ok();
+    let unpositioned = text.split(',').filter_map(index).map(|it| topic.check_partition(it));
+    let unpositioned = unpositioned.collect::<Result<BTreeSet<_>, _>>()?;
+    let rest = Vec::from_iter(text.split(',').filter(|it| index(it).is_none()));
+    let position = match rest.is_empty() {
+        true => Position::Exact(Positions::new()),
+        false => Position::parse(caller, topic, &rest.join(","))?,
+    };
+    Ok((position, unpositioned))
 }
 
 /// Finds each partition's range. Unlike `locate`, it does not wait for a partition that has no leader.
 async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened, ServiceError> {
     let (begin, end) = if search.is_backward { ("end", "start") } else { ("start", "end") };
-    let from = Position::parse(caller, topic, search.from.as_deref().unwrap_or(begin))?;
-    let until = Position::parse(caller, topic, search.until.as_deref().unwrap_or(end))?;
+    let (from, unpositioned) = parse_cursor(caller, topic, search.from.as_deref().unwrap_or(begin))?;
+    let (until, _) = parse_cursor(caller, topic, search.until.as_deref().unwrap_or(end))?;
     let mut indexes = match search.partition {
         Some(index) => vec![topic.check_partition(index)?],
         None => (0..topic.partition_count() as i32).collect(),
@@ -157,8 +202,13 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
     let (starts, ends, from_time, until_time) =
         tokio::join!(offsets(START, false), offsets(END, false), by_time(&from), by_time(&until));
     let stable = offsets(END, true).await;
-    let mut opened =
-        Opened { scans: Vec::new(), first: Positions::new(), preceding: 0, unavailable: Vec::new() };
+    let mut opened = Opened {
+        scans: Vec::new(),
+        first: Positions::new(),
+        preceding: 0,
+        unavailable: Vec::new(),
+        unpositioned,
+    };
     for &index in &indexes {
         let range = || {
             let (start, end) = (*starts.get(&index)?, *ends.get(&index)?);
@@ -194,6 +244,7 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
             }
             (None, Position::Relative(_)) => {
                 opened.unavailable.push(index);
+                opened.unpositioned.insert(index);
                 continue;
             }
         };

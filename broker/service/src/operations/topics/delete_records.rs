@@ -81,6 +81,9 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
     const TIMEOUT_MS: i32 = 5_000;
     let caller = &with_api(caller, "DeleteRecords", 2);
     AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
+    if !topic.config.cleanup_policy.delete {
+        return Err(ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed"));
+    }
     for (&index, &offset) in offsets {
         let attempt = |node| async move {
             let name = Str::from(&**topic.name());
@@ -100,14 +103,10 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
             let topic = only(caller.send(node, &request, 2).await?.topics)?;
             ServiceError::check(only(topic.partitions)?.error_code, None)
         };
-        caller.route(RouteTarget::Leader(&topic.info, index), attempt).await.map_err(|error| match error
-            .error
-        {
-            ErrorCode::PolicyViolation => {
-                ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed")
-            }
-            _ => error.of(format_args!("{}-{index}", topic.name())),
-        })?;
+        caller
+            .route(RouteTarget::Leader(&topic.info, index), attempt)
+            .await
+            .map_err(|error| error.of(format_args!("{}-{index}", topic.name())))?;
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ const HEADER_BYTES: usize = 4 << 10;
 const OVERHEAD: usize = 100;
 /// A partition is reported as unavailable after this many failed fetches, which outlast an ordinary failover.
 const ATTEMPTS: u32 = 5;
-const BACKOFF: Duration = Duration::from_millis(300);
+pub(super) const BACKOFF: Duration = Duration::from_millis(300);
 
 pub(super) struct Scan {
     pub(super) index: i32,
