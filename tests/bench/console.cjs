@@ -11,8 +11,6 @@ const { chromium } = require("playwright-core");
   const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
   for (const where of pages) {
     await page.goto("about:blank");
-    // Outlast the status that the broker shares between requests.
-    await page.waitForTimeout(1100);
     await page.goto(`${url}/#/${where}`);
     const ms = await page.waitForFunction(() => document.querySelector("h1") && !document.querySelector("[aria-busy=true], .loading") && performance.now());
     const failed = await page.locator(".card[role=alert]").allInnerTexts();

@@ -22,16 +22,31 @@ use crate::{broker::Broker, error::ServiceError, partitions::Topic};
 
 /// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
 const MAX_AGE: Duration = Duration::from_secs(1);
+/// The cost of a snapshot grows with the number of partitions. So does its lifetime, while the cluster is healthy.
+const AGE_PER_PARTITION: Duration = Duration::from_micros(1500);
+const MAX_HEALTHY_AGE: Duration = Duration::from_secs(20);
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Snapshot {
     taken: Instant,
+    leaders_version: u64,
     pub(crate) image: Arc<MetadataImage>,
     pub(crate) assessment: Assessment,
     /// The reports of the nodes that responded.
     pub(crate) reports: BTreeMap<i32, Report>,
     /// Sorted by name.
     pub(crate) topics: Vec<Arc<TopicStatus>>,
+}
+
+impl Snapshot {
+    fn max_age(&self, broker: &Broker) -> Duration {
+        let brokers = &self.image.brokers;
+        let is_steady = self.assessment.is_healthy()
+            && self.leaders_version == broker.node.leaders_version()
+            && brokers.keys().all(|it| self.reports.contains_key(it) && broker.node.is_alive(*it));
+        let partitions = self.topics.iter().map(|it| it.partitions.len() as u32).sum::<u32>();
+        (AGE_PER_PARTITION * partitions).clamp(MAX_AGE, if is_steady { MAX_HEALTHY_AGE } else { MAX_AGE })
+    }
 }
 
 pub struct TopicStatus {
@@ -72,7 +87,8 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     let arrived = Instant::now();
     let mut cached = broker.monitor.snapshot.lock().await;
     let is_fresh = |it: &&Arc<Snapshot>| {
-        it.taken >= arrived || arrived - it.taken < MAX_AGE && Arc::ptr_eq(&it.image, &broker.node.metadata())
+        it.taken >= arrived
+            || arrived - it.taken < it.max_age(broker) && Arc::ptr_eq(&it.image, &broker.node.metadata())
     };
     if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
         return Ok(Arc::clone(snapshot));
@@ -88,6 +104,7 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
 }
 
 fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {
+    let leaders_version = broker.node.leaders_version();
     let (image, assessment) = (broker.node.metadata(), broker.node.assess());
     let set = |names: &[PartitionName]| names.iter().cloned().collect::<HashSet<_>>();
     let (offline, under_replicated) = (set(&assessment.offline), set(&assessment.under_replicated));
@@ -120,7 +137,7 @@ fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {
         let traffic = traffic.get(&topic.id()).copied().unwrap_or_default();
         Arc::new(TopicStatus { topic, traffic, partitions })
     });
-    Snapshot { topics: topics.collect(), taken: Instant::now(), image, assessment, reports }
+    Snapshot { topics: topics.collect(), taken: Instant::now(), leaders_version, image, assessment, reports }
 }
 
 fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
