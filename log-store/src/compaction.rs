@@ -25,7 +25,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    BatchHeader, Marker, RecordBatch,
+    BatchHeader, LogId, Marker, RecordBatch,
     batch::{
         BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD,
         compression::{self, Codec},
@@ -343,7 +343,7 @@ impl Gap {
 /// Adjusts a batch received from another replica so that it starts at the local log end offset, `next_offset`.
 ///
 /// Compaction merges emptied batches and loses the boundaries between them. Replicas compact independently, so they may
-/// assign different offsets to the same emptied Raft entry (see `BatchHeader::entry`). Each original entry had at least
+/// assign different offsets to the same emptied Raft entry (see `BatchHeader::part`). Each original entry had at least
 /// one offset. After receiving emptied entries, a follower's log end offset may therefore be lower than in the original
 /// log, but never higher. This holds even if the entries came from several leaders. To close the gap, the base offset
 /// of the next retained batch is lowered to `next_offset`.
@@ -357,7 +357,7 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
     }
     if header.record_count == 0 && !header.has_producer() {
         let gap = Gap::of(&header);
-        let end = gap.next_offset.max(next_offset + 1);
+        let end = gap.next_offset.max(next_offset + i64::from(gap.entries));
         return Ok(Gap { base_offset: next_offset, next_offset: end, ..gap }.into_batch());
     }
     match header.base_offset > next_offset {
@@ -378,13 +378,20 @@ impl BatchHeader {
         }
     }
 
-    /// Builds an empty batch for one of the emptied Raft entries that compaction merged into this batch. `at` is the
-    /// entry's position among the merged entries. Their original offset ranges are lost, so each entry gets one offset,
-    /// except that the last entry gets all remaining offsets.
-    pub fn entry(&self, at: u32) -> RecordBatch {
+    /// Builds an empty batch for `count` of the emptied Raft entries that compaction merged into this batch, beginning
+    /// with the entry at position `at`. Their original offset ranges are lost, so each entry gets one offset, except
+    /// that the last entry of this batch gets all remaining offsets.
+    pub fn part(&self, at: u32, count: u32) -> RecordBatch {
         let first = self.base_offset + i64::from(at);
-        let next_offset = if at + 1 == self.entries() { self.next_offset() } else { first + 1 };
-        Gap { base_offset: first, next_offset, epoch: self.partition_leader_epoch, entries: 1 }.into_batch()
+        let next_offset =
+            if at + count == self.entries() { self.next_offset() } else { first + i64::from(count) };
+        Gap { base_offset: first, next_offset, epoch: self.partition_leader_epoch, entries: count }
+            .into_batch()
+    }
+
+    /// The ID of this batch's last Raft entry, given the ID of its first.
+    pub fn last_entry(&self, first: LogId) -> LogId {
+        LogId { index: first.index + u64::from(self.entries() - 1), ..first }
     }
 }
 
@@ -564,7 +571,7 @@ mod tests {
         assert!(both.is_crc_valid());
         let header = both.header();
         assert_eq!((header.entries(), header.base_offset, header.next_offset()), (2, 10, 15));
-        let entries = [0, 1].map(|at| header.entry(at).header());
+        let entries = [0, 1].map(|at| header.part(at, 1).header());
         assert_eq!(
             entries.map(|it| (it.entries(), it.base_offset, it.next_offset())),
             [(1, 10, 11), (1, 11, 15)]

@@ -173,6 +173,7 @@ impl GroupState {
             )));
         }
         self.push_entry(log_id)?;
+        self.end.last = Some(header.last_entry(log_id));
         self.end.segment = segment;
         self.end.position = position + header.size() as u64;
         self.end.next_offset = offsets.end;

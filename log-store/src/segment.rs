@@ -1,7 +1,7 @@
 //! One segment: a `.log` file with its indexes and its `.raft` file. Also the pool of open segments.
 //!
 //! ```text
-//!   active   batches are appended; its file stays open, its indexes are in memory
+//!   active   batches are appended; its file stays open (up to a node-wide limit), its indexes are in memory
 //!     │ roll
 //!   rolled   no more batches are appended, but the flusher may still have to write the last ones to the file
 //!     │ all bytes written: a worker writes .index .timeindex .raft
@@ -9,8 +9,9 @@
 //! ```
 //! A segment is created in memory; its files are created when its first batch is written.
 //!
-//! Submodules: `mapped` defines an open segment, and `pool` caches open segments. `walk` iterates over a segment's
-//! batches. `sync` makes a segment durable. `index` maintains the index files, whose formats are defined in
+//! Submodules: `mapped` defines an open segment, `pool` caches the segments that are open for reading, and `written`
+//! limits those that are open for writing. `walk` iterates over a segment's batches.
+//! `sync` makes a segment durable. `index` maintains the index files, whose formats are defined in
 //! [`offset_index`], [`time_index`] and [`raft_file`].
 
 mod index;
@@ -21,6 +22,7 @@ pub mod raft_file;
 mod sync;
 pub mod time_index;
 mod walk;
+mod written;
 
 use std::{
     io::{self, IoSlice},
@@ -236,7 +238,7 @@ impl Segment {
 
     /// Opens the file for writing. If the caller is about to write the segment's first batch, it passes that batch's
     /// log ID as `first`. The ID is then stored in a new `.raft` file.
-    fn handle_for_writing(&self, first: Option<LogId>) -> Result<Arc<OpenSegment>, LogStoreError> {
+    fn handle_for_writing(self: &Arc<Self>, first: Option<LogId>) -> Result<Arc<OpenSegment>, LogStoreError> {
         let mut pinned = lock(&self.pinned);
         if let Some(open) = &*pinned {
             return Ok(Arc::clone(open));
@@ -253,7 +255,17 @@ impl Segment {
         *pinned = Some(Arc::clone(&open));
         drop(pinned);
         self.pool.remove(self.key);
+        self.pool.written.add(self);
         Ok(open)
+    }
+
+    /// Closes the file until the next write, if nothing uses it and all its data is synced. Returns whether it is
+    /// closed. A file with unsynced data stays open, because the OS may otherwise forget that writing it back failed.
+    fn close_if_synced(&self) -> bool {
+        let Ok(mut pinned) = self.pinned.try_lock() else { return false };
+        let is_synced = || !(self.dirty.load(Ordering::SeqCst) && self.changed.load(Ordering::SeqCst));
+        pinned.take_if(|open| Arc::strong_count(open) == 1 && is_synced());
+        pinned.is_none()
     }
 
     fn write_head(&self, first: LogId) -> Result<(), LogStoreError> {
@@ -265,7 +277,7 @@ impl Segment {
 
     /// Writes the slices contiguously at `position`. Returns `true` if the segment was clean before.
     pub(crate) fn write(
-        &self,
+        self: &Arc<Self>,
         first: Option<LogId>,
         pieces: &[IoSlice<'_>],
         position: u64,
@@ -273,7 +285,7 @@ impl Segment {
         let open = self.handle_for_writing(first)?;
         // Another program may have truncated the file. Check the length, because a write past the end would leave a
         // hole of zeros.
-        let len = open.file.len().map_err(LogStoreError::io("measure", self.path()))?;
+        let len = open.file.len().map_err(|error| LogStoreError::io("measure", self.path())(error))?;
         if len < position {
             return Err(LogStoreError::cut_short(&self.path(), len, position));
         }
@@ -300,6 +312,7 @@ impl Segment {
         if let Some(open) = lock(&self.pinned).take() {
             self.keep(open);
         }
+        self.pool.written.remove(self.key);
     }
 
     /// Closes the files of a segment that is about to be removed. Reads in progress can finish.
@@ -307,6 +320,7 @@ impl Segment {
         self.gone.store(true, Ordering::SeqCst);
         lock(&self.pinned).take();
         self.pool.remove(self.key);
+        self.pool.written.remove(self.key);
     }
 
     /// Truncates the file and deletes the indexes, which may refer to truncated data.
@@ -332,6 +346,7 @@ impl Drop for Segment {
     /// Evicts the segment from the pool of open segments.
     fn drop(&mut self) {
         self.pool.remove(self.key);
+        self.pool.written.remove(self.key);
     }
 }
 

@@ -9,6 +9,9 @@ impl Log {
     /// Appends entries, making them readable immediately. Assigns each batch its base offset, leader epoch and file
     /// position, rolling segments as configured. Pushes the pending writes for the flusher onto `queue`, in order.
     ///
+    /// A batch may stand for several entries (see [`BatchHeader::entries`](crate::BatchHeader::entries)). Such a batch
+    /// must be committed, and only merged reads may be used until it is applied.
+    ///
     /// # Panics
     /// If indexes are not contiguous or a term decreases.
     pub fn append(
@@ -46,7 +49,7 @@ impl Log {
                     queue.push(self.append_batch(&mut state, log_id, batch, appended_ms))
                 }
             }
-            state.last = Some(log_id);
+            state.last = queue.last().map(QueuedWrite::last_entry);
         }
     }
 
@@ -126,6 +129,11 @@ impl Log {
             state.durable_offset = state.durable_offset.max(batch.next_offset);
         }
         state.shorten_tail();
+    }
+
+    /// Frees the spare capacity of the in-memory tail, for a log that has become idle.
+    pub fn shrink(&self) {
+        self.state().tail.shrink_to_fit();
     }
 
     /// Marks entries up to `log_id` as committed and applied. Their headers can be dropped from memory, and they can no

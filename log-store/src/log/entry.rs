@@ -54,3 +54,13 @@ pub enum EntryHead {
         header: BatchHeader,
     },
 }
+
+impl EntryHead {
+    /// The ID of the last Raft entry that this header stands for.
+    pub fn last_entry(&self) -> LogId {
+        match self {
+            Self::Control { log_id, .. } => *log_id,
+            Self::Batch { log_id, header } => header.last_entry(*log_id),
+        }
+    }
+}

@@ -1,18 +1,17 @@
-//! Reading a [`Log`]: by offset for consumers, by Raft index for replication and apply, by time for ListOffsets.
+//! Reading a [`Log`]: by offset for consumers, and by time for ListOffsets. `by_index` reads by Raft index.
 //!
 //! A fetch finds its byte range in a segment without reading every batch. The start position is the cached end of an
 //! earlier read, or is found with the index and a short scan of batch headers. The range ends either at an index entry
 //! or at the fetch's upper bound. The position of that bound is known from the log's in-memory tail. Data that is in
 //! the page cache is returned from the memory map. Other data is returned as a file range.
 
-use std::{ops::Range, sync::Arc};
+mod by_index;
+
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{
-    Boundary, Hint, Log, LogRead, LogSlice, Slot, State,
-    entry::{Entry, EntryHead},
-};
+use super::{Boundary, Hint, Log, LogRead, LogSlice, Slot, State};
 use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch,
     batch::HEADER_BYTES,
@@ -221,24 +220,6 @@ impl State {
     }
 }
 
-/// Consecutive Raft entries to read: batches from one segment, and the non-batch entries between them.
-struct IndexRun {
-    view: View,
-    ordinal: u32,
-    controls: Vec<ControlEntry>,
-    /// The Raft index at which to stop reading (exclusive).
-    end: u64,
-}
-
-/// The result of looking up a Raft index.
-enum EntryLookup {
-    Control(ControlEntry),
-    Tail(LogId, RecordBatch),
-    TailHead(LogId, BatchHeader),
-    File(IndexRun),
-    Nothing,
-}
-
 impl Log {
     /// The first batch at or after Raft index `index`.
     pub(super) fn first_batch_from(
@@ -305,174 +286,6 @@ impl Log {
         later + slot.stats.bytes - before
     }
 
-    /// Reads a range of Raft entries, which must be in the log. Returns at most `max_bytes`, but always at least one
-    /// entry.
-    ///
-    /// # Errors
-    /// [`LogStoreError::Corrupt`]; I/O errors.
-    pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        let mut push = |entry: Entry, entries: &mut Vec<Entry>| {
-            bytes += match &entry {
-                Entry::Control { payload, .. } => payload.len() as u64,
-                Entry::Batch { batch, .. } | Entry::Copy { batch, .. } => batch.size() as u64,
-            };
-            let fits = entries.is_empty() || bytes <= max_bytes;
-            if fits {
-                entries.push(entry);
-            }
-            fits
-        };
-        let mut index = range.start;
-        while index < range.end {
-            match self.at(index, range.end, true) {
-                EntryLookup::Control(ControlEntry { log_id, payload, .. }) => {
-                    index = log_id.index + 1;
-                    if !push(Entry::Control { log_id, payload }, &mut entries) {
-                        break;
-                    }
-                }
-                EntryLookup::Tail(log_id, batch) => {
-                    index = log_id.index + 1;
-                    if !push(Entry::Batch { log_id, batch }, &mut entries) {
-                        break;
-                    }
-                }
-                EntryLookup::File(run) => {
-                    let mut keep_going = true;
-                    index = run.each(index, 64 << 10, |walk, at| {
-                        let entry = match at {
-                            FileEntry::Control(ControlEntry { log_id, payload, .. }) => {
-                                Entry::Control { log_id, payload }
-                            }
-                            FileEntry::Batch(index, found) => {
-                                let body = walk.body(&found)?;
-                                let records = Bytes::copy_from_slice(&body[HEADER_BYTES..]);
-                                let log_id = LogId { term: term_of(&found.header), index };
-                                Entry::Batch { log_id, batch: RecordBatch { head: found.head, records } }
-                            }
-                            FileEntry::Compacted(index, batch) => {
-                                let log_id = LogId { term: term_of(&batch.header()), index };
-                                Entry::Batch { log_id, batch }
-                            }
-                        };
-                        keep_going = push(entry, &mut entries);
-                        Ok(keep_going)
-                    })?;
-                    if !keep_going {
-                        break;
-                    }
-                }
-                EntryLookup::TailHead(..) | EntryLookup::Nothing => break,
-            }
-        }
-        Ok(entries)
-    }
-
-    /// [`Log::entries`] without the records.
-    ///
-    /// # Errors
-    /// [`LogStoreError::Corrupt`]; I/O errors.
-    pub fn heads(&self, range: Range<u64>) -> Result<Vec<EntryHead>, LogStoreError> {
-        let mut heads = Vec::with_capacity((range.end.saturating_sub(range.start)).min(1024) as usize);
-        let mut index = range.start;
-        while index < range.end {
-            match self.at(index, range.end, false) {
-                EntryLookup::Control(ControlEntry { log_id, offset, payload }) => {
-                    index = log_id.index + 1;
-                    heads.push(EntryHead::Control { log_id, offset, payload });
-                }
-                EntryLookup::TailHead(log_id, header) => {
-                    index = log_id.index + 1;
-                    heads.push(EntryHead::Batch { log_id, header });
-                }
-                EntryLookup::File(run) => {
-                    index = run.each(index, 4 << 10, |_, at| {
-                        heads.push(match at {
-                            FileEntry::Control(ControlEntry { log_id, offset, payload }) => {
-                                EntryHead::Control { log_id, offset, payload }
-                            }
-                            FileEntry::Batch(index, found) => EntryHead::Batch {
-                                log_id: LogId { term: term_of(&found.header), index },
-                                header: found.header,
-                            },
-                            FileEntry::Compacted(index, batch) => {
-                                let header = batch.header();
-                                EntryHead::Batch { log_id: LogId { term: term_of(&header), index }, header }
-                            }
-                        });
-                        Ok(true)
-                    })?;
-                }
-                EntryLookup::Tail(..) | EntryLookup::Nothing => break,
-            }
-        }
-        Ok(heads)
-    }
-
-    /// Finds the entry at `index`, or the next entry if that index is unused. If `records` is set, batches include
-    /// their records and not just their headers.
-    fn at(&self, index: u64, end: u64, records: bool) -> EntryLookup {
-        let state = self.state();
-        if state.last.is_none_or(|last| last.index < index) {
-            return EntryLookup::Nothing;
-        }
-        let control_at = state.controls.partition_point(|control| control.log_id.index < index);
-        if let Some(control) = state.controls.get(control_at)
-            && control.log_id.index == index
-        {
-            return EntryLookup::Control(control.clone());
-        }
-        let tail_at = state.tail.partition_point(|batch| batch.log_id.index < index);
-        if let Some(batch) = state.tail.get(tail_at)
-            && batch.log_id.index == index
-        {
-            if !records {
-                return EntryLookup::TailHead(batch.log_id, BatchHeader::decode(&batch.head));
-            }
-            if let Some(records) = &batch.records {
-                return EntryLookup::Tail(
-                    batch.log_id,
-                    RecordBatch { head: batch.head, records: records.clone() },
-                );
-            }
-        }
-        let Some((slot, ordinal)) = state.slot_from(index) else {
-            return state
-                .controls
-                .get(control_at)
-                .map_or(EntryLookup::Nothing, |control| EntryLookup::Control(control.clone()));
-        };
-        let found = state.index_of(slot, ordinal);
-        if let Some(control) = state.controls.get(control_at)
-            && control.log_id.index < found.min(end)
-        {
-            return EntryLookup::Control(control.clone());
-        }
-        if found >= end {
-            return EntryLookup::Nothing;
-        }
-        if found > index {
-            drop(state);
-            return self.at(found, end, records);
-        }
-        // Read from the file up to the end of the segment, or up to the first batch that is served from memory.
-        let behind = state.index_of(slot, slot.stats.batches.saturating_sub(1)) + 1;
-        let in_memory = match state.tail.front() {
-            Some(batch) if !records => batch.log_id.index,
-            _ => state.written,
-        };
-        let end = end.min(behind).min(in_memory);
-        if end <= index {
-            return EntryLookup::Nothing;
-        }
-        let view = state.view(slot);
-        let controls = state.controls.range(control_at..).take_while(|control| control.log_id.index < end);
-        let controls = controls.cloned().collect();
-        EntryLookup::File(IndexRun { view, ordinal, controls, end })
-    }
-
     /// Reads whole batches, beginning with the batch that contains `offset`. If `offset` falls in a gap, begins with
     /// the next batch. Returns only batches that end at or below `upper_bound`, and at most `max_bytes` in total. With
     /// `at_least_one`, the first batch is returned even if it exceeds `max_bytes`.
@@ -537,7 +350,12 @@ impl Log {
         let base_offset = slot.base_offset();
         let known_start = state.known_position(offset, slot);
         let known_end = state.known_position(upper_bound, slot);
-        let view = state.view(slot);
+        let mut view = state.view(slot);
+        // While a view shares the active segment's index, an append has to copy that index. Most reads at the end of
+        // the log do not need it.
+        if known_start.zip(known_end).is_some_and(|(start, end)| end.saturating_sub(start) <= max_bytes) {
+            view.index = None;
+        }
         drop(state);
 
         let mut open = None;
@@ -952,69 +770,6 @@ fn first_record(
     Ok(None)
 }
 
-/// An entry yielded by `IndexRun::each`.
-enum FileEntry {
-    Control(ControlEntry),
-    Batch(u64, ScannedBatch),
-    /// One of the entries that compaction merged into a single empty batch.
-    Compacted(u64, RecordBatch),
-}
-
-impl IndexRun {
-    /// Calls `visit` for the entries from `index` on until it returns `false`; returns the index after the last entry
-    /// visited.
-    fn each(
-        self,
-        mut index: u64,
-        chunk: usize,
-        mut visit: impl FnMut(&mut HeaderWalk<'_>, FileEntry) -> Result<bool, LogStoreError>,
-    ) -> Result<u64, LogStoreError> {
-        let open = self.view.segment.handle()?;
-        let known = self.view.index()?;
-        let goal = SeekTarget::Ordinal(self.ordinal);
-        let mut walk = self.view.walk(&known, &open, goal, Waiting::ForDisk).reading(chunk);
-        let mut controls = self.controls.into_iter().peekable();
-        let (mut ordinal, mut last) = (self.ordinal, None);
-        let mut keep_going = true;
-        while keep_going && index < self.end {
-            let entry = match controls.next_if(|control| control.log_id.index == index) {
-                Some(control) => FileEntry::Control(control),
-                None => {
-                    let found = loop {
-                        let found = match last.take() {
-                            Some(found) => Some(found),
-                            None => walk.next_waiting()?,
-                        };
-                        match found {
-                            Some(found) if found.ordinal + (found.header.entries() - 1) < ordinal => {}
-                            Some(found) => break found,
-                            None => return Err(walk.corrupt(&format!("entry {index} is missing"))),
-                        }
-                    };
-                    let at = ordinal - found.ordinal;
-                    ordinal += 1;
-                    match found.header.entries() {
-                        1 => FileEntry::Batch(index, found),
-                        _ => {
-                            last = Some(found);
-                            FileEntry::Compacted(index, found.header.entry(at))
-                        }
-                    }
-                }
-            };
-            keep_going = visit(&mut walk, entry)?;
-            index += 1;
-        }
-        Ok(index)
-    }
-}
-
-/// The term of a batch: its leader epoch.
-fn term_of(header: &BatchHeader) -> u64 {
-    header.partition_leader_epoch.max(0).cast_unsigned().into()
-}
-
-/// Opens the segment on first use and caches the handle in `open`.
 fn handle<'a>(view: &View, open: &'a mut Option<Arc<OpenSegment>>) -> Result<&'a OpenSegment, LogStoreError> {
     if open.is_none() {
         *open = Some(view.segment.handle()?);

@@ -63,7 +63,7 @@ struct Node {
 impl Node {
     fn new(dir: &Path, config: LogConfig) -> Self {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let pool = pool(&disk, PoolLimits { open_segments: 2, index_bytes: 64 });
+        let pool = pool(&disk, PoolLimits { open_segments: 2, written_segments: 1, index_bytes: 64 });
         let state = GroupState::new(ReplicaId(3), Uuid::from_u128(7), "orders".to_owned(), 0);
         let dir = dir.join("orders-0");
         let log = Log::create(&pool, &dir, &state, config.clone()).unwrap();

@@ -29,6 +29,16 @@ pub enum QueuedWrite {
     },
 }
 
+impl QueuedWrite {
+    /// The ID of the last Raft entry that this write stores.
+    pub fn last_entry(&self) -> LogId {
+        match self {
+            Self::Control { log_id, .. } => *log_id,
+            Self::Batch { log_id, batch, .. } => batch.header().last_entry(*log_id),
+        }
+    }
+}
+
 /// Writes one log's batches to their segments, in the order of `writes`, and skips control entries. The data reaches
 /// only the page cache. Each segment that becomes dirty is added to `dirty`, so that the caller can sync it with
 /// [`Segment::sync`]. A segment's files are created on its first write.

@@ -8,21 +8,23 @@ use std::{
     },
 };
 
-use super::{lock, mapped::OpenSegment};
+use super::{lock, mapped::OpenSegment, written::WrittenSegments};
 use crate::{disk::Disk, mutation::Mutation};
 
-/// Limits on the resources that the segment pool keeps for reads.
+/// Limits on the resources that the segment pool keeps.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolLimits {
     /// Maximum number of sealed segments kept open and memory-mapped.
     pub open_segments: usize,
+    /// Maximum number of segments kept open for writing.
+    pub written_segments: usize,
     /// Maximum memory for the indexes of sealed segments.
     pub index_bytes: usize,
 }
 
 impl Default for PoolLimits {
     fn default() -> Self {
-        Self { open_segments: 4096, index_bytes: 32 << 20 }
+        Self { open_segments: 4096, written_segments: usize::MAX, index_bytes: 32 << 20 }
     }
 }
 
@@ -34,6 +36,7 @@ pub struct SegmentPool {
     limits: PoolLimits,
     pub(super) next_key: AtomicU64,
     open: Mutex<OpenSegments>,
+    pub(super) written: WrittenSegments,
     mutation: OnceLock<Mutation>,
 }
 
@@ -44,6 +47,7 @@ impl SegmentPool {
             limits,
             next_key: AtomicU64::new(0),
             open: Mutex::default(),
+            written: WrittenSegments::new(limits.written_segments),
             mutation: OnceLock::new(),
         })
     }
@@ -65,6 +69,11 @@ impl SegmentPool {
     /// How many segments are open in the pool (the active ones are not in it).
     pub fn open_segments(&self) -> usize {
         lock(&self.open).by_key.len()
+    }
+
+    /// How many segments are open for writing.
+    pub fn written_segments(&self) -> usize {
+        self.written.len()
     }
 
     pub(super) fn find(&self, key: u64) -> Option<Arc<OpenSegment>> {

@@ -67,6 +67,11 @@ impl Segment {
         Ok(true)
     }
 
+    /// Syncs the file's data. The segment stays dirty, because its directory entries may still be unsynced.
+    pub(super) fn sync_data(&self) -> Result<(), LogStoreError> {
+        self.sync_bytes(&*self.opened()?)
+    }
+
     /// Syncs the file unless it is unchanged since the last sync.
     fn sync_bytes(&self, open: &OpenSegment) -> Result<(), LogStoreError> {
         self.unless_failed(|| {
