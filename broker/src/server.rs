@@ -1,7 +1,9 @@
 //! Starting, running and stopping a broker.
 //!
 //! ```text
-//! thread "main"      runtime for client sockets, Raft tasks and request handlers
+//! thread "main"      runtime for accepting clients, the control loops and the metadata Raft group
+//! threads "worker-N" runtimes for client connections, partitions and their replication (`node.threads`)
+//! thread "heartbeat" runtime for heartbeats and votes between nodes, in a cluster
 //! thread "admin"     runtime for metrics, signals, clock correction and housekeeping
 //! thread "http"      runtime for the HTTP API, if enabled
 //! thread "sign-in"   runtime for TLS and SASL handshakes, if a listener uses them
@@ -17,12 +19,13 @@ mod guards;
 mod log_lines;
 mod repeats;
 mod sockets;
+mod threads;
 
 use std::{
     io::Write as _,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Weak, mpsc},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -53,14 +56,17 @@ use replication::{
 };
 use serde_json::json;
 use tokio::{
-    net::{TcpListener, TcpSocket},
+    net::{TcpListener, TcpSocket, TcpStream},
     runtime,
     signal::unix::{SignalKind, signal},
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::guards::{PortSecurity, warn_about_open_ports};
 pub(crate) use self::sockets::Sockets;
+use self::{
+    guards::{PortSecurity, warn_about_open_ports},
+    threads::{BLOCKING_THREADS, Balancer, DISK_TIMEOUT, READER_NICE, RuntimeThread, reader_runtime},
+};
 use crate::ephemeral::Ephemeral;
 
 /// How long shutdown waits for connections to finish.
@@ -150,14 +156,9 @@ pub(crate) fn run_on_until(
         }
         false => (config, None),
     };
-    let main = runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(16)
-        .thread_name("blocking")
-        .on_thread_start(|| sys::lower_thread_priority(READER_NICE))
-        .build()
-        .context("could not start the runtime")?;
-    let admin = SideThread::start("admin", READER_NICE).context("could not start the admin thread")?;
+    let main =
+        reader_runtime(BLOCKING_THREADS).enable_all().build().context("could not start the runtime")?;
+    let admin = RuntimeThread::start("admin", READER_NICE).context("could not start the admin thread")?;
     let is_guarded = config.listeners.iter().any(|listener| !listener.security.is_open());
     if is_guarded {
         // Disable core dumps, which would contain passwords and private keys.
@@ -166,9 +167,18 @@ pub(crate) fn run_on_until(
             .context("could not disable core dumps")?;
     }
     let auth_thread = is_guarded
-        .then(|| SideThread::start("sign-in", PASSWORD_NICE))
+        .then(|| RuntimeThread::start("sign-in", PASSWORD_NICE))
         .transpose()
         .context("could not start the authentication thread")?;
+    let limits = Limits::raise();
+    let workers = RuntimeThread::start_workers(config.threads.unwrap_or_else(|| limits.threads()))
+        .context("could not start the worker threads")?;
+    let heartbeat = (config.peers.is_some())
+        .then(|| RuntimeThread::start("heartbeat", READER_NICE))
+        .transpose()
+        .context("could not start the heartbeat thread")?;
+    let threads = Threads { admin, auth: auth_thread, heartbeat, workers };
+    let admin = &threads.admin;
     let stopping = Arc::new(Stopping::default());
     match stop {
         None => {
@@ -184,27 +194,34 @@ pub(crate) fn run_on_until(
             });
         }
     }
-    let result =
-        main.block_on(serve(config, disk, given, stopping, &admin, auth_thread.as_ref(), |addresses| {
-            if print_ready {
-                let line = json!({
-                    "bootstrap": addresses.bootstrap,
-                    "admin": addresses.admin,
-                    "http": addresses.http,
-                    "pid": std::process::id(),
-                    "node_id": addresses.node_id,
-                });
-                let mut stdout = std::io::stdout().lock();
-                // Keep running even if the parent process has closed the pipe.
-                let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
-            }
-            ready(addresses);
-        }));
-    auth_thread.into_iter().chain([admin]).for_each(SideThread::stop);
-    // Limit the wait for threads that are blocked on a slow disk.
-    main.shutdown_timeout(Duration::from_secs(1));
+    let result = main.block_on(serve(config, limits, disk, given, stopping, &threads, |addresses| {
+        if print_ready {
+            let line = json!({
+                "bootstrap": addresses.bootstrap,
+                "admin": addresses.admin,
+                "http": addresses.http,
+                "pid": std::process::id(),
+                "node_id": addresses.node_id,
+            });
+            let mut stdout = std::io::stdout().lock();
+            // Keep running even if the parent process has closed the pipe.
+            let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
+        }
+        ready(addresses);
+    }));
+    let Threads { admin, auth, heartbeat, workers } = threads;
+    RuntimeThread::stop_all(auth.into_iter().chain(heartbeat).chain([admin]).chain(workers));
+    main.shutdown_timeout(DISK_TIMEOUT);
     drop(ephemeral);
     result
+}
+
+/// The threads that run for as long as the server, besides the one that started it.
+struct Threads {
+    admin: RuntimeThread,
+    auth: Option<RuntimeThread>,
+    heartbeat: Option<RuntimeThread>,
+    workers: Vec<RuntimeThread>,
 }
 
 fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephemeral)> {
@@ -226,15 +243,15 @@ fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephe
 
 async fn serve(
     config: Config,
+    limits: Limits,
     disk: Arc<dyn Disk>,
     given: Option<Arc<Sockets>>,
     stop_requested: Arc<Stopping>,
-    admin_thread: &SideThread,
-    auth_thread: Option<&SideThread>,
+    threads: &Threads,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
-    let limits = Limits::raise();
+    let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
     let PortSecurity { authenticators, peers: peer_encryption, admin: admin_tls } =
@@ -261,7 +278,10 @@ async fn serve(
     drop(given);
     let options =
         node_options(&config, disk, &clock, &endpoints, admin.recovery_observer(), &limits, fsync_seconds);
-    let options = NodeOptions { cluster, ..options };
+    let runtimes = threads.workers.iter().map(|it| it.runtime.clone()).collect();
+    let heartbeat_runtime =
+        threads.heartbeat.as_ref().map_or_else(runtime::Handle::current, |it| it.runtime.clone());
+    let options = NodeOptions { cluster, runtimes, heartbeat_runtime, ..options };
     let gives_up = async {
         stop_requested.wait().await;
         tokio::time::sleep(START_AFTER_STOP).await;
@@ -305,14 +325,16 @@ async fn serve(
     let mut http_thread = None;
     if let Some(port) = http {
         let thread = http_thread
-            .insert(SideThread::start("http", READER_NICE).context("could not start the HTTP thread")?);
+            .insert(RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?);
         accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
+    let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
     for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
-        let by_address = Arc::clone(&by_address);
-        accepting.push(tokio::spawn(accept(Arc::clone(&kafka), listener, index, authenticator, by_address)));
+        let (kafka, by_address, balancer) =
+            (Arc::clone(&kafka), Arc::clone(&by_address), Arc::clone(&balancer));
+        accepting.push(tokio::spawn(accept(kafka, listener, index, authenticator, by_address, balancer)));
     }
     admin_thread.runtime.spawn(async move {
         loop {
@@ -326,8 +348,10 @@ async fn serve(
     let wiped = Arc::downgrade(&node);
     let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
-    // Run the liveness tick on the main runtime, because that is the one `/livez` reports on.
-    tokio::spawn(admin.clone().tick());
+    // `/livez` reports on the runtimes that tick.
+    for runtime in node.workers().iter().chain([&runtime::Handle::current()]) {
+        runtime.spawn(admin.clone().tick());
+    }
     admin.started(operator);
     tracing::info!(
         node_id = addresses.node_id,
@@ -336,6 +360,7 @@ async fn serve(
         http = addresses.http.as_deref().unwrap_or("none"),
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
+        threads = node.workers().len(),
         open_to,
         "ready"
     );
@@ -368,7 +393,7 @@ async fn serve(
         task.abort();
     }
     drain(&broker).await;
-    http_thread.into_iter().for_each(SideThread::stop);
+    RuntimeThread::stop_all(http_thread);
     node.shutdown().await;
     tracing::info!("stopped");
     match removal_reason {
@@ -379,9 +404,6 @@ async fn serve(
 
 /// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
 const START_AFTER_STOP: Duration = Duration::from_secs(2);
-/// Niceness of the blocking threads, which read from the disk for consumers and followers. Their priority is lowered so
-/// that the write path gets the CPU first.
-const READER_NICE: i32 = 10;
 /// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep
 /// them busy.
 const PASSWORD_NICE: i32 = 19;
@@ -496,6 +518,7 @@ async fn accept(
     index: usize,
     authenticator: Option<Arc<Authenticator>>,
     by_address: ByAddress,
+    balancer: Arc<Balancer>,
 ) {
     let begun = broker.clock.instant();
     let (failures, admission) = (WarningLimiter::default(), Admission::new(&broker, by_address));
@@ -514,9 +537,14 @@ async fn accept(
         // Disable Nagle's algorithm, so that a small response does not wait for the previous one's TCP ACK.
         let _ = stream.set_nodelay(true);
         let (broker, authenticator) = (Arc::clone(&broker), authenticator.clone());
-        tokio::spawn(async move {
+        // Register the socket with the worker's runtime instead of this one.
+        let stream = stream.into_std();
+        balancer.spawn(async move {
             let _slot = slot;
-            connection::serve(broker, stream, peer, index, authenticator).await;
+            match stream.and_then(TcpStream::from_std) {
+                Ok(stream) => connection::serve(broker, stream, peer, index, authenticator).await,
+                Err(error) => tracing::warn!(%error, %peer, "could not serve a connection"),
+            }
         });
     }
 }
@@ -563,38 +591,7 @@ async fn watch_signals(stopping: &Stopping) {
     }
 }
 
-/// A thread with its own runtime, so that work such as metrics scrapes and authentication never delays client requests.
-struct SideThread {
-    runtime: runtime::Handle,
-    stop: tokio::sync::oneshot::Sender<()>,
-    thread: std::thread::JoinHandle<()>,
-}
-
-impl SideThread {
-    fn start(name: &str, blocking_nice: i32) -> std::io::Result<Self> {
-        let (handle_sender, handle) = mpsc::channel();
-        let (stop, stopped) = tokio::sync::oneshot::channel();
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            match runtime::Builder::new_current_thread()
-                .enable_all()
-                .on_thread_start(move || sys::lower_thread_priority(blocking_nice))
-                .build()
-            {
-                Ok(runtime) => {
-                    let _ = handle_sender.send(Ok(runtime.handle().clone()));
-                    // Dropping the sender also stops the thread.
-                    let _ = runtime.block_on(stopped);
-                    runtime.shutdown_timeout(Duration::from_millis(100));
-                }
-                Err(error) => {
-                    let _ = handle_sender.send(Err(error));
-                }
-            }
-        })?;
-        let runtime = handle.recv().map_err(std::io::Error::other)??;
-        Ok(Self { runtime, stop, thread })
-    }
-
+impl RuntimeThread {
     fn serve(
         &self,
         address: &str,
@@ -618,11 +615,6 @@ impl SideThread {
         ));
         Ok(bound)
     }
-
-    fn stop(self) {
-        let _ = self.stop.send(());
-        let _ = self.thread.join();
-    }
 }
 
 /// Sets up logging to stderr, as text or JSON.
@@ -641,8 +633,6 @@ fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpStream;
-
     use super::*;
 
     #[test]

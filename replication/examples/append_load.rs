@@ -61,6 +61,9 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         wal_file_bytes: 64 << 20,
         disk: Arc::new(RealDisk),
         runtimes: vec![tokio::runtime::Handle::current()],
+        heartbeat_runtime: tokio::runtime::Handle::current(),
+        written_segments: usize::MAX,
+        replica_limit: u64::MAX,
         now: Arc::new(now),
         monotonic: {
             let begun = Instant::now();

@@ -28,6 +28,9 @@ fn options(dir: &Path) -> NodeOptions {
         wal_file_bytes: 64 << 20,
         disk: Arc::new(RealDisk),
         runtimes: vec![tokio::runtime::Handle::current()],
+        heartbeat_runtime: tokio::runtime::Handle::current(),
+        written_segments: usize::MAX,
+        replica_limit: u64::MAX,
         now: Arc::new(now),
         monotonic: Arc::new(move || begun.elapsed()),
         entropy: Arc::new(move || {

@@ -88,6 +88,13 @@ impl NodeContext {
         self.space.state()
     }
 
+    /// The largest number of replicas that a node can hold. A node that has not reported its limit is assumed to have
+    /// the same as this one.
+    pub(crate) fn replica_limit(&self, node: i32) -> u64 {
+        let reported = self.peer_transport.as_ref().and_then(|it| it.registry.replica_limit(node));
+        reported.filter(|_| node != self.node_id()).unwrap_or(self.options.replica_limit)
+    }
+
     /// Whether this node is the controller.
     pub(crate) fn is_metadata_leader(&self) -> bool {
         self.metadata.offsets().is_ok()
@@ -157,6 +164,6 @@ impl NodeContext {
         F: Future<Output = ()> + Send + 'static,
     {
         let owner = Arc::downgrade(owner);
-        self.replicas.lanes()[0].runtime().spawn(supervise(name, move || run(Weak::clone(&owner))));
+        self.replicas.control_runtime().spawn(supervise(name, move || run(Weak::clone(&owner))));
     }
 }

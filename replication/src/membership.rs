@@ -2,18 +2,22 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `heartbeat` | exchanges heartbeats and lists of leaders |
+//! | `heartbeat` | exchanges heartbeats |
+//! | `leaders` | encodes the lists of leaders that nodes exchange |
 //! | `liveness` | decides when a silent node counts as down |
 //! | `progress` | detects a stalled local disk, and local leaders that do not commit |
+//! | `threads` | detects a blocked local thread |
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `health` | summarizes the cluster's health |
 pub(crate) mod health;
 pub(crate) mod heartbeat;
+pub(crate) mod leaders;
 pub(crate) mod liveness;
 pub(crate) mod progress;
 pub(crate) mod replica_stats;
 mod routing;
+pub(crate) mod threads;
 
 use std::{
     collections::HashMap,
@@ -25,7 +29,7 @@ use std::{
 };
 
 use self::{heartbeat::PeerStatus, liveness::Liveness};
-use crate::{context::NodeContext, peers::PeerTransport};
+use crate::{context::NodeContext, partition::changes::ChangeLog, peers::PeerTransport};
 
 /// This node's view of which nodes are alive and which replicas lead.
 pub(crate) struct Membership {
@@ -65,8 +69,10 @@ struct ClusterView {
     peer_transport: Arc<PeerTransport>,
     peer_status: Mutex<HashMap<i32, PeerStatus>>,
     liveness: Liveness,
-    /// Number of leadership updates received from other nodes.
-    leader_updates: AtomicU64,
+    /// The leadership changes that other nodes have reported.
+    reported: ChangeLog,
+    /// Counts the changes of the controller, and of the nodes and partitions that are reported as down.
+    view_updates: AtomicU64,
     /// Whether any other node's last heartbeat reported a full disk.
     has_full_peers: AtomicBool,
     /// Number of peer starts observed.
@@ -87,7 +93,8 @@ impl ClusterView {
             peer_transport,
             peer_status: Mutex::default(),
             liveness: Liveness::default(),
-            leader_updates: AtomicU64::new(0),
+            reported: ChangeLog::default(),
+            view_updates: AtomicU64::new(0),
             has_full_peers: AtomicBool::new(false),
             starts: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),

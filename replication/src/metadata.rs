@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  log    [ .. ][ cluster ][ topic a ][ topic b ][ a deleted ] ──apply──> image { b }
-//!  at 10,000 mostly obsolete records: the whole image is appended again, and everything before it is deleted
+//!  at 10,000 mostly obsolete records, or 32 MiB: the whole image is appended again, and everything before it is deleted
 //! ```
 //!
 //! Replica IDs are never reused. A node deletes a replica only on the evidence of a *complete* image (from `catch_up`).
@@ -21,6 +21,7 @@
 pub mod access;
 pub(crate) mod controller;
 pub(crate) mod controller_client;
+mod delta;
 pub mod features;
 mod record;
 pub(crate) mod store;
@@ -321,6 +322,8 @@ pub struct MetadataImage {
     broker_configs: OrdMap<Option<i32>, Configs>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
     by_plain_name: OrdMap<String, Arc<str>>,
+    /// The number of replicas on each node that has any.
+    replica_counts: OrdMap<i32, u64>,
     /// The number of replica IDs allocated so far.
     allocated_replica_ids: u64,
     /// The first unallocated producer ID.
@@ -415,9 +418,18 @@ impl MetadataImage {
                 if let Some(plain) = plain_name(&topic.name) {
                     self.by_plain_name.insert(plain, Arc::clone(&topic.name));
                 }
+                self.count_nodes(&topic, 1);
                 let topic = Arc::new(topic);
                 self.topics.insert(Arc::clone(&topic.name), Arc::clone(&topic));
                 self.topics_by_id.insert(topic.id, topic);
+            }
+            MetadataRecord::TopicChanged(delta) => {
+                // The topic is unknown only in the obsolete start of a log that has been compacted since.
+                if let Some(topic) =
+                    self.topics_by_id.get(&delta.id).and_then(|topic| delta.applied_to(topic))
+                {
+                    self.apply(MetadataRecord::Topic(topic));
+                }
             }
             MetadataRecord::TopicDeleted { id } => self.remove_topic(id),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
@@ -445,9 +457,27 @@ impl MetadataImage {
         }
     }
 
+    /// The number of replicas that are assigned to a node.
+    pub fn replica_count(&self, node: i32) -> u64 {
+        self.replica_counts.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Adds a topic's replicas to the counts of their nodes, or subtracts them if `sign` is -1.
+    fn count_nodes(&mut self, topic: &TopicInfo, sign: i64) {
+        let mut changes = BTreeMap::new();
+        topic.partitions.iter().flatten().for_each(|node| *changes.entry(*node).or_insert(0) += sign);
+        for (node, change) in changes {
+            match self.replica_count(node).saturating_add_signed(change) {
+                0 => self.replica_counts.remove(&node),
+                count => self.replica_counts.insert(node, count),
+            };
+        }
+    }
+
     fn remove_topic(&mut self, id: Uuid) {
         let Some(topic) = self.topics_by_id.remove(&id) else { return };
         self.topics.remove(&topic.name);
+        self.count_nodes(&topic, -1);
         if let Some(plain) = plain_name(&topic.name) {
             self.by_plain_name.remove(&plain);
         }

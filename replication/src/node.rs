@@ -9,7 +9,7 @@
 //!
 //! [`Node`] is a facade: `start` creates the components and spawns their loops, and most methods delegate to one of them.
 
-mod start;
+pub(crate) mod start;
 
 use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
@@ -86,6 +86,23 @@ impl Node {
         self.context.replicas.count()
     }
 
+    /// The local replica that `topic` assigns to this node. Just after a metadata change, [`Node::partition`] may still
+    /// return the replica that the change removed.
+    pub fn assigned_partition(&self, topic: &TopicInfo, partition: i32) -> Option<Arc<Partition>> {
+        let replica = topic.replica(partition, self.context.node_id())?;
+        self.context.partition(topic.id, partition).filter(|it| it.replica() == replica)
+    }
+
+    /// The runtimes that share the partitions.
+    pub fn workers(&self) -> &[tokio::runtime::Handle] {
+        &self.context.options.runtimes
+    }
+
+    /// The largest number of replicas that a node can hold.
+    pub fn replica_limit(&self, node: i32) -> u64 {
+        self.context.replica_limit(node)
+    }
+
     /// The error that took the local metadata replica offline, if any. The node then receives no metadata updates.
     pub fn metadata_failure(&self) -> Option<ReplicationError> {
         self.context.metadata.applied_offsets().err()
@@ -144,7 +161,10 @@ impl Node {
         let (repaired, unclean_elections) = (self.repair.repaired_count(), self.unclean.held_count());
         let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
         for (topic, index, partition) in self.partitions() {
-            stats.hibernating += u64::from(partition.is_waiting() && partition.raft_handle().is_none());
+            match partition.offsets().is_ok() {
+                true => stats.hibernating_leaders += u64::from(partition.is_hibernating()),
+                false => stats.hibernating += u64::from(partition.is_hibernating()),
+            }
             if partition.offsets().is_ok() && topic.is_moving(index) {
                 stats.moving += 1;
                 stats.joint += u64::from(partition.voter_sets().len() > 1);

@@ -17,8 +17,11 @@ pub struct NodeOptions {
     /// The size of each WAL file.
     pub wal_file_bytes: u64,
     pub disk: Arc<dyn Disk>,
-    /// Single-threaded runtimes. Partitions are assigned to them round-robin.
+    /// The workers: single-threaded runtimes that share the partitions and the replication traffic. The control loops
+    /// and the metadata Raft group run on the runtime that starts the node.
     pub runtimes: Vec<tokio::runtime::Handle>,
+    /// The runtime that exchanges heartbeats with the other nodes.
+    pub heartbeat_runtime: tokio::runtime::Handle,
     /// Wall clock, milliseconds since the epoch.
     pub now: Arc<dyn Fn() -> i64 + Send + Sync>,
     /// Monotonic time since an arbitrary moment.
@@ -37,6 +40,10 @@ pub struct NodeOptions {
     pub internal_topics: &'static [&'static str],
     /// Largest number of closed segments that are kept open for reading.
     pub open_segments: usize,
+    /// Largest number of segments that are kept open for writing.
+    pub written_segments: usize,
+    /// Largest number of replicas that the controller may assign to this node on request.
+    pub replica_limit: u64,
     pub tuning: Tuning,
     /// Static values of [`crate::cluster::placement::NODE_SETTINGS`].
     pub settings: Configs,
@@ -111,7 +118,7 @@ impl ClusterOptions {
 /// Thresholds that are not settings. A server uses the defaults; tests lower them to reach rare paths sooner.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A follower hibernates (stops its Raft task) after being idle for one to two times this duration. Short in tests,
+    /// A replica hibernates (stops its Raft task) after being idle for one to two times this duration. Short in tests,
     /// so that simulations hibernate often.
     pub(crate) hibernate_after: Duration,
     /// After this long without heavy load, the node counts as idle and shrinks the WAL. Shorter gaps in the load leave

@@ -15,12 +15,18 @@
 //! | modules | subject |
 //! | --- | --- |
 //! | `replicas` | the set of local replicas |
+//! | `append` | the leader's append path |
 //! | `replica`, `status` | callbacks from Raft; queries that also work on a follower |
 //! | [`completion`], `unsent` | append results; batches cached for followers |
 //! | `producers`, `saved_producers`, `aborted` | idempotence and transactions |
+//! | `changes` | which replicas have changed their leadership or ISR |
+//! | `compacted` | how a follower copies compacted entries |
 //! | `recover`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
 
 mod aborted;
+pub(crate) mod append;
+pub(crate) mod changes;
+mod compacted;
 pub mod completion;
 mod corruption;
 pub(crate) mod hibernation;
@@ -37,17 +43,15 @@ use std::{
     collections::{BTreeMap, VecDeque},
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, Weak,
-        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering},
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering},
     },
 };
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use futures_util::FutureExt;
 use log_store::{
-    GroupState, Log, LogId, LogSlice, RecordBatch, ReplicaId, Vote,
-    batch::marker::Marker,
+    GroupState, Log, LogId, LogSlice, ReplicaId, Vote,
     config::LogConfig,
     leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
@@ -55,23 +59,23 @@ use log_store::{
     retention::retention_start,
 };
 use openraft::{Raft, async_runtime::WatchReceiver};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 use uuid::Uuid;
 
 use self::{
     aborted::ClosedSegments,
-    completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
+    append::Submit,
+    changes::ChangeLog,
+    completion::{Appended, Ticket},
     hibernation::Hibernation,
-    producers::{Admission, Producers, VerificationGuard},
+    producers::Producers,
     restart::Restart,
     unsent::Unsent,
 };
-#[cfg(test)]
-use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError, lock,
     raft::{
-        entry::{Applied, Payload, Proposal, Responder, TypeConfig, to_raft},
+        entry::{Applied, Payload, Proposal, TypeConfig, to_raft},
         invariants::Invariants,
         snapshot::{Members, SnapshotContents},
         state_machine::StateMachine,
@@ -237,8 +241,8 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) max_batch_bytes: usize,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
     pub(crate) restart_requests: mpsc::UnboundedSender<ReplicaId>,
-    /// The node's counter of leadership and ISR changes, which tells peers to refresh their view.
-    pub(crate) changes: Arc<AtomicU64>,
+    /// The node's log of leadership and ISR changes, from which peers refresh their view.
+    pub(crate) changes: Arc<ChangeLog>,
 }
 
 /// A local replica of a partition.
@@ -258,9 +262,9 @@ pub struct Partition {
     /// The channel on which this replica asks to be restarted after it was stopped, for example by a full disk.
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
     restart: Restart,
-    /// The Raft handle, set only while serving as leader. This mutex is held across validating and submitting an
-    /// append, so that batches reach Raft in validation order.
-    submit: Mutex<Option<RaftHandle>>,
+    /// This mutex is held across validating and submitting an append, so that batches reach Raft in validation order.
+    /// It is also held while the replica starts or stops serving.
+    submit: Mutex<Submit>,
     /// The Raft handle. Unlike `submit`, it is set whether or not this replica leads. It is `None` while no Raft task
     /// is running.
     raft_handle: Mutex<Option<RaftHandle>>,
@@ -287,8 +291,8 @@ pub struct Partition {
     /// Files that failed to read, with their errors.
     unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
     repeated_reads: Mutex<corruption::RepeatedReads>,
-    /// The node's counter of leadership and ISR changes, which tells peers to refresh their view.
-    changes: Arc<AtomicU64>,
+    /// The node's log of leadership and ISR changes, from which peers refresh their view.
+    changes: Arc<ChangeLog>,
     /// On the leader: the ISR as a bitmask, in replica assignment order.
     in_sync: AtomicU32,
     /// On the leader: the commit status, a `Commits` value stored as `u8`.
@@ -298,6 +302,8 @@ pub struct Partition {
     /// Set if this replica's log conflicts with the leader's log. This replica may then hold acknowledged records that
     /// no other replica has.
     has_diverged: AtomicBool,
+    /// When a consumer last read from this replica as a follower, in milliseconds since the epoch.
+    follower_read_ms: AtomicI64,
 }
 
 /// Whether a leader is committing its entries promptly. Set by the progress watchdog and reset by each commit.
@@ -318,6 +324,9 @@ struct Unreadable {
     /// Whether the data is lost, as opposed to a transient error.
     is_lost: bool,
 }
+
+/// A follower counts as having consumers for this long after a read.
+const FOLLOWER_READERS_MS: i64 = 60_000;
 
 /// The errno for a disk I/O error.
 const EIO: i32 = 5;
@@ -356,159 +365,14 @@ impl Partition {
         self.internal
     }
 
+    /// The runtime of the partition's Raft task. Work that follows each append is cheapest there.
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.lane.runtime()
+    }
+
     /// The partition index within the topic.
     pub fn index(&self) -> i32 {
         self.index
-    }
-
-    /// Checks the producer's sequence number and submits one batch to Raft, without waiting. Batches are submitted in
-    /// the order of the calls. `completion` gets the result once `acks` is satisfied. The caller must already have
-    /// validated `batch` with `log_store::batch`.
-    ///
-    /// Source: KIP-98 (sequences), KIP-185 (five batches in flight).
-    pub fn append(self: &Arc<Self>, batch: RecordBatch, acks: Acks, completion: Completion) {
-        self.append_in_transaction(batch, acks, completion, None);
-    }
-
-    /// Records that a batch was rejected with a retriable error, so that its producer's later batches cannot overtake
-    /// the retry.
-    pub fn note_rejection(&self, header: &log_store::BatchHeader) {
-        lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
-    }
-
-    /// Call this before asking the transaction coordinator to verify a transactional batch, and pass the returned guard
-    /// to `Partition::append_in_transaction`. Returns `None` if the transaction is already open in this partition, so
-    /// that no verification is needed.
-    pub fn start_verification(&self, producer_id: i64, producer_epoch: i16) -> Option<VerificationGuard> {
-        lock(&self.producers).start_verification(producer_id, producer_epoch)
-    }
-
-    /// Like `Partition::append`, but for a transactional batch. Call this after the coordinator has verified that this
-    /// partition is part of the producer's transaction. Pass the result of `Partition::start_verification` as
-    /// `verification`.
-    pub fn append_in_transaction(
-        self: &Arc<Self>,
-        batch: RecordBatch,
-        acks: Acks,
-        completion: Completion,
-        verification: Option<VerificationGuard>,
-    ) {
-        let mut ticket = Ticket::new(completion, acks);
-        // Internal topics (offsets, metadata) may use the reserved space.
-        if !self.internal
-            && let Err(error) = self.space.admit()
-        {
-            self.note_rejection(&batch.header());
-            return ticket.fail(&error);
-        }
-        if batch.size() > self.max_batch_bytes {
-            let (bytes, limit) = (batch.size(), self.max_batch_bytes);
-            return ticket.fail(&ReplicationError::BatchTooLarge { bytes, limit });
-        }
-        let submit = lock(&self.submit);
-        if submit.is_none() {
-            drop(submit);
-            self.note_rejection(&batch.header());
-            return ticket.fail(&self.reject());
-        }
-        let header = batch.header();
-        if header.has_producer() && header.base_sequence >= 0 {
-            let mut completion = ticket.into_completion();
-            let admission = lock(&self.producers).admit(&header, &mut completion, verification);
-            ticket = Ticket::new(completion, acks);
-            match admission {
-                Ok(Admission::New) => ticket.in_flight(InFlightKey {
-                    producers: Arc::clone(&self.producers),
-                    producer_id: header.producer_id,
-                    base_sequence: header.base_sequence,
-                }),
-                Ok(Admission::Duplicate { base_offset, timestamp }) => {
-                    let log_start = lock(&self.marks).log_start;
-                    return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
-                }
-                // This batch is a retry of one that is still in flight; it completes when the original does.
-                Ok(Admission::Joined) => return drop(ticket.into_completion()),
-                Err(error) => return self.reject_sequence(ticket, error),
-            }
-        } else if header.is_transactional()
-            && let Err(error) = lock(&self.producers).admit_unsequenced(&header, verification)
-        {
-            return ticket.fail(&error);
-        }
-        self.submit(submit, batch, ticket);
-    }
-
-    /// Appends a transaction marker. `bumped` means that the marker has a higher producer epoch than the transaction's
-    /// batches (KIP-890).
-    ///
-    /// # Errors
-    /// Fails with [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`] or
-    /// [`ReplicationError::NotLeader`]. In each case nothing is appended, and `completion` gets no result.
-    ///
-    /// Source: KIP-98, KIP-890, KIP-1228.
-    pub fn end_transaction(
-        self: &Arc<Self>,
-        (producer_id, producer_epoch): (i64, i16),
-        marker: Marker,
-        bumped: bool,
-        completion: Completion,
-    ) -> Result<(), ReplicationError> {
-        let submit = lock(&self.submit);
-        if submit.is_none() {
-            drop(submit);
-            return Err(self.reject());
-        }
-        lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
-        let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
-        self.submit(submit, batch, Ticket::new(completion, Acks::All));
-        Ok(())
-    }
-
-    /// Proposes a batch to Raft while holding the `submit` lock.
-    fn submit(&self, submit: MutexGuard<'_, Option<RaftHandle>>, batch: RecordBatch, ticket: Ticket) {
-        let Some(raft_handle) = &*submit else { return ticket.fail(&ReplicationError::NotLeader) };
-        let (ticket, responder) = match ticket.acks() {
-            Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
-            Acks::None | Acks::Leader => (Some(ticket), None),
-        };
-        // Poll the submission only once. The node's limit on in-flight bytes keeps the Raft queue far from full, so one
-        // poll is enough. `unconstrained` disables tokio's cooperative budget, which could force a yield. If the
-        // submission is still pending or the Raft task has exited, the ticket and responder are dropped, which fails
-        // the append.
-        let submitted = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
-        if !matches!(tokio::task::unconstrained(submitted).now_or_never(), Some(Ok(()))) {
-            let raft_handle = raft_handle.clone();
-            drop(submit);
-            self.check(&raft_handle);
-        }
-    }
-
-    /// Rejects a batch with an error that is fatal to its producer. A deposed leader does not know what the producer
-    /// has written to the new leader, so this replica first confirms that it still leads.
-    fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
-        let (is_alone, led) = {
-            let marks = lock(&self.marks);
-            (marks.alone, marks.leading)
-        };
-        test_hook! {
-            let is_alone = is_alone || planted::has(Bug::ProducerErrorWithoutQuorum);
-        }
-        if is_alone {
-            return ticket.fail(&error);
-        }
-        let this = Arc::clone(self);
-        self.lane.runtime().spawn(async move {
-            let leads = this.confirm_leadership().await.is_ok();
-            let leads = leads && led.is_some() && lock(&this.marks).leading == led;
-            ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });
-        });
-    }
-
-    /// [`Partition::append`] with [`Acks::All`]; waits for the result.
-    pub async fn append_committed(self: &Arc<Self>, batch: RecordBatch) -> AppendResult {
-        let (sender, receiver) = oneshot::channel();
-        self.append(batch, Acks::All, Completion::Once(sender));
-        receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
     /// Reads up to `max_bytes` of whole batches, starting at `offset`. Returns only batches that are visible at the
@@ -540,7 +404,14 @@ impl Partition {
         isolation: Isolation,
         waiting: Waiting,
     ) -> Result<ReadOutcome, ReplicationError> {
+        self.follower_read_ms.store(self.now_ms(), Ordering::Relaxed);
         self.read_within(self.follower_offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
+    }
+
+    /// Whether consumers have recently read from this replica as a follower.
+    pub(crate) fn has_follower_readers(&self) -> bool {
+        let read_ms = self.follower_read_ms.load(Ordering::Relaxed);
+        read_ms != 0 && self.now_ms() - read_ms < FOLLOWER_READERS_MS
     }
 
     fn read_within(
@@ -591,6 +462,13 @@ impl Partition {
             Isolation::ReadCommitted => Some(Vec::new()),
             Isolation::ReadUncommitted => None,
         };
+        // If the segments were removed meanwhile, their aborted transactions are missing from the list.
+        if aborted.is_some()
+            && let start = self.log().log_start()
+            && offset < start
+        {
+            return Err(ReplicationError::OffsetOutOfRange { offset, start, end: offsets.high_watermark });
+        }
         for segment in read.unchecked {
             self.schedule_segment_check(segment);
         }
@@ -689,7 +567,7 @@ impl Partition {
         if offset <= log_start {
             return Ok(log_start);
         }
-        let Some(raft_handle) = self.raft_handle() else { return Err(self.rejection()) };
+        let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
         self.close_below(offset);
         let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
         let log_start = match written.map(|response| response.data) {

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  Raft groups ── Transport ──┬─ priority: votes, heartbeats, node requests ──> TCP ──> handlers ── Replicas, Node
-//!                             └─ bulk: entries and snapshots                ──> TCP ──>
+//!                             └─ bulk, one per worker: entries, snapshots   ──> TCP ──>
 //! ```
-//! Each node opens two connections to every other node, so that a large append cannot delay a heartbeat. All Raft groups share
-//! them. `codec` defines the messages, `frame` the handshake and framing, `link` the client side, and `relay` the routing around
-//! a broken link.
+//! The priority connection has a thread of its own, so that records cannot delay a heartbeat. Each worker opens a bulk connection
+//! when it first needs one, and all its Raft groups share it. `codec` defines the messages, `frame` the handshake and framing,
+//! `link` the client side, `server` the server side, and `relay` the routing around a broken link.
 //!
 //! During the handshake, two nodes verify that they belong to the same cluster (`PeerRegistry::check`). After that they trust
 //! each other: without TLS, any program that can connect to the peer port can change the cluster's data.
@@ -21,71 +21,62 @@ pub(crate) mod fuzz;
 pub(crate) mod known_loss;
 mod link;
 pub(crate) mod lost_writes;
+mod movable;
 pub(crate) mod net;
 pub(crate) mod probe;
 mod registry;
 mod relay;
 mod resolver;
+mod server;
 
 use std::{
     collections::HashMap,
     fmt, io,
     sync::{
-        Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, Ordering},
+        Arc, Mutex, OnceLock, RwLock, Weak,
+        atomic::{AtomicBool, AtomicU16, Ordering},
     },
     time::Duration,
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
 use log_store::ReplicaId;
 use openraft::{
     AnyError,
     errors::Unreachable,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-        VoteResponse,
-    },
+    raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse},
     type_config::alias::{SnapshotOf, VoteOf},
 };
-use tokio::{
-    io::AsyncWriteExt,
-    sync::{mpsc, watch},
-    task::{AbortHandle, JoinSet},
-    time::timeout,
-};
+use tokio::{runtime::Handle, sync::watch, task::AbortHandle};
 
 pub(crate) use self::registry::{PeerRegistry, cannot_return, id_in_use};
 use self::{
     codec::Chunks,
-    frame::{
-        APPEND, Hello, Messages, Outgoing, Request, read_hello, response_head, write_hello, write_rejection,
-    },
+    frame::{APPEND, Hello},
     link::{Dialer, Link},
     lost_writes::LostWriteDetector,
-    net::{Net, Stream},
+    net::Net,
 };
 use crate::{
-    Partition, lock,
+    NodeOptions, Partition, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     partition::replicas::Replicas,
     raft::{
         entry::TypeConfig,
         snapshot::SnapshotContents,
-        transport::{RpcFuture, Target, Transport},
+        transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
+    read, write,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of pending handshakes. Beyond it, the oldest connection is closed.
-const MAX_PENDING_HANDSHAKES: usize = 64;
-/// How long a handshake probes for another process with the same node ID.
-const DUPLICATE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Retry interval for a replica whose node is unknown.
 const UNKNOWN_REPLICA_BACKOFF: Duration = Duration::from_millis(200);
 /// Timeout for votes, heartbeats and other small requests.
 const CONTROL_TIMEOUT: Duration = Duration::from_millis(1000);
+/// The connection and the timeout for those requests.
+const CONTROL: (Channel, Duration) = (Channel::Priority, CONTROL_TIMEOUT);
 /// Timeout for appending entries.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for installing a snapshot.
@@ -93,6 +84,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for requests to the controller.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const RETRY: Duration = Duration::from_millis(50);
+
+/// Maximum number of bulk connections to one node. Further workers share them.
+const MAX_BULK_LINKS: usize = 8;
 
 /// Raft request kinds other than `APPEND`.
 const VOTE: u8 = 2;
@@ -192,13 +186,48 @@ impl Status {
     }
 }
 
-/// Both connections to one node.
+/// The connections to one node.
 #[derive(Debug)]
 struct Links {
     priority: Link,
-    bulk: Link,
-    /// The address of the node that relays both connections. `None` if the connections are direct.
+    bulk: Vec<Link>,
+    /// The address of the node that relays all connections. `None` if the connections are direct.
     relay: watch::Sender<Option<Arc<str>>>,
+}
+
+impl Links {
+    fn get(&self, channel: Channel) -> &Link {
+        match channel {
+            Channel::Priority => &self.priority,
+            Channel::Bulk(worker) => &self.bulk[usize::from(worker) % self.bulk.len()],
+        }
+    }
+
+    fn are_running(&self) -> bool {
+        self.priority.is_running() && self.bulk.iter().all(Link::is_running)
+    }
+}
+
+/// The runtimes that peer connections use.
+pub(crate) struct PeerRuntimes {
+    heartbeat: Handle,
+    control: Handle,
+    workers: Vec<Handle>,
+}
+
+impl PeerRuntimes {
+    /// Call this on the runtime that starts the node.
+    pub(crate) fn of(options: &NodeOptions) -> Self {
+        let (heartbeat, workers) = (options.heartbeat_runtime.clone(), options.runtimes.clone());
+        Self { heartbeat, control: Handle::current(), workers }
+    }
+
+    /// The worker that runs a bulk connection. If there are more workers than connections, different values of `peer`
+    /// choose different workers.
+    fn of_bulk(&self, index: u16, peer: usize) -> &Handle {
+        let groups = self.workers.len().div_ceil(MAX_BULK_LINKS);
+        &self.workers[(usize::from(index) + peer % groups * MAX_BULK_LINKS) % self.workers.len()]
+    }
 }
 
 pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
@@ -222,8 +251,10 @@ pub(crate) struct PeerTransport {
     /// The run ID, which identifies this process incarnation and changes on every restart.
     run: u64,
     net: Arc<dyn Net>,
-    links: Mutex<HashMap<Arc<str>, Arc<Links>>>,
-    runtime: tokio::runtime::Handle,
+    links: RwLock<HashMap<Arc<str>, Arc<Links>>>,
+    runtimes: PeerRuntimes,
+    /// Counts forwarded client requests, to spread them over the bulk connections.
+    forwarded: AtomicU16,
     replicas: OnceLock<Weak<Replicas>>,
     node: OnceLock<Weak<dyn RequestHandler>>,
     listening: Mutex<Option<AbortHandle>>,
@@ -249,14 +280,15 @@ impl PeerTransport {
         pinned_cluster: Option<String>,
         lost_writes: LostWriteDetector,
         net: Arc<dyn Net>,
-        runtime: tokio::runtime::Handle,
+        runtimes: PeerRuntimes,
     ) -> Arc<Self> {
         Arc::new(Self {
             run: own.run.map_or(0, |run| run.id),
             registry: Arc::new(PeerRegistry::new(own, pinned_cluster, lost_writes)),
             net,
-            links: Mutex::default(),
-            runtime,
+            links: RwLock::default(),
+            runtimes,
+            forwarded: AtomicU16::new(0),
             replicas: OnceLock::new(),
             node: OnceLock::new(),
             listening: Mutex::default(),
@@ -278,7 +310,7 @@ impl PeerTransport {
     /// Starts accepting peer connections.
     pub(crate) fn listen(self: &Arc<Self>, replicas: &Arc<Replicas>) {
         let _ = self.replicas.set(Arc::downgrade(replicas));
-        let listening = self.runtime.spawn(Arc::clone(self).accept()).abort_handle();
+        let listening = self.runtimes.heartbeat.spawn(Arc::clone(self).accept()).abort_handle();
         *lock(&self.listening) = Some(listening);
     }
 
@@ -304,244 +336,17 @@ impl PeerTransport {
             listening.abort();
         }
         self.net.close();
-        lock(&self.links).clear();
+        write(&self.links).clear();
     }
 
     /// Updates this node's handshake message and reconnects, so that peers validate it again.
     pub(crate) fn update_hello_and_reconnect(&self, change: impl FnOnce(&mut Hello)) {
         self.registry.reset_hello(change);
-        lock(&self.links).clear();
+        write(&self.links).clear();
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
-    }
-
-    async fn accept(self: Arc<Self>) {
-        // When this task is dropped, the `JoinSet` is dropped too, which closes all connections.
-        let mut connections = JoinSet::new();
-        // Connections with pending handshakes, oldest first.
-        let mut handshake = std::collections::VecDeque::<(tokio::task::AbortHandle, Weak<()>)>::new();
-        loop {
-            tokio::select! {
-                accepted = self.net.accept() => match accepted {
-                    Ok(stream) => {
-                        handshake.retain(|(_, handshake_guard)| handshake_guard.strong_count() > 0);
-                        if handshake.len() >= MAX_PENDING_HANDSHAKES && let Some((oldest, _)) = handshake.pop_front() {
-                            oldest.abort();
-                            tokio::task::yield_now().await;
-                        }
-                        let (peer_transport, handshake_guard) = (Arc::clone(&self), Arc::new(()));
-                        let watched = Arc::downgrade(&handshake_guard);
-                        let connection = connections.spawn(async move {
-                            if let Err(error) = peer_transport.serve(stream, handshake_guard).await {
-                                tracing::info!("peer connection closed: {error}");
-                            }
-                        });
-                        handshake.push_back((connection, watched));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to accept a peer connection");
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                },
-                Some(_) = connections.join_next() => {}
-            }
-        }
-    }
-
-    /// Serves one peer connection. Drops `handshake_guard` when the handshake is complete.
-    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, handshake_guard: Arc<()>) -> io::Result<()> {
-        if let Some(encryption) = self.net.encryption() {
-            stream = timeout(HANDSHAKE_TIMEOUT, encryption.respond(stream)).await??;
-        }
-        let handshake = async {
-            let other = read_hello(&mut stream).await?;
-            if other.node == probe::PROBE_NODE_ID {
-                write_hello(&mut stream, &self.registry.own()).await?;
-                return Err(io::Error::other("the connection was only an identity probe"));
-            }
-            let loss = self.registry.loss(&other).filter(|_| other.is_suspect != Some(true));
-            let is_gone = self.registry.is_gone(&other) && !self.registry.is_foreign(&other);
-            let identity_error = match self.registry.check(&other) {
-                Ok(()) => self.check_duplicate_id(&other).await,
-                Err(rejection) => Some(rejection),
-            };
-            let lost = u64::from(loss.is_some() && identity_error.is_none());
-            let relay_to = other.relay_to.clone().filter(|to| self.registry.node_at(to).is_some());
-            write_hello(
-                &mut stream,
-                &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.registry.own() },
-            )
-            .await?;
-            let rejection = identity_error.or(loss).unwrap_or_default();
-            write_rejection(&mut stream, &rejection).await?;
-            match rejection.is_empty() {
-                true => Ok(Hello { relay_to, ..other }),
-                false => Err(io::Error::other(rejection)),
-            }
-        };
-        let other = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
-        drop(handshake_guard);
-        if let Some(address) = &other.relay_to {
-            return self.relay(stream, address).await;
-        }
-        let (is_suspect, is_claimant) = (other.is_suspect == Some(true), self.registry.is_claimant(&other));
-        if !is_suspect && !is_claimant {
-            self.registry.met(other.clone());
-        }
-        let is_allowed = move |kind| match NodeRequest::of(kind) {
-            Some(NodeRequest::Rejoin) => true,
-            Some(NodeRequest::NodeHeartbeat | NodeRequest::Register) => !is_suspect,
-            _ => !is_suspect && !is_claimant,
-        };
-        let (mut from, mut to) = tokio::io::split(stream);
-        let (responded, mut responses) = mpsc::unbounded_channel::<(u64, Result<Chunks, Failure>)>();
-        let receive = async {
-            let mut messages = Messages::default();
-            while let Some(message) = messages.next(&mut from).await? {
-                // Close the connection, so that the peer reconnects and is validated again.
-                if self.registry.is_gone(&other) || self.registry.is_claimant(&other) != is_claimant {
-                    return Err(io::Error::other(format!(
-                        "the registration of node {} has changed",
-                        other.node
-                    )));
-                }
-                let request = Request::decode(message)?;
-                let (peer_transport, responded) = (Arc::clone(&self), responded.clone());
-                // Spawn, so that the request completes even if the connection closes.
-                tokio::spawn(async move {
-                    let number = request.number;
-                    let response = match is_allowed(request.kind) {
-                        true => peer_transport.respond(request).await,
-                        false => Err(Failure::Unreachable(
-                            "the controller has not admitted this node yet".to_owned(),
-                        )),
-                    };
-                    let _ = responded.send((number, response));
-                });
-            }
-            Ok(())
-        };
-        let send = async {
-            let mut batch = Vec::new();
-            while responses.recv_many(&mut batch, 64).await > 0 {
-                let mut outgoing = Outgoing::default();
-                for (number, response) in batch.drain(..) {
-                    let (status, body) = match response {
-                        Ok(body) => (Status::Done, body),
-                        Err(Failure::Rejected(reason)) => (Status::Rejected, vec![reason.into()]),
-                        Err(failure) => (Status::Failed, vec![failure.to_string().into()]),
-                    };
-                    outgoing.push(response_head(status as u8, number, &body)?);
-                    outgoing.extend(body);
-                }
-                to.write_all_buf(&mut outgoing).await?;
-                to.flush().await?;
-            }
-            Ok(())
-        };
-        tokio::select! {
-            received = receive => received,
-            sent = send => sent,
-        }
-    }
-
-    /// Returns a rejection message if another live process has the connecting node's ID.
-    async fn check_duplicate_id(&self, other: &Hello) -> Option<String> {
-        let is_alive = self.node.get()?.upgrade()?.is_alive(other.node);
-        let address = self
-            .registry
-            .address_of_node(other.node)
-            .filter(|_| is_alive && !self.registry.lost_writes.is_last_run(other))?;
-        let heartbeat = self
-            .send_request(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
-            .await
-            .ok()?;
-        // If the peer has simply restarted, the heartbeat above reaches the same process that is now connecting. In
-        // that case no second process uses the node ID.
-        let is_duplicate =
-            other.run.is_some() && !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
-        is_duplicate.then(|| id_in_use(other.node, &address))
-    }
-
-    /// Handles a peer request. The futures for rare request types are boxed. Otherwise they would enlarge this
-    /// function's future, and with it the task for every append.
-    async fn respond(&self, request: Request) -> Result<Chunks, Failure> {
-        let Request { kind, replica, body, .. } = request;
-        let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
-        if let Some(node_request) = NodeRequest::of(kind) {
-            if node_request == NodeRequest::NodeHeartbeat {
-                self.record_durable_position(&mut body.clone());
-            }
-            return match self.node.get().and_then(Weak::upgrade) {
-                Some(node) => node.handle(node_request, body).await.map(|response| vec![response]),
-                // A starting node responds with an empty heartbeat.
-                None if node_request == NodeRequest::NodeHeartbeat => Ok(Vec::new()),
-                None => Err(Failure::Unreachable("this node is starting".to_owned())),
-            };
-        }
-        let replicas = self.replicas.get().and_then(Weak::upgrade);
-        let replicas = replicas.ok_or_else(|| Failure::Unreachable("this node is stopping".to_owned()))?;
-        let unreachable = |error: Unreachable<TypeConfig>| Failure::Unreachable(error.to_string());
-        let check_sender = |vote: &VoteOf<TypeConfig>| {
-            let sender = ReplicaId(vote.leader_id.voted_for);
-            match replicas.by_replica(replica).is_some_and(|own| self.registry.is_former_member(&own, sender))
-            {
-                true => Err(Failure::Unreachable(format!("replica {sender} is no longer assigned"))),
-                false => Ok(()),
-            }
-        };
-        let mut response = match kind {
-            APPEND => {
-                let request = codec::get_append(body).map_err(malformed)?;
-                check_sender(&request.vote)?;
-                test_hook! {
-                    if self.rejects_entries_of.load(Ordering::Relaxed) == replica.0 {
-                        return Err(Failure::Unreachable("planted".to_owned()));
-                    }
-                }
-                replicas
-                    .append(replica, request, |partition| {
-                        self.node
-                            .get()
-                            .and_then(Weak::upgrade)
-                            .is_some_and(|node| node.needs_reserve(partition))
-                    })
-                    .await
-                    .map(|it| codec::put_appended(&it))
-                    .map_err(unreachable)
-            }
-            VOTE | PRE_VOTE => {
-                let request = codec::get_vote_request(body).map_err(malformed)?;
-                // Do not check the sender of a pre-vote. A pre-vote carries the last leader's ID rather than the
-                // sender's, and it changes no state.
-                if kind == VOTE {
-                    check_sender(&request.vote)?;
-                }
-                let voted = Box::pin(replicas.vote(replica, request, kind == PRE_VOTE)).await;
-                voted.map(|it| codec::put_voted(&it)).map_err(unreachable)
-            }
-            TRANSFER_LEADER => {
-                let request = codec::get_transfer_leader(body).map_err(malformed)?;
-                check_sender(request.from_leader())?;
-                Box::pin(replicas.transfer_leadership(replica, request))
-                    .await
-                    .map(|()| Vec::new())
-                    .map_err(unreachable)
-            }
-            SNAPSHOT => {
-                let (vote, snapshot) = codec::get_snapshot(body).map_err(malformed)?;
-                check_sender(&vote)?;
-                let installed = Box::pin(replicas.install(replica, vote, snapshot)).await;
-                installed.map(|it| codec::put_installed(&it)).map_err(unreachable)
-            }
-            kind => Err(Failure::Unreachable(format!("unsupported request kind {kind}"))),
-        }?;
-        // Attach the number of the last durable group commit. Everything that this response acknowledges was written in
-        // or before that group commit.
-        response.push(self.durable_position(&replicas));
-        Ok(response)
     }
 
     /// Encodes this node's process incarnation ID (`run`) and the number of its last durable group commit, which peers
@@ -561,7 +366,10 @@ impl PeerTransport {
     }
 
     fn links(&self, address: &Arc<str>) -> Result<Arc<Links>, Failure> {
-        let links = &mut *lock(&self.links);
+        if let Some(links) = read(&self.links).get(address).filter(|links| links.are_running()) {
+            return Ok(Arc::clone(links));
+        }
+        let links = &mut *write(&self.links);
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
@@ -571,13 +379,18 @@ impl PeerTransport {
             ));
         }
         // Recreate the links if one of their tasks has panicked.
-        if let Some(links) = links.get(address).filter(|it| it.priority.is_running() && it.bulk.is_running())
-        {
+        if let Some(links) = links.get(address).filter(|links| links.are_running()) {
             return Ok(Arc::clone(links));
         }
         let (relay, silenced) = (watch::Sender::default(), Arc::default());
-        let new = || Link::new(self.dialer(address), relay.subscribe(), Arc::clone(&silenced), &self.runtime);
-        let new = Arc::new(Links { priority: new(), bulk: new(), relay });
+        let new = |channel, runtime| {
+            Link::new(self.dialer(address, channel), relay.subscribe(), Arc::clone(&silenced), runtime)
+        };
+        let indexes = (0..).take(self.runtimes.workers.len().min(MAX_BULK_LINKS));
+        let bulk = indexes
+            .map(|index| new(Channel::Bulk(index), self.runtimes.of_bulk(index, links.len())))
+            .collect();
+        let new = Arc::new(Links { priority: new(Channel::Priority, &self.runtimes.heartbeat), bulk, relay });
         links.insert(Arc::clone(address), Arc::clone(&new));
         Ok(new)
     }
@@ -585,7 +398,7 @@ impl PeerTransport {
     /// The addresses to which the last connection attempt failed, sorted.
     pub(crate) fn unreachable_addresses(&self) -> Vec<String> {
         let others = self.registry.others();
-        let links = lock(&self.links);
+        let links = read(&self.links);
         let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.priority.is_down());
         others.iter().filter(is_down).map(ToString::to_string).collect()
     }
@@ -593,14 +406,15 @@ impl PeerTransport {
     /// Whether replication to a node is limited by bandwidth.
     pub(crate) fn is_congested(&self, node: i32) -> bool {
         let Some(address) = self.registry.address_of_node(node) else { return false };
-        lock(&self.links).get(&address).is_some_and(|links| links.bulk.is_congested())
+        read(&self.links).get(&address).is_some_and(|links| links.bulk.iter().any(Link::is_congested))
     }
 
-    fn dialer(&self, address: &Arc<str>) -> Dialer {
+    fn dialer(&self, address: &Arc<str>, channel: Channel) -> Dialer {
         Dialer {
             address: Arc::clone(address),
             registry: Arc::clone(&self.registry),
             net: Arc::clone(&self.net),
+            channel,
         }
     }
 
@@ -612,32 +426,37 @@ impl PeerTransport {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
-        let links = self.links(address)?;
-        let link = if node_request == NodeRequest::Client { &links.bulk } else { &links.priority };
-        link.send_request(node_request.kind(), ReplicaId(0), vec![body], timeout).await
+        let channel = match node_request {
+            NodeRequest::Client => Channel::Bulk(self.forwarded.fetch_add(1, Ordering::Relaxed)),
+            _ => Channel::Priority,
+        };
+        self.links(address)?
+            .get(channel)
+            .send_request(node_request.kind(), ReplicaId(0), vec![body], timeout)
+            .await
     }
 
-    /// Sends a Raft request to a replica and decodes the response.
+    /// Sends a Raft request to a replica and decodes the response. Also returns the fields that follow the durable
+    /// position.
     async fn request_replica<T>(
         &self,
         target: Target,
         kind: u8,
         body: io::Result<Chunks>,
-        timeout: Duration,
-        read: fn(&mut Bytes) -> io::Result<T>,
-    ) -> Result<T, Unreachable<TypeConfig>> {
+        (channel, timeout): (Channel, Duration),
+        decode: fn(&mut Bytes) -> io::Result<T>,
+    ) -> Result<(T, Bytes), Unreachable<TypeConfig>> {
         let unreachable = |error: String| Unreachable::new(&AnyError::error(error));
         let body = body.map_err(|error| unreachable(error.to_string()))?;
         let address = self.registry.address_of(target);
         let address = address
             .ok_or_else(|| unreachable(format!("the address of replica {} is unknown", target.replica)))?;
         let links = self.links(&address).map_err(|failure| unreachable(failure.to_string()))?;
-        let link = if timeout == CONTROL_TIMEOUT { &links.priority } else { &links.bulk };
-        let response = link.send_request(kind, target.replica, body, timeout).await;
+        let response = links.get(channel).send_request(kind, target.replica, body, timeout).await;
         let mut response = response.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
-        let read = read(&mut response).map_err(|error| unreachable(format!("{address}: {error}")))?;
+        let decoded = decode(&mut response).map_err(|error| unreachable(format!("{address}: {error}")))?;
         self.record_durable_position(&mut response);
-        Ok(read)
+        Ok((decoded, response))
     }
 }
 
@@ -657,10 +476,18 @@ impl Transport for PeerTransport {
         &self,
         peer: Target,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>> {
-        let timeout = if request.entries.is_empty() { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
+        channel: Channel,
+    ) -> RpcFuture<'_, AppendReply> {
+        let timeout = if channel == Channel::Priority { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
-        self.request_replica(peer, APPEND, body, timeout, codec::get_appended).boxed()
+        self.request_replica(peer, APPEND, body, (channel, timeout), codec::get_appended)
+            // Older versions do not say whether they have readers.
+            .map_ok(|(response, rest)| AppendReply { response, has_readers: rest.first() != Some(&0) })
+            .boxed()
+    }
+
+    fn accepts_merged(&self, peer: Target) -> bool {
+        self.registry.accepts_merged(peer)
     }
 
     fn vote(
@@ -680,7 +507,7 @@ impl Transport for PeerTransport {
                     tokio::time::sleep(Duration::from_millis(120)).await;
                 }
             }
-            self.request_replica(peer, kind, Ok(body), CONTROL_TIMEOUT, codec::get_voted).await
+            Ok(self.request_replica(peer, kind, Ok(body), CONTROL, codec::get_voted).await?.0)
         }
         .boxed()
     }
@@ -691,7 +518,7 @@ impl Transport for PeerTransport {
         request: TransferLeaderRequest<TypeConfig>,
     ) -> RpcFuture<'_, ()> {
         let body = codec::put_transfer_leader(&request);
-        self.request_replica(peer, TRANSFER_LEADER, Ok(body), CONTROL_TIMEOUT, |_| Ok(())).boxed()
+        self.request_replica(peer, TRANSFER_LEADER, Ok(body), CONTROL, |_| Ok(())).map_ok(drop).boxed()
     }
 
     fn snapshot(
@@ -701,6 +528,7 @@ impl Transport for PeerTransport {
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>> {
         let body = codec::put_snapshot(&vote, snapshot);
-        self.request_replica(peer, SNAPSHOT, Ok(body), SNAPSHOT_TIMEOUT, codec::get_installed).boxed()
+        let route = (Channel::Bulk(0), SNAPSHOT_TIMEOUT);
+        self.request_replica(peer, SNAPSHOT, Ok(body), route, codec::get_installed).map_ok(|it| it.0).boxed()
     }
 }

@@ -5,7 +5,11 @@
 pub(crate) mod entry;
 pub mod invariants;
 pub(crate) mod log;
+pub(crate) mod merged;
+mod pipeline;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;
+pub(crate) mod throttle;
 pub(crate) mod transport;
+pub(crate) mod window;

@@ -1,10 +1,11 @@
 //! Tests of the whole node, in process: openraft's storage suite with our storage, and partitions end to end.
 
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod disk;
 mod durability;
 pub(crate) mod planted;
 mod storage_model;
+mod threads;
 mod transactions;
 
 use std::{
@@ -82,6 +83,9 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         wal_file_bytes: 4 << 20,
         disk,
         runtimes: vec![tokio::runtime::Handle::current()],
+        heartbeat_runtime: tokio::runtime::Handle::current(),
+        written_segments: 64,
+        replica_limit: u64::MAX,
         now: Arc::new(move || clock.now()),
         monotonic: Arc::new(|| Duration::ZERO),
         entropy: Arc::new(|| {
@@ -202,7 +206,7 @@ async fn the_change_counter_does_not_repeat_after_a_restart() {
     for _ in 0..3 {
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();
         partition_or_known(&node, "orders").await;
-        let count = node.context.replicas.changes().load(Ordering::Relaxed);
+        let count = node.context.replicas.changes().version();
         assert!(count > highest + 1000, "{count} after {highest}");
         highest = count;
         node.shutdown().await;

@@ -333,6 +333,60 @@ fn followers_compact_as_their_leader_does() {
     }
 }
 
+/// A replica that was down gets a compacted log by its size, not one empty batch for each that was ever written. It
+/// still has that log after a crash.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_compacted_log_is_copied_by_its_size() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    cluster.set_for_all("log.cleaner.backoff.ms", "100");
+    let id = create_on(&cluster, "state", &[0, 1, 2]);
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    assert_eq!(alter(&mut wire, TOPIC, "state", &COMPACTED.map(|(name, value)| (name, SET, Some(value)))), 0);
+    cluster.end(2, StopMode::Killed);
+    let mut newest = BTreeMap::new();
+    for offset in 0..1000 {
+        let key = if offset % 250 == 3 { format!("kept {offset}") } else { "replaced".to_owned() };
+        let value = Some(offset.to_string());
+        produce(
+            &mut wire,
+            9,
+            "state",
+            id,
+            0,
+            keyed(Codec::None, 1_700_000_000_000, &[(key.clone(), value.clone())]),
+        );
+        newest.insert(key, (offset, 1_700_000_000_000, value));
+    }
+    wait_for_compaction(&mut wire, id, &newest, 40);
+    cluster.set_for_all("log.cleaner.backoff.ms", "600000");
+    let folder = cluster.folder.path().to_owned();
+    let size = |node: usize| -> u64 {
+        let files =
+            std::fs::read_dir(folder.join(format!("{node}/state-0"))).expect("the partition").flatten();
+        let segments = files.filter(|file| file.path().extension().is_some_and(|it| it == "log"));
+        segments.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    };
+    let end_at = |cluster: &Cluster, node: usize| {
+        let request = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 999, 0) };
+        read_with(&mut Wire::open(&cluster.bootstrap[node]), &request).0
+    };
+    for _ in 0..2 {
+        cluster.start_all(&mut one_coordinator);
+        eventually("the replica has caught up", || {
+            end_at(&cluster, 2) == [("replaced".to_owned(), "999".to_owned())]
+        });
+        assert!(size(3) < 20_000, "{} bytes for a log of {}; the history has 61,000", size(3), size(1));
+        cluster.end(2, StopMode::Killed);
+    }
+    cluster.start_all(&mut one_coordinator);
+    let request = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 0, 0) };
+    eventually("the replica serves the records", || {
+        let (records, _) = read_with(&mut Wire::open(&cluster.bootstrap[2]), &request);
+        records.iter().filter(|(key, _)| key.starts_with("kept")).count() == 4
+    });
+}
+
 /// A batch with more keys than fit in the dedupe buffer cannot be compacted, but other logs still are.
 #[test]
 fn a_failed_compaction_does_not_block_other_logs() {

@@ -40,6 +40,9 @@ fn options(data: &Path) -> NodeOptions {
         wal_file_bytes: WAL_FILE_BYTES,
         disk: Arc::new(RealDisk),
         runtimes: vec![tokio::runtime::Handle::current()],
+        heartbeat_runtime: tokio::runtime::Handle::current(),
+        written_segments: 64,
+        replica_limit: u64::MAX,
         now: Arc::new(|| 1_700_000_000_000),
         monotonic: Arc::new(move || begun.elapsed()),
         entropy: Arc::new(|| {

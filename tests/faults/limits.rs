@@ -47,6 +47,32 @@ fn descriptors_are_reserved_for_the_offsets_topic() {
     }
 }
 
+/// A node has more partitions than descriptors, and writes to and reads from all of them.
+#[test]
+fn more_partitions_than_descriptors_are_usable() {
+    const PARTITIONS: i32 = 200;
+    let broker = Broker::ephemeral_with_descriptors(256, &[]);
+    let mut connection = connect(&broker);
+    assert_eq!(peer::create_topic(&mut connection, "wide", PARTITIONS).expect("a response"), 0);
+    for round in 0..2 {
+        for partition in 0..PARTITIONS {
+            let batch = peer::batch(&[format!("{partition} {round}")]);
+            assert_eq!(
+                peer::produce(&mut connection, "wide", partition, batch).expect("a response"),
+                (0, round)
+            );
+        }
+    }
+    for partition in 0..PARTITIONS {
+        assert_eq!(
+            peer::read_all(&mut connection, "wide", partition),
+            [0, 1].map(|round| format!("{partition} {round}"))
+        );
+    }
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", broker.pid())).expect("the process").count();
+    assert!(descriptors < 192, "{descriptors} descriptors leave too few for clients");
+}
+
 /// Once client connections have used the file descriptors allotted to them, further connections are closed and the
 /// limit is logged once. Existing connections and partitions keep working.
 ///

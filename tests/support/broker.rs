@@ -22,6 +22,9 @@ use super::{
     wait::{DEADLINE, poll},
 };
 
+/// Sets `node.threads` for all brokers of a test run.
+pub(crate) const THREADS: &str = "ALLUVIUM_NODE_THREADS";
+
 /// The binary under test. `ALLUVIUM_TEST_PROGRAM` overrides it, so that long runs can use a separate build.
 pub(crate) fn program() -> PathBuf {
     let built = || env!("CARGO_BIN_EXE_alluvium").into();
@@ -29,11 +32,11 @@ pub(crate) fn program() -> PathBuf {
 }
 
 /// Removes the tests' `ALLUVIUM_*` variables from a server's environment. The server would otherwise warn that they are
-/// unknown settings.
+/// unknown settings. `ALLUVIUM_NODE_THREADS` is a setting, and stays.
 pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
     let ours = std::env::vars_os()
         .map(|(name, _)| name)
-        .filter(|name| name.to_string_lossy().starts_with("ALLUVIUM_"));
+        .filter(|name| name.to_string_lossy().starts_with("ALLUVIUM_") && name != THREADS);
     ours.fold(command, Command::env_remove)
 }
 

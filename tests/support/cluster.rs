@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    broker::{Broker, program},
+    broker::{Broker, THREADS, program},
     gate::Gate,
     peer,
     ports::free_addresses,
@@ -176,7 +176,10 @@ impl Cluster {
             ("--seeds", self.seeds[..self.initial_voters].join(",")),
             ("--set", "wal.file.bytes=4194304".to_owned()),
         ];
-        own.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect()
+        // The nodes have one, two and four workers. Older versions have no such setting.
+        let threads = (self.program == program() && std::env::var_os(THREADS).is_none())
+            .then(|| ("--set", format!("node.threads={}", 1 << (at % 3))));
+        own.into_iter().chain(threads).flat_map(|(name, value)| [name.to_owned(), value]).collect()
     }
 
     /// Stops or kills a node, if it is running.

@@ -15,6 +15,7 @@ pub mod pages;
 pub mod port;
 
 use std::{
+    collections::HashMap,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -33,11 +34,11 @@ use axum::{
 };
 use replication::Progress;
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::{runtime, time::Instant};
 
-/// How often the Tokio runtime that serves clients records a timestamp to show that it is responsive.
+/// How often each of the broker's Tokio runtimes records a timestamp to show that it is responsive.
 const TICK: Duration = Duration::from_secs(1);
-/// The Tokio runtime that serves clients is considered stuck if `Admin::tick` has not run for this long. No request
+/// A runtime is considered stuck if `Admin::tick` has not run for this long. No request
 /// handler blocks the runtime for this long, even on slow hardware.
 const RUNTIME_STUCK: Duration = Duration::from_secs(30);
 
@@ -50,7 +51,8 @@ pub struct Admin {
     clock: Clock,
     operator: Arc<OnceLock<Operator>>,
     recovery: Arc<Mutex<Option<Progress>>>,
-    ticked: Arc<Mutex<Option<Instant>>>,
+    /// The last tick of each runtime.
+    ticked: Arc<Mutex<HashMap<runtime::Id, Instant>>>,
     /// Whether all of this broker's replicas have been in sync at some point since startup.
     has_caught_up: Arc<AtomicBool>,
 }
@@ -75,16 +77,16 @@ impl Admin {
 
     /// Records a timestamp every `TICK`, to show that the calling runtime is responsive. Never returns.
     pub async fn tick(self) {
+        let runtime = runtime::Handle::current().id();
         loop {
-            *self.ticked.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.clock.instant());
+            self.ticked.lock().unwrap_or_else(PoisonError::into_inner).insert(runtime, self.clock.instant());
             tokio::time::sleep(TICK).await;
         }
     }
 
-    /// Whether `Admin::tick` has made progress recently, which shows that its runtime is responsive. Also true before
-    /// the first tick.
+    /// Whether `Admin::tick` has recently made progress on every runtime that runs it. Also true before the first tick.
     fn is_responsive(&self) -> bool {
-        let ticked = *self.ticked.lock().unwrap_or_else(PoisonError::into_inner);
+        let ticked = self.ticked.lock().unwrap_or_else(PoisonError::into_inner).values().min().copied();
         ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < RUNTIME_STUCK)
     }
 

@@ -189,6 +189,8 @@ struct Connection {
     held: Option<Frame>,
     /// Whether reading from the socket was enabled during the last poll.
     reading: bool,
+    /// The result of `Connection::has_backpressure` at the start of the current poll.
+    backpressure: bool,
     produces: VecDeque<PendingProduce>,
     produce_bytes: usize,
     /// The sequence number of the first request in `produces`.
@@ -252,6 +254,7 @@ impl Connection {
             waiting_for_budget: None,
             held: None,
             reading: false,
+            backpressure: false,
             produces: VecDeque::new(),
             produce_bytes: 0,
             first_produce: 0,
@@ -299,6 +302,9 @@ impl Connection {
     fn turn(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         self.delayed.take_if(|delay| delay.as_mut().poll(context).is_ready());
         let mut more = false;
+        // Other threads change the flush queue meanwhile, so look only once. Otherwise the connection could wait for
+        // neither its socket nor its timer.
+        self.backpressure = self.has_backpressure();
         let could_read = self.may_read();
         if could_read {
             if !self.reading {
@@ -317,7 +323,7 @@ impl Connection {
         }
         let was_full = !self.may_take_more();
         self.write(stream, context)?;
-        if !could_read && self.produces.is_empty() && self.running.is_none() && self.has_backpressure() {
+        if !could_read && self.produces.is_empty() && self.running.is_none() && self.backpressure {
             // Nothing wakes this connection when the flush queue drains, so poll with the timer.
             self.timer.as_mut().reset(Instant::now() + BACKPRESSURE_POLL_INTERVAL);
         }
@@ -360,7 +366,7 @@ impl Connection {
             && self.held.is_none()
             && self.waiting_for_budget.is_none()
             && self.may_take_more()
-            && !self.has_backpressure()
+            && !self.backpressure
     }
 
     /// Whether socket reads are paused because the flush queue is full. Reads are not paused if the node has given up

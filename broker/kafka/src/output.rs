@@ -35,7 +35,7 @@ use tokio::{
 };
 
 /// A connection yields to other connections after writing this many bytes from memory. The limit is needed because
-/// copying the bytes into the kernel occupies the request thread.
+/// copying the bytes into the kernel occupies the worker.
 const TURN_BYTES: usize = 512 << 10;
 /// Maximum number of slices per vectored write (Linux allows 1,024).
 const SLICES: usize = 128;
@@ -314,7 +314,7 @@ const READ_AHEAD_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// How long the `sendfile` thread waits for a full socket to become writable. An active client drains 100 KiB in a
 /// fraction of this time. Without this wait, control would return to the connection task whenever the socket filled up.
-/// That would wake the request thread, which also serves producers, a thousand times per second per consumer.
+/// That would wake the worker, which also serves producers, a thousand times per second per consumer.
 const SOCKET_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 
 /// An upper bound on the kernel's readahead window.

@@ -3,7 +3,14 @@
 mod options;
 mod tasks;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use alluvium_protocol::Str;
 use alluvium_security::{Principal, StoredUser};
@@ -51,17 +58,14 @@ pub struct Broker {
     pub(crate) queues: Queues,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
-    /// The Tokio runtime that runs request handlers and coordinators.
-    pub runtime: tokio::runtime::Handle,
+    /// Counts the calls of [`Broker::worker`].
+    next_worker: AtomicUsize,
     /// Tracks client quota usage.
     pub(crate) quotas: Quotas,
 }
 
 impl Broker {
     /// Creates the shared state. `node` must already be running.
-    ///
-    /// # Panics
-    /// If called outside a Tokio runtime.
     pub fn new(
         config: Config,
         clock: Clock,
@@ -83,7 +87,7 @@ impl Broker {
             groups: Groups::new(&config, &clock, &node),
             queues: Queues::default(),
             transactions: Transactions::new(&config),
-            runtime: tokio::runtime::Handle::current(),
+            next_worker: AtomicUsize::new(0),
             quotas: Quotas::new(config.security.quota_burst),
             config,
             clock,
@@ -92,6 +96,12 @@ impl Broker {
             endpoints,
             stopping,
         }
+    }
+
+    /// A runtime for an operation that did not arrive on a Kafka connection. The workers take turns.
+    pub(crate) fn worker(&self) -> &tokio::runtime::Handle {
+        let workers = self.node.workers();
+        &workers[self.next_worker.fetch_add(1, Ordering::Relaxed) % workers.len()]
     }
 
     /// The address that `broker` advertises for a listener. `listener` is an index into the local broker's listeners.

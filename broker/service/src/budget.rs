@@ -18,7 +18,7 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -50,9 +50,18 @@ struct Shared {
     total: usize,
     used: AtomicUsize,
     large_used: AtomicUsize,
+    /// This mutex is held while a large amount is checked and charged, so that several threads cannot all pass the
+    /// same check. For small amounts that does little harm.
+    admitting: Mutex<()>,
     waiting: AtomicBool,
     returned: Notify,
     users: Mutex<HashMap<String, Weak<AtomicUsize>>>,
+}
+
+impl Shared {
+    fn admit(&self, bytes: usize) -> Option<MutexGuard<'_, ()>> {
+        (bytes >= LARGE_GROWTH).then(|| lock(&self.admitting))
+    }
 }
 
 /// A memory reservation, returned to the budget on drop.
@@ -106,6 +115,7 @@ impl Budget {
 
     /// Reserves `bytes` for a request frame, or returns `None` if they are not available.
     pub fn try_take(&self, bytes: usize) -> Option<Share> {
+        let _admitting = self.shared.admit(bytes);
         let (large, of_user) = if bytes >= LARGE { (bytes, 4) } else { (0, 6) };
         if bytes > self.left(8, of_user)
             || large > self.largest().saturating_sub(self.shared.large_used.load(Ordering::SeqCst))
@@ -138,7 +148,11 @@ impl Budget {
     /// Reserves memory for processing a request, capped at a quarter of the budget.
     pub async fn reserve(&self, bytes: usize) -> Result<Share, ServiceError> {
         let bytes = bytes.min(self.shared.total / 4);
-        retry(|| (bytes <= self.left(7, 5)).then(|| self.charge(bytes))).await
+        let try_reserve = || {
+            let _admitting = self.shared.admit(bytes);
+            (bytes <= self.left(7, 5)).then(|| self.charge(bytes))
+        };
+        retry(try_reserve).await
     }
 
     /// Accounts for memory that is already allocated, without checking the limits.
@@ -224,6 +238,8 @@ impl Share {
 
     /// Grows the reservation by `bytes` if the budget allows. Returns whether it did.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
+        let shared = Arc::clone(&self.budget.shared);
+        let _admitting = shared.admit(bytes);
         let left = if self.bytes + bytes < LARGE_GROWTH {
             self.budget.left(8, 6)
         } else {

@@ -84,13 +84,10 @@ pub(crate) async fn by_leader(
     nodes
 }
 
-/// Runs `work` on the request handler runtime. Dropping the future cancels it.
-pub(crate) async fn on_handler_runtime(
-    broker: &Broker,
-    work: impl Future<Output = Bytes> + Send + 'static,
-) -> Bytes {
+/// Runs `work` on a worker. Dropping the future cancels it.
+pub(crate) async fn on_worker(broker: &Broker, work: impl Future<Output = Bytes> + Send + 'static) -> Bytes {
     let mut task = JoinSet::new();
-    task.spawn_on(work, &broker.runtime);
+    task.spawn_on(work, broker.worker());
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
@@ -114,7 +111,7 @@ impl Caller {
         self.broker.budget.of(&self.context)
     }
 
-    /// Runs an operation on this node's handler runtime. Dropping the future cancels it.
+    /// Runs an operation on one of this node's workers. Dropping the future cancels it.
     pub(crate) async fn run<T, F>(&self, operation: impl FnOnce(Self) -> F) -> Result<T, ServiceError>
     where
         T: Send + 'static,
@@ -124,7 +121,7 @@ impl Caller {
             return Err(ErrorCode::ClusterAuthorizationFailed.into());
         }
         let mut task = JoinSet::new();
-        task.spawn_on(operation(self.clone()), &self.broker.runtime);
+        task.spawn_on(operation(self.clone()), self.broker.worker());
         task.join_next().await.and_then(Result::ok).ok_or(replication::ReplicationError::NotLeader)?
     }
 

@@ -68,6 +68,8 @@ pub struct Config {
     pub node_id: i32,
     /// `broker.rack`.
     pub rack: Option<String>,
+    /// `node.threads`; `None` for the number of cores.
+    pub threads: Option<usize>,
     /// `log.dir`.
     pub data_dir: PathBuf,
     /// `wal.dir`.
@@ -252,6 +254,7 @@ impl Config {
         let config = Self {
             node_id: int("node.id"),
             rack: optional("broker.rack"),
+            threads: usize::try_from(number("node.threads")).ok().filter(|threads| *threads > 0),
             data_dir: text("log.dir").into(),
             wal_dir: optional("wal.dir").map(PathBuf::from),
             wal_file_bytes: number("wal.file.bytes").unsigned_abs(),

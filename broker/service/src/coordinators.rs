@@ -43,8 +43,7 @@ use log_store::{
     log::Waiting,
 };
 use replication::{
-    Acks, AppendResult, Completion, CompletionQueue, Isolation, Partition, ReplicationError,
-    VerificationGuard,
+    AppendResult, Completion, CompletionQueue, Isolation, Partition, ReplicationError, VerificationGuard,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -181,7 +180,7 @@ impl<M: StateMachine> Coordinators<M> {
             Lookup::Here(partition)
                 if !partition.has_remote_leader() && !broker.node.may_be_replaced(&partition) =>
             {
-                Ok(self.host(broker, topic.info.id, index, partition))
+                self.host(broker, topic.info.id, index, partition).ok_or(Rejection::Remote)
             }
             Lookup::Here(_) | Lookup::Remote | Lookup::Unknown => Err(Rejection::Remote),
         }
@@ -194,7 +193,7 @@ impl<M: StateMachine> Coordinators<M> {
         (0..count)
             .filter_map(|index| match broker.partitions.partition(&topic, index) {
                 Lookup::Here(partition) if !partition.has_remote_leader() => {
-                    Some(self.host(broker, topic.info.id, index, partition))
+                    self.host(broker, topic.info.id, index, partition)
                 }
                 Lookup::Here(_) | Lookup::Remote | Lookup::Unknown => None,
             })
@@ -241,13 +240,22 @@ impl<M: StateMachine> Coordinators<M> {
         lock(&self.hosts).len()
     }
 
-    fn host(&self, broker: &Broker, topic: Uuid, index: i32, partition: Arc<Partition>) -> Arc<Host<M>> {
+    /// Returns or starts the coordinator of a replica. `None` if the replica has been replaced.
+    fn host(
+        &self,
+        broker: &Broker,
+        topic: Uuid,
+        index: i32,
+        partition: Arc<Partition>,
+    ) -> Option<Arc<Host<M>>> {
         let mut hosts = lock(&self.hosts);
         // If the partition was reassigned away from this node and then back, the node has a new replica. The old
         // replica's coordinator can no longer serve requests, so remove that coordinator.
         if let Entry::Occupied(old) = hosts.entry((topic, index))
             && !Arc::ptr_eq(&old.get().partition, &partition)
         {
+            // The caller may be the one that holds the old replica.
+            broker.node.partition(topic, index).filter(|current| Arc::ptr_eq(current, &partition))?;
             old.remove().end();
         }
         let host = hosts.entry((topic, index)).or_insert_with(|| {
@@ -266,7 +274,7 @@ impl<M: StateMachine> Coordinators<M> {
             });
             let panic_delay = self.panic_delay;
             let (running, hosts) = (Arc::clone(&host), Arc::clone(&self.hosts));
-            broker.runtime.spawn(async move {
+            host.partition.runtime().spawn(async move {
                 while let Err(error) = tokio::spawn(Arc::clone(&running).run()).await
                     && error.is_panic()
                 {
@@ -278,7 +286,7 @@ impl<M: StateMachine> Coordinators<M> {
             });
             host
         });
-        Arc::clone(host)
+        Some(Arc::clone(host))
     }
 }
 
@@ -407,7 +415,7 @@ impl<M: StateMachine> Active<M> {
             });
             self.log_bytes += batch.size() as u64;
             let completion = Completion::Queue(Arc::clone(&host.completions), token);
-            host.partition.append_in_transaction(batch, Acks::All, completion, verification);
+            host.partition.append_in_epoch(self.epoch, batch, completion, verification);
         }
     }
 
@@ -630,7 +638,7 @@ impl<M: StateMachine> Host<M> {
         let active = state.active().ok_or(ReplicationError::NotLeader)?;
         let token = self.next_append.fetch_add(1, Ordering::Relaxed);
         let completion = Completion::Queue(Arc::clone(&self.completions), token);
-        self.partition.end_transaction(producer, marker, bumped, completion)?;
+        self.partition.end_transaction(producer, marker, bumped, Some(active.epoch), completion)?;
         let (sender, ended) = oneshot::channel();
         let responses = Vec::new();
         active.appends.push_back(Append { token, started: Instant::now(), responses, waiting: vec![sender] });

@@ -31,11 +31,10 @@ use crate::{
     broker::{Broker, Context},
     clock::{Clock, entropy},
     config::Config,
-    coordinators::{Coordinators, Rejection, StateMachine},
+    coordinators::{Coordinators, Host, Rejection, StateMachine},
     error::HasErrorCode,
     lag::{EndOffsetHistory, GroupLag},
     topics::CONSUMER_OFFSETS,
-    transactions::markers::End,
 };
 
 /// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
@@ -195,23 +194,18 @@ impl Groups {
         }
     }
 
-    /// Writes a transaction marker to a partition of `__consumer_offsets`, provided that `check` passes immediately
-    /// before the append.
+    /// The coordinator of a partition of `__consumer_offsets`, after giving it time to load.
     ///
     /// # Errors
-    /// The marker could not be committed, or is not needed.
-    pub(crate) async fn end_transaction(
+    /// This node does not lead the partition.
+    pub(crate) async fn loaded_host(
         &self,
         broker: &Broker,
         index: i32,
-        end: End,
-        check: impl FnOnce() -> Result<(), ErrorCode>,
-    ) -> Result<(), ErrorCode> {
+    ) -> Result<Arc<Host<PartitionGroups>>, ErrorCode> {
         let host = self.coordinators.at(broker, index).map_err(|_| ErrorCode::NotLeaderOrFollower)?;
         host.wait_until_loaded(self.load_timeout).await;
-        check()?;
-        let ended = host.end_transaction(end.producer, end.marker, end.bumped);
-        ended.map_err(|error| error.code())?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
+        Ok(host)
     }
 
     /// Submits a request to every group coordinator on this node. A coordinator whose partition is unreadable is
@@ -418,7 +412,7 @@ impl From<Rejection> for GroupError {
 }
 
 /// The state machine of one partition of `__consumer_offsets`, with access to the broker's topics.
-struct PartitionGroups {
+pub(crate) struct PartitionGroups {
     coordinator: Coordinator,
     clock: Clock,
     /// Weak, so that a coordinator does not keep a stopped node alive.

@@ -18,6 +18,12 @@ const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
 const RESERVED_MAPS: u64 = 4_096;
 /// Cap on the number of inactive segments kept open for reading, however high the descriptor limit is.
 const OPEN_SEGMENTS: u64 = 4_096;
+/// A node may have this many times as many partitions as it can keep files open for. The files of idle partitions are
+/// closed when others need to be opened.
+const PARTITIONS_PER_FILE: u64 = 4;
+/// By default, a node has at most one worker thread per this many descriptors. Each worker needs descriptors for its
+/// event loop and its connections to the other nodes.
+const DESCRIPTORS_PER_THREAD: u64 = 256;
 
 /// The process's resource limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,9 +47,14 @@ impl Limits {
         Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
     }
 
-    /// The maximum number of open partitions. Each keeps its active segment open. A quarter of the descriptors is
-    /// reserved for clients, and more for reading inactive segments.
+    /// The maximum number of partitions.
     pub fn partitions(&self) -> u64 {
+        PARTITIONS_PER_FILE * self.written_segments()
+    }
+
+    /// The maximum number of active segments kept open. A quarter of the descriptors is reserved for clients, and more
+    /// for reading inactive segments.
+    pub fn written_segments(&self) -> u64 {
         let by_descriptors = (self.descriptors / 4 * 3).saturating_sub(self.reserved_descriptors());
         let by_maps = self.maps.saturating_sub(RESERVED_MAPS) / MAP_WINDOWS as u64;
         by_descriptors.min(by_maps).saturating_sub(self.open_segments())
@@ -74,20 +85,10 @@ impl Limits {
         (self.reserved_descriptors() / 4) as usize
     }
 
-    /// Checks that `more` partitions can be opened in addition to `open`.
-    ///
-    /// # Errors
-    /// Returns a user-facing message that names the limits to raise.
-    pub fn allow_partitions(&self, open: u64, more: u64) -> Result<(), String> {
-        let max = self.partitions();
-        if open.saturating_add(more) <= max {
-            return Ok(());
-        }
-        Err(format!(
-            "adding {more} partitions to the existing {open} would exceed this process's limits of {} descriptors and \
-             {} memory maps ({max} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
-            self.descriptors, self.maps
-        ))
+    /// The default number of worker threads: the cores that the process may use, within its cgroup.
+    pub fn threads(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        cores.min(usize::try_from(self.descriptors / DESCRIPTORS_PER_THREAD).unwrap_or(usize::MAX)).max(1)
     }
 }
 
@@ -134,17 +135,22 @@ fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use replication::cluster::placement::check_replica_limit;
+
     use super::*;
 
     #[test]
     fn partitions_stop_at_the_nearer_limit_and_say_what_to_raise() {
         let limits = Limits { descriptors: 20_000, maps: 65_530 };
-        assert_eq!(limits.partitions(), 11_988);
-        assert!(limits.allow_partitions(10_000, 1_988).is_ok());
-        let words = limits.allow_partitions(10_000, 1_989).unwrap_err();
-        assert!(words.contains("ulimit -n") && words.contains("11988 partitions at most"), "{words}");
-        assert_eq!(Limits { descriptors: 1 << 20, maps: 65_530 }.partitions(), 26_621);
-        assert!(limits.allow_partitions(u64::MAX, 1).is_err());
+        assert_eq!((limits.written_segments(), limits.partitions()), (11_988, 47_952));
+        assert!(check_replica_limit(2, 47_000, 952, limits.partitions()).is_ok());
+        let words = check_replica_limit(2, 47_000, 953, limits.partitions()).unwrap_err().to_string();
+        assert!(
+            ["node 2", "ulimit -n", "47952 partitions at most"].iter().all(|it| words.contains(it)),
+            "{words}"
+        );
+        assert_eq!(Limits { descriptors: 1 << 20, maps: 65_530 }.written_segments(), 26_621);
+        assert!(check_replica_limit(2, u64::MAX, 1, limits.partitions()).is_err());
     }
 
     /// Proves: fault D23. `tests/CODES.md` defines this requirement ID.
@@ -156,9 +162,6 @@ mod tests {
             assert_eq!(kept, 50, "{limits:?}");
             let max = limits.partitions() - kept;
             assert!(max >= 10, "{limits:?} leaves {max} partitions to users");
-            assert!(limits.allow_partitions(kept, max).is_ok());
-            assert!(limits.allow_partitions(kept + max, 1).is_err());
-            assert!(limits.allow_partitions(max, 50).is_ok(), "the first group comes");
         }
         assert!(Limits { descriptors: 1_024, maps: 65_530 }.partitions() >= 12 * 10 + 50);
         assert_eq!(
@@ -189,12 +192,19 @@ mod tests {
         for descriptors in [64, 256, 1_024, 20_000, 1 << 20] {
             for maps in [1_000, 65_530, 1 << 20] {
                 let limits = Limits { descriptors, maps };
-                let files = limits.partitions() + limits.open_segments();
+                let files = limits.written_segments() + limits.open_segments();
                 let own = if limits.partitions() > 0 { limits.reserved_descriptors() } else { 0 };
                 assert!(files + limits.connections() + own <= descriptors, "{limits:?}");
                 assert!(limits.partitions() == 0 || 2 * files + RESERVED_MAPS <= maps, "{limits:?}");
             }
         }
+    }
+
+    #[test]
+    fn few_descriptors_mean_few_threads() {
+        let threads = |descriptors| Limits { descriptors, maps: 65_530 }.threads();
+        assert_eq!((threads(64), threads(256)), (1, 1));
+        assert_eq!(threads(1 << 20), std::thread::available_parallelism().unwrap().get());
     }
 
     #[test]

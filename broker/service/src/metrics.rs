@@ -77,7 +77,7 @@ pub struct Metrics {
     pub bytes_sent: IntCounter,
     /// Bytes reserved from the memory budget.
     pub budget_bytes: IntGauge,
-    /// The time of the last scrape, and the request thread's cumulative busy time at that point.
+    /// The time of the last scrape, and the workers' average cumulative busy time at that point.
     last_scrape: Mutex<(Instant, Duration)>,
 }
 
@@ -399,13 +399,13 @@ fn storage(broker: &Broker, families: &mut Families) {
     }
 }
 
-/// Reports the request thread's idle ratio since the last scrape. One thread does the work of Kafka's network and
+/// Reports the workers' average idle ratio since the last scrape. The workers do the work of Kafka's network and
 /// request handler pools, so both of Kafka's metrics get the same value.
 fn idle_ratios(broker: &Broker, families: &mut Families) {
     let now = broker.clock.instant();
-    let runtime = broker.runtime.metrics();
-    let busy: Duration =
-        (0..runtime.num_workers()).map(|worker| runtime.worker_total_busy_duration(worker)).sum();
+    let workers = broker.node.workers();
+    let busy = workers.iter().map(|worker| worker.metrics().worker_total_busy_duration(0)).sum::<Duration>();
+    let busy = busy / u32::try_from(workers.len()).unwrap_or(u32::MAX);
     let last = std::mem::replace(
         &mut *broker.metrics.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),
         (now, busy),
@@ -416,7 +416,7 @@ fn idle_ratios(broker: &Broker, families: &mut Families) {
         "kafka_network_socketserver_networkprocessoravgidle_percent",
         "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
     ] {
-        let help = "Fraction of time that the request thread was idle since the last scrape, from 0 to 1";
+        let help = "Fraction of time that the worker threads were idle on average since the last scrape, from 0 to 1";
         families.add(name, "gauge", help, &[], idle);
     }
 }
@@ -510,6 +510,11 @@ fn moves(broker: &Broker, families: &mut Families) {
         "alluvium_raft_resting_followers",
         "Followers of idle partitions that are hibernating to save memory",
         stats.hibernating,
+    );
+    add(
+        "alluvium_raft_hibernating_leaders",
+        "Leaders of idle partitions that are hibernating to save memory",
+        stats.hibernating_leaders,
     );
     let help = "Corrupt replicas that were replaced, reported by the controller";
     families.add("alluvium_raft_repaired_replicas_total", "counter", help, &[], stats.repaired);

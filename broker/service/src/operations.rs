@@ -3,7 +3,7 @@
 //! Each operation takes the caller's identity, and does its own authorization and quota accounting. Arguments and
 //! results are independent of any wire format. Operations come in two forms:
 //!
-//! - The first form takes a `Broker` and a `Context`, and runs on this node's handler runtime. Kafka clients do their
+//! - The first form takes a `Broker` and a `Context`, and runs on one of this node's workers. Kafka clients do their
 //!   own routing, so this form fails with NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR if another node is responsible.
 //!   Metadata changes are forwarded to the controller.
 //! - The second form takes a `Caller`, and can be called on any thread. It finds the leader or coordinator and runs the

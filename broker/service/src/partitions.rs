@@ -4,7 +4,7 @@
 //! many exist. Each topic's entry also holds its metric counters, which avoids a second lookup.
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, Mutex, OnceLock,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -131,6 +131,8 @@ pub(crate) struct Partitions {
     node_id: i32,
     defaults: LogConfig,
     table: ArcSwap<Table>,
+    /// This mutex is held while `table` is replaced, so that an older table cannot replace a newer one.
+    updating: Mutex<()>,
 }
 
 /// The topics of one metadata image. Clones share their unchanged entries.
@@ -146,7 +148,7 @@ struct Table {
 impl Partitions {
     /// Creates a table that tracks the metadata of `node`. `defaults` is the default topic configuration.
     pub(crate) fn new(node: Arc<Node>, node_id: i32, defaults: LogConfig) -> Self {
-        Self { node, node_id, defaults, table: ArcSwap::default() }
+        Self { node, node_id, defaults, table: ArcSwap::default(), updating: Mutex::default() }
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<Arc<Topic>> {
@@ -197,7 +199,7 @@ impl Partitions {
         if let Some(partition) = slot.get() {
             return Lookup::Here(Arc::clone(partition));
         }
-        match self.node.partition(topic.info.id, index) {
+        match self.node.assigned_partition(&topic.info, index) {
             Some(partition) => Lookup::Here(Arc::clone(slot.get_or_init(|| partition))),
             None => Lookup::Remote,
         }
@@ -214,13 +216,16 @@ impl Partitions {
     }
 
     fn current(&self) -> arc_swap::Guard<Arc<Table>> {
-        let image = self.node.metadata();
         let table = self.table.load();
-        if Arc::ptr_eq(&table.image, &image) {
+        if Arc::ptr_eq(&table.image, &self.node.metadata()) {
             return table;
         }
-        let defaults = image.log_defaults(self.node_id, &self.defaults);
-        self.table.store(Arc::new(table.next(image, defaults)));
+        let _updating = crate::lock(&self.updating);
+        let (image, table) = (self.node.metadata(), self.table.load());
+        if !Arc::ptr_eq(&table.image, &image) {
+            let defaults = image.log_defaults(self.node_id, &self.defaults);
+            self.table.store(Arc::new(table.next(image, defaults)));
+        }
         self.table.load()
     }
 }

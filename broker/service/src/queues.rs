@@ -243,7 +243,7 @@ impl Queues {
 
     /// Closes a connection's share sessions and releases their records.
     pub(crate) fn disconnected(&self, broker: &Broker, connection: &Context) {
-        self.sessions.end_of(connection).iter().for_each(|consumer| self.abandon(broker, consumer));
+        self.sessions.end_of(broker, connection);
     }
 
     fn of_group(&self, group: &str) -> Vec<Arc<HostedQueue>> {
@@ -264,8 +264,9 @@ impl Queues {
             Lookup::Here(_) | Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower.into()),
             Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition.into()),
         };
-        let epoch = partition.offsets()?.epoch;
+        // Read the epoch under the lock, so that a queue is never replaced by one of an older epoch.
         let mut by_group = lock(&self.by_group);
+        let epoch = partition.offsets()?.epoch;
         if let Some(queue) =
             by_group.get(group).and_then(|queues| queues.get(&id)).filter(|queue| queue.epoch == epoch)
         {

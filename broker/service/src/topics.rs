@@ -132,9 +132,8 @@ pub(crate) async fn create_within_limits(
     validate_only: bool,
 ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
     let _guard = broker.creations.lock().await;
-    let partitions: usize = topics.iter().map(|new| new.partitions.len()).sum();
     let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
-    match check_limits(broker, partitions, is_offsets) {
+    match check_limits(broker, topics.iter().flat_map(|new| &new.partitions), is_offsets) {
         Ok(()) => broker.node.create_topics(topics, validate_only).await,
         Err(limit) => topics.iter().map(|_| Err(limit.clone())).collect(),
     }
@@ -153,21 +152,29 @@ pub(crate) async fn add_partitions_within_limits(
     is_pinned: bool,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
     let _guard = broker.creations.lock().await;
-    check_limits(broker, added.len(), false)?;
+    check_limits(broker, added.iter(), false)?;
     broker.node.add_partitions(topic, total, added, is_pinned).await
 }
 
-/// Checks that the OS resource limits allow this many more partitions. User topics must leave capacity for the offsets
-/// topic.
-fn check_limits(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<(), MetadataError> {
-    let open = broker.node.partition_count() as u64;
-    let reserved = match is_offsets || broker.node.metadata().topics.contains_key(CONSUMER_OFFSETS) {
+/// Checks new partitions against the OS resource limits of the nodes that would hold their replicas. User topics must
+/// leave capacity for the offsets topic.
+fn check_limits<'a>(
+    broker: &Broker,
+    partitions: impl Iterator<Item = &'a Vec<i32>>,
+    is_offsets: bool,
+) -> Result<(), MetadataError> {
+    let (image, mut added) = (broker.node.metadata(), BTreeMap::new());
+    partitions.flatten().for_each(|node| *added.entry(*node).or_insert(0) += 1);
+    let reserved = match is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
         true => 0,
         false => {
             broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
         }
     };
-    broker.limits.allow_partitions(open + reserved, partitions as u64).map_err(MetadataError::Limit)
+    added.into_iter().try_for_each(|(node, more)| {
+        let (held, limit) = (image.replica_count(node) + reserved, broker.node.replica_limit(node));
+        replication::cluster::placement::check_replica_limit(node, held, more, limit)
+    })
 }
 
 /// The configuration of the offsets and transaction state topics, as in Kafka.

@@ -155,28 +155,23 @@ impl Transactions {
             busy.insert(Arc::clone(&id), false);
         }
         let broker = Arc::clone(broker);
-        broker.runtime.clone().spawn(async move {
+        broker.worker().clone().spawn(async move {
             let this = &broker.transactions;
             let mut next = Some(decision);
-            while let Some(decision) = next.take() {
-                if let Ok(host) = this.coordinators.of(&broker, &id) {
+            loop {
+                if let Some(decision) = next
+                    && let Ok(host) = this.coordinators.of(&broker, &id)
+                {
                     end(&broker, &host, decision).await;
                 }
-                let recheck = {
+                {
                     let mut busy = lock(&this.busy);
-                    let recheck = busy.get(&id) == Some(&true);
-                    match recheck {
-                        true => busy.insert(Arc::clone(&id), false),
-                        false => busy.remove(&id),
-                    };
-                    recheck
-                };
-                if recheck {
-                    next = this.decisions(&broker, &id).await.into_iter().find(|it| it.id == id);
-                    if next.is_none() {
-                        lock(&this.busy).remove(&id);
+                    if busy.insert(Arc::clone(&id), false) != Some(true) {
+                        busy.remove(&id);
+                        return;
                     }
                 }
+                next = this.decisions(&broker, &id).await.into_iter().find(|it| it.id == id);
             }
         });
     }

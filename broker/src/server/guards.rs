@@ -14,7 +14,7 @@ use alluvium_service::{
 use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 
-use super::SideThread;
+use super::RuntimeThread;
 
 /// The TLS and SASL state of each port; `None` for an unsecured port.
 pub(super) struct PortSecurity {
@@ -29,8 +29,8 @@ impl PortSecurity {
     pub(super) fn start(
         config: &Config,
         metrics: &Metrics,
-        admin: &SideThread,
-        auth_thread: Option<&SideThread>,
+        admin: &RuntimeThread,
+        auth_thread: Option<&RuntimeThread>,
     ) -> Result<Self, String> {
         let tls = |port: &str, settings: &Option<TlsSettings>| {
             let start = |settings| {

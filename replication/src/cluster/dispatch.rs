@@ -50,7 +50,13 @@ impl Dispatcher {
                 self.elections.take_over(replica).await;
                 Ok(Bytes::new())
             }
-            NodeRequest::Leaders => Ok(self.membership.leads()),
+            NodeRequest::Leaders => {
+                let leads = self.membership.leads(body);
+                test_hook! {
+                    crate::tests::cluster::scale::count_leader_bytes(leads.len());
+                }
+                Ok(leads)
+            }
             NodeRequest::Survey => Ok(self.membership.encode_replica_stats(body)),
             NodeRequest::LogEnds => Ok(self.unclean.log_ends(body)),
             NodeRequest::LeadAlone => {

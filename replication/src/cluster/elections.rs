@@ -14,11 +14,12 @@
 //! Raft groups. A node counts as down for a group only if no majority of that group's nodes can reach it, so a single broken link
 //! deposes no leader.
 //!
-//! `candidate` runs one election, and `takeover` tracks the winner's progress. `balance` restores preferred leaders, and
-//! `unclean` recovers partitions that have lost their majority.
+//! `scan` chooses the replicas to check. `candidate` runs one election, and `takeover` tracks the winner's progress.
+//! `balance` restores preferred leaders, and `unclean` recovers partitions that have lost their majority.
 
 mod balance;
 mod candidate;
+mod scan;
 mod takeover;
 pub(crate) mod unclean;
 
@@ -33,6 +34,7 @@ use futures_util::future::join_all;
 use log_store::{ReplicaId, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
+use self::scan::Scan;
 pub(crate) use self::{balance::balance_leaders, candidate::Candidacy, takeover::Takeover};
 use super::placement::NodeState;
 use crate::{
@@ -309,7 +311,6 @@ impl Elections {
         partition: Arc<Partition>,
         (node, replica): (i32, ReplicaId),
     ) {
-        let Some(raft_handle) = partition.raft_handle() else { return };
         // If the controller role is being transferred, first let the metadata changes in progress finish. New changes
         // wait during the transfer, and are then forwarded to the new controller.
         let _no_decisions = match partition.replica() == self.context.metadata.replica() {
@@ -320,6 +321,7 @@ impl Elections {
         let (runtime, is_unreachable) =
             (partition.lane().runtime().clone(), self.membership.is_unreachable());
         let moves = async move {
+            let Some(raft_handle) = partition.awake().await else { return };
             let _ = raft_handle.trigger().transfer_leader(replica.0).await;
             let led_here = async || {
                 while partition.offsets().is_ok() {
@@ -435,7 +437,7 @@ impl ElectionQueue {
 /// Starts elections for local Raft groups that need a leader, until the node is dropped.
 pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
     let mut needs: HashMap<ReplicaId, ElectionTimer> = HashMap::new();
-    let mut seen = None;
+    let mut scan = Scan::default();
     let queue = Arc::new(ElectionQueue {
         waiting: Mutex::default(),
         turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
@@ -445,15 +447,14 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS;
         tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
-        let now = (elections.membership.leaders_version(), elections.membership.views());
-        if needs.is_empty() && seen.as_ref() == Some(&now) {
+        let partitions = scan.next(&elections, needs.keys().copied());
+        if needs.is_empty() && partitions.is_empty() {
             continue;
         }
-        seen = Some(now);
         let image = elections.context.metadata();
         let mut start_election = Vec::new();
         let before = std::mem::take(&mut needs);
-        for partition in elections.context.replicas.partitions() {
+        for partition in partitions {
             // Fast path: most Raft groups have a leader, so skip those before looking up voters. The lookups would
             // otherwise take most of the scan's time.
             let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());

@@ -1,11 +1,10 @@
 //! Maintains the in-sync replicas (ISR) of the partitions that this node leads, and advances their reassignments.
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use futures_util::FutureExt;
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
@@ -42,13 +41,12 @@ impl IsrTracker {
     /// Resends the commit index if a live follower may have missed it. The leader normally sends each commit index only
     /// once. A follower that misses the update would hide the last records from consumers until the next append.
     /// `since` is the time at which the index was committed. Returns whether a resend was needed.
-    fn resend_commit_index(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
+    fn resend_commit_index(&self, partition: &Arc<Partition>, topic: &TopicInfo, since: Instant) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
         let is_needed = nodes.any(|node| self.membership.is_alive(node));
-        if is_needed && let Some(raft_handle) = partition.raft_handle() {
-            // Do not block other Raft groups if this Raft task has exited or its queue is full. The next check retries.
-            let _ = tokio::task::unconstrained(raft_handle.trigger().heartbeat()).now_or_never();
+        if is_needed {
+            partition.send_heartbeat();
         }
         is_needed
     }
@@ -61,6 +59,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     let mut committed: HashMap<ReplicaId, (u64, Instant)> = HashMap::new();
     // Raft groups whose live replicas were all caught up at the last check, with their last log ID at that time.
     let mut caught_up_groups: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
+    // Raft groups in which a live replica lacked entries at the last check.
+    let mut lagging: HashSet<ReplicaId> = HashSet::new();
     let mut seen = None;
     let mut led = Vec::new();
     // The flusher's counters at the last check. `None` unless all Raft groups were caught up at that check. If the
@@ -78,7 +78,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             committed.values_mut().for_each(|(_, since)| *since = Instant::now());
             seen = None;
         }
-        let now = Some((image.next_offset, isr.membership.leaders_version(), isr.membership.live_peers()));
+        let now =
+            Some((image.next_offset, isr.context.replicas.changes().version(), isr.membership.live_peers()));
         if seen != now || round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD) {
             seen = now;
             caught_up_groups.clear();
@@ -88,6 +89,7 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             committed.retain(|replica, _| {
                 isr.context.replicas.by_replica(*replica).is_some_and(|it| it.offsets().is_ok())
             });
+            lagging.retain(|replica| committed.contains_key(replica));
         }
         if isr.context.is_metadata_leader()
             && let Some((_, upto)) = isr.context.metadata.progress()
@@ -120,18 +122,25 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             let Some((progress, upto)) = partition.progress() else { continue };
             let last = committed.get(&partition.replica()).copied();
             let expected = last.map(|(upto, _)| upto);
-            let since = last.filter(|(before, _)| *before == upto).map(|(_, since)| since);
-            committed.insert(partition.replica(), (upto, since.unwrap_or_else(Instant::now)));
+            let mut since = last.filter(|(before, _)| *before == upto).map(|(_, since)| since);
             let has_all = |(replica, index): &(ReplicaId, u64)| {
                 end.is_some_and(|end| end.index == upto && upto == *index)
                     || topic
                         .node_of(partition.index(), *replica)
                         .is_some_and(|it| !isr.membership.is_alive(it))
             };
+            let all_have_all = progress.iter().all(has_all);
+            if !all_have_all {
+                lagging.insert(partition.replica());
+            } else if lagging.remove(&partition.replica()) {
+                // A follower that has just caught up may have got its entries without the commit index.
+                since = None;
+            }
+            committed.insert(partition.replica(), (upto, since.unwrap_or_else(Instant::now)));
             if let Some(since) = since
                 && !isr.resend_commit_index(&partition, topic, since)
                 && !moves
-                && progress.iter().all(has_all)
+                && all_have_all
             {
                 caught_up_groups.insert(partition.replica(), end);
             }

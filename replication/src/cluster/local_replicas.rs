@@ -1,4 +1,4 @@
-//! Loops that maintain the local replicas: they apply metadata changes, hibernate idle followers and restart stopped replicas.
+//! Loops that maintain the local replicas: they apply metadata changes, hibernate idle replicas and restart stopped replicas.
 use std::{
     sync::{Arc, Weak},
     time::Duration,
@@ -47,8 +47,8 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
     }
 }
 
-/// Hibernates idle followers (stops their Raft tasks). Runs until the node is dropped.
-pub(crate) async fn hibernate_followers(context: Weak<NodeContext>) {
+/// Hibernates idle replicas (stops their Raft tasks). Runs until the node is dropped.
+pub(crate) async fn hibernate_replicas(context: Weak<NodeContext>) {
     let Some(interval) = context.upgrade().map(|context| context.options.tuning.hibernate_after) else {
         return;
     };

@@ -112,6 +112,20 @@ enum PlanOutcome {
     DisksFull(BTreeSet<i32>),
 }
 
+/// Checks that a node with `held` replicas can take `more`.
+///
+/// # Errors
+/// [`MetadataError::Limit`], with a message that names the limits to raise.
+pub fn check_replica_limit(node: i32, held: u64, more: u64, limit: u64) -> Result<(), MetadataError> {
+    if held.saturating_add(more) <= limit {
+        return Ok(());
+    }
+    Err(MetadataError::Limit(format!(
+        "adding {more} replicas to the {held} of node {node} would exceed its limits of file descriptors and memory \
+         maps ({limit} partitions at most); raise `ulimit -n` and `vm.max_map_count` there, or add a node"
+    )))
+}
+
 /// The names of the partitions that would get different replicas if `records` were applied to `image`.
 fn moved(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<String> {
     let topics = records.iter().filter_map(|record| match record {
@@ -160,7 +174,21 @@ impl Placement {
             let change_lock = placement.controller.change_lock().await?;
             let image = placement.context.metadata();
             let mut plan = Plan::of_all(&image);
-            let planned: Vec<_> = moves.into_iter().map(|it| plan.reassign(it)).collect();
+            let mut added: BTreeMap<i32, u64> = BTreeMap::new();
+            let reassign = |one: Move| {
+                let topic = image.topics_by_id.get(&one.topic);
+                let is_new =
+                    |node: &&i32| topic.is_some_and(|it| it.replica(one.partition, **node).is_none());
+                let new: Vec<i32> = one.to.iter().flatten().filter(is_new).copied().collect();
+                for node in &new {
+                    let held = image.replica_count(*node) + added.get(node).unwrap_or(&0);
+                    check_replica_limit(*node, held, 1, placement.context.replica_limit(*node))?;
+                }
+                plan.reassign(one)?;
+                new.into_iter().for_each(|node| *added.entry(node).or_default() += 1);
+                Ok(())
+            };
+            let planned: Vec<_> = moves.into_iter().map(reassign).collect();
             let records = plan.into_records();
             if !records.is_empty() {
                 placement.context.note("reassignment requested", moved(&image, &records));

@@ -272,8 +272,8 @@ impl Reconfiguration {
         }
         let raft_handle = partition.raft_handle()?;
         let (members, is_committed) = {
-            let metrics = raft_handle.metrics();
-            let metrics = metrics.borrow_watched();
+            // Copy the metrics. While they are borrowed the Raft task cannot publish, and borrowing again would deadlock.
+            let metrics = raft_handle.metrics().borrow_watched().clone();
             let set_by = metrics.membership_config.log_id().as_ref().map(|log_id| log_id.index);
             let is_committed = set_by <= metrics.cluster_committed.as_ref().map(|log_id| log_id.index);
             let membership = metrics.membership_config.membership();
@@ -327,6 +327,10 @@ impl Reconfiguration {
         let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
         partition.lane().runtime().clone().spawn(async move {
             tracing::debug!(?partition, ?change, "changing Raft group membership");
+            let Some(raft_handle) = partition.writable().await else {
+                lock(&reconfiguration.groups).remove(&replica);
+                return;
+            };
             match change {
                 Err(successor) => {
                     let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
@@ -374,7 +378,22 @@ impl Reconfiguration {
         committed: u64,
     ) -> Option<BTreeSet<u64>> {
         let voters = wanted.map(|it| it.0).collect();
-        self.reconfigure_group(partition, committed, |_| TargetMembers { voters, learners: BTreeSet::new() })
+        let target = TargetMembers { voters, learners: BTreeSet::new() };
+        if !partition.is_hibernating() {
+            return self.reconfigure_group(partition, committed, |_| target);
+        }
+        // A hibernating leader has committed its whole log, and has no learners.
+        if partition.voters() == target.voters {
+            return Some(target.voters);
+        }
+        // Take the step as soon as the leader is awake. It may hibernate again before the next check.
+        let (this, partition) = (Arc::clone(self), Arc::clone(partition));
+        tokio::spawn(async move {
+            if let Some(_awake) = partition.writable().await {
+                this.reconfigure_group(&partition, committed, |_| target);
+            }
+        });
+        None
     }
 
     /// Calls [`Reconfiguration::reconfigure_group`] for the metadata Raft group. Each node has a metadata replica, and

@@ -32,6 +32,7 @@ pub struct GroupStats {
     pub joint: u64,
     /// Hibernating followers, whose Raft tasks are stopped until needed.
     pub hibernating: u64,
+    pub hibernating_leaders: u64,
     /// The number of corrupt replicas that this node has replaced while acting as controller, counted since startup.
     pub repaired: u64,
     /// Unclean elections that this node has held since its start, as the controller.

@@ -11,7 +11,11 @@ use futures_util::FutureExt;
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{ClusterView, Membership, routing::Router};
+use super::{
+    ClusterView, Membership,
+    leaders::{LedPartitions, Report},
+    routing::Router,
+};
 use crate::{
     NodeFault, Partition,
     metadata::TopicInfo,
@@ -69,12 +73,13 @@ pub(super) struct PeerStatus {
     leads: LedPartitions,
 }
 
-/// The leader epoch and ISR bitmask of each leader replica on a node.
-type LedPartitions = HashMap<ReplicaId, (i32, u32)>;
-
 impl PeerStatus {
     pub(crate) fn is_alive(&self) -> bool {
-        self.at.is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
+        self.is_alive_at(Instant::now())
+    }
+
+    fn is_alive_at(&self, now: Instant) -> bool {
+        self.at.is_some_and(|at| now - at < LIVENESS_TIMEOUT)
     }
 }
 
@@ -118,7 +123,7 @@ impl Membership {
         }
         let mut out = BytesMut::with_capacity(32);
         out.put_i32(self.context.node_id());
-        out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
+        out.put_u64(self.context.replicas.changes().version());
         out.put_i64((self.context.options.now)());
         let (is_full, progress) = (self.context.space.admit().is_err(), self.context.replicas.progress());
         let (cannot_lead, is_on_probation) = (is_full || self.is_leaving(), progress.is_on_probation());
@@ -134,28 +139,7 @@ impl Membership {
         out.freeze()
     }
 
-    /// Encodes this node's leadership change counter, then the replica ID, leader epoch and ISR of each partition that
-    /// it leads.
-    pub(crate) fn leads(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        // Read the counter before building the list. If leadership changes meanwhile, the peer later sees a newer
-        // counter and fetches the list again.
-        out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
-        for partition in
-            self.context.replicas.partitions().into_iter().chain([Arc::clone(&self.context.metadata)])
-        {
-            if let Ok(offsets) = partition.offsets()
-                && !partition.is_stuck()
-            {
-                out.put_u64(partition.replica().0);
-                out.put_i32(offsets.epoch);
-                out.put_u32(partition.in_sync());
-            }
-        }
-        out.freeze()
-    }
-
-    /// Requests a node's heartbeat. Also fetches the list of partitions that the node leads, if that list has changed.
+    /// Requests a node's heartbeat. Also fetches the changes to the list of partitions that the node leads, if any.
     async fn poll_heartbeat(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
         let requested = Instant::now();
         let response = cluster
@@ -190,7 +174,7 @@ impl Membership {
         while let Ok(node) = node_heartbeat.try_get_i32() {
             reaches.push(node);
         }
-        let peer_status = |cluster: &ClusterView, reported: Option<(u64, LedPartitions)>| {
+        let peer_status = |cluster: &ClusterView, reported: Option<Report>| {
             let mut peer_status = cluster.peer_status();
             let last = peer_status.entry(node).or_insert_with(|| PeerStatus {
                 at,
@@ -206,12 +190,12 @@ impl Membership {
             last.address = Arc::clone(address);
             let was_full = last.reaches.contains(&DISK_IS_FULL);
             last.reaches.clone_from(&reaches);
-            if let Some((version, leads)) = reported {
-                if version.abs_diff(last.version) >= CHANGES_PER_START_MS {
+            if let Some(report) = reported {
+                if report.version.abs_diff(last.version) >= CHANGES_PER_START_MS {
                     cluster.starts.fetch_add(1, Ordering::Relaxed);
                 }
-                (last.version, last.leads) = (version, leads);
-                cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
+                last.version = report.version;
+                report.apply(&mut last.leads, &cluster.reported);
             }
             let version = last.version;
             if was_full != reaches.contains(&DISK_IS_FULL) {
@@ -227,14 +211,11 @@ impl Membership {
         if is_known && peer_status(cluster, None) == version {
             return Ok(());
         }
-        let mut reported =
-            cluster.peer_transport.send_request(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
-        let version = reported.try_get_u64().map_err(unreachable)?;
-        let mut leads = HashMap::with_capacity(reported.len() / 16);
-        while reported.len() >= 16 {
-            leads.insert(ReplicaId(reported.get_u64()), (reported.get_i32(), reported.get_u32()));
-        }
-        peer_status(cluster, Some((version, leads)));
+        let known = cluster.peer_status().get(&node).map(|it| it.version.to_be_bytes());
+        let known = known.map(|version| Bytes::copy_from_slice(&version)).unwrap_or_default();
+        let reported =
+            cluster.peer_transport.send_request(address, NodeRequest::Leaders, known, TIMEOUT).await?;
+        peer_status(cluster, Some(Report::decode(reported).map_err(unreachable)?));
         Ok(())
     }
 
@@ -281,14 +262,17 @@ impl Membership {
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         topic.is_some_and(|topic| {
-            let (peer_status, all) = self.count_alive(topic.counted_nodes(partition.index()));
             let epoch = partition.offsets().map_or(i32::MAX, |offsets| offsets.epoch);
-            let leads_later = |other: &PeerStatus| {
-                let mut led =
-                    topic.replicas_of(partition.index()).iter().filter_map(|it| other.leads.get(it));
-                led.any(|(led, _)| *led > epoch)
-            };
-            2 * peer_status < all || self.has_withdrawn() || cluster.peer_status().values().any(leads_later)
+            let (own, now, peers) = (self.context.node_id(), Instant::now(), cluster.peer_status());
+            let is_alive = |node: &i32| *node == own || peers.get(node).is_some_and(|it| it.is_alive_at(now));
+            let nodes = || topic.counted_nodes(partition.index());
+            let placed = topic.partitions.get(partition.index() as usize).into_iter().flatten();
+            let mut led = placed
+                .zip(topic.replicas_of(partition.index()))
+                .filter_map(|(node, it)| peers.get(node)?.leads.get(it));
+            2 * nodes().filter(is_alive).count() < nodes().count()
+                || self.has_withdrawn()
+                || led.any(|(led, _)| *led > epoch)
         })
     }
 
@@ -469,9 +453,10 @@ impl Membership {
 
     /// A counter that changes whenever any partition's leader or ISR may have changed.
     pub(crate) fn leaders_version(&self) -> u64 {
-        let reported =
-            self.cluster.as_ref().map_or(0, |cluster| cluster.leader_updates.load(Ordering::Relaxed));
-        self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(reported)
+        let reported = self.cluster.as_ref().map_or(0, |cluster| {
+            cluster.reported.version().wrapping_add(cluster.view_updates.load(Ordering::Acquire))
+        });
+        self.context.replicas.changes().version().wrapping_add(reported)
     }
 
     /// Returns the leader of a partition. After a leader fails, this still returns that leader for the time that an
@@ -586,21 +571,25 @@ impl Drop for AbortOnDrop {
 pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
     let mut requested: HashMap<Arc<str>, AbortOnDrop> = HashMap::new();
     loop {
-        let others = match membership.upgrade() {
+        let (others, runtime) = match membership.upgrade() {
             Some(membership) => {
                 let Some(cluster) = &membership.cluster else { return };
-                // Save on the background worker, so that a stalled disk does not block the thread that serves clients.
+                // Save on the background worker, so that a stalled disk does not block this thread.
                 let (registry, data) = (
                     Arc::clone(&cluster.peer_transport.registry),
                     membership.context.options.data_dir.clone(),
                 );
-                let commits = membership.context.replicas.last_commits();
+                let replicas = &membership.context.replicas;
+                let commits = replicas.take_has_committed().then(|| replicas.last_commits());
                 membership
                     .context
                     .flusher
                     .files()
                     .add(Job::Run(Box::new(move |disk| registry.lost_writes.save(disk, &data, commits))));
-                cluster.peer_transport.registry.others()
+                (
+                    cluster.peer_transport.registry.others(),
+                    membership.context.options.heartbeat_runtime.clone(),
+                )
             }
             None => return,
         };
@@ -609,7 +598,7 @@ pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
             requested.entry(Arc::clone(&address)).or_insert_with(|| {
                 let membership = Weak::clone(&membership);
                 let run = move || poll_heartbeats_of(Weak::clone(&membership), Arc::clone(&address));
-                AbortOnDrop(tokio::spawn(supervise("heartbeats of a node", run)))
+                AbortOnDrop(runtime.spawn(supervise("heartbeats of a node", run)))
             });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

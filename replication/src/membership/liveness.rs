@@ -142,7 +142,7 @@ impl Watch {
         *lock(&cluster.liveness.silent) = silent;
         if down != **cluster.liveness.down.load() {
             cluster.liveness.down.store(Arc::new(down));
-            cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
+            cluster.view_updates.fetch_add(1, Ordering::Release);
         }
     }
 
@@ -156,7 +156,7 @@ impl Watch {
         {
             return;
         }
-        cluster.leader_updates.fetch_add(1, Ordering::Relaxed);
+        cluster.view_updates.fetch_add(1, Ordering::Release);
         match controller {
             Some(id) => tracing::info!("node {id} is the active controller"),
             None => {
@@ -166,7 +166,7 @@ impl Watch {
     }
 
     fn check_faults(&mut self, membership: &Membership, cluster: &ClusterView) {
-        let changes = Some(membership.context.replicas.changes().load(Ordering::Relaxed));
+        let changes = Some(membership.context.replicas.changes().version());
         if std::mem::replace(&mut self.changes, changes) != changes {
             cluster.liveness.set_fault(NodeFault::OfflineReplicas, membership.has_offline_replicas());
         }

@@ -1,4 +1,4 @@
-//! The progress watchdog: detects stalled disks and stuck leaders. A heartbeat proves only that the node's main thread
+//! The progress watchdog: detects stalled disks and stuck leaders. A heartbeat proves only that the node's process
 //! is running.
 //!
 //! | symptom | what the node does | what the others see |
@@ -22,7 +22,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
@@ -52,6 +51,8 @@ pub(crate) struct NodeProgress {
     /// Consecutive watchdog checks at which WAL writes were queued and none had completed.
     disk_checks: AtomicU32,
     has_withdrawn: AtomicBool,
+    /// Whether the node has withdrawn because of a blocked thread.
+    is_blocked: AtomicBool,
     /// The number of consecutive watchdog checks at which this node could not reach a majority, or was itself
     /// unreachable.
     cut_off_checks: AtomicU32,
@@ -75,7 +76,11 @@ impl NodeProgress {
     }
 
     pub(crate) fn has_withdrawn(&self) -> bool {
-        self.has_withdrawn.load(Ordering::Relaxed)
+        self.has_withdrawn.load(Ordering::Relaxed) || self.is_blocked.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_blocked(&self, is_blocked: bool) {
+        self.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Whether no other node has reached this one for a while.
@@ -124,8 +129,8 @@ impl Membership {
         progress.is_disk_stalled().then(|| CHECK_INTERVAL * progress.disk_checks.load(Ordering::Relaxed))
     }
 
-    /// Whether this node has suspended its heartbeats because of a disk stall, so that other nodes take over. It must
-    /// reject produce requests meanwhile.
+    /// Whether this node has suspended its heartbeats because of a disk stall or a blocked thread, so that other
+    /// nodes take over. It must reject produce requests meanwhile.
     pub(crate) fn has_withdrawn(&self) -> bool {
         self.context.replicas.progress().has_withdrawn()
     }
@@ -238,8 +243,8 @@ impl Membership {
             let is_caught_up =
                 self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
-            // If the Raft task's queue is full, the next check tries again.
-            let _ = raft_handle.trigger().transfer_leader(to.0).now_or_never();
+            // If the Raft task has exited, the next check tries again.
+            tokio::spawn(async move { raft_handle.trigger().transfer_leader(to.0).await });
         }
     }
 }
@@ -260,8 +265,12 @@ pub(crate) async fn watch_progress(membership: Weak<Membership>) {
         let is_unchanged = std::mem::replace(&mut last, now) == now;
         membership.check_disk(is_unchanged && now.1);
         if membership.cluster.is_some() {
-            // Skip the scan if the WAL was idle, since nothing was appended.
-            if !is_unchanged || now.1 || !uncommitted.is_empty() {
+            // Skip the scan if nothing was appended, and no leader has woken.
+            if membership.context.replicas.take_has_woken()
+                || !is_unchanged
+                || now.1
+                || !uncommitted.is_empty()
+            {
                 uncommitted = membership.check_commits(uncommitted);
             }
             let (progress, is_unreachable) =

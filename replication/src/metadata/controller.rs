@@ -24,6 +24,8 @@ use crate::{ReplicationError, context::NodeContext, membership::Membership};
 
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// From this number of partitions on, a topic's record is worth replacing with deltas.
+const LARGE_TOPIC: usize = 1000;
 
 /// Makes metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
@@ -314,12 +316,24 @@ impl Controller {
         .await
     }
 
+    /// The record that enables topic deltas, if `records` reassign a large topic and all nodes support deltas. Smaller
+    /// topics do not raise the level, because that prevents a downgrade.
+    fn deltas_for(&self, records: &[MetadataRecord]) -> Option<MetadataRecord> {
+        let is_large_move = |record: &MetadataRecord| match record {
+            MetadataRecord::Topic(topic) => topic.partitions.len() >= LARGE_TOPIC && !topic.is_settled(),
+            _ => false,
+        };
+        let sets_levels = records.iter().any(|record| matches!(record, MetadataRecord::Features(_)));
+        (!sets_levels && records.iter().any(is_large_move))
+            .then(|| self.first_use(features::ASSIGNMENTS).ok()?)?
+    }
+
     /// Runs a change to completion, even if the caller is cancelled.
     pub(crate) async fn run_to_completion<T: Send + 'static, E: From<MetadataError> + Send + 'static>(
         &self,
         change: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<T, E> {
-        let changed = self.context.replicas.lanes()[0].runtime().spawn(change).await;
+        let changed = self.context.replicas.control_runtime().spawn(change).await;
         changed.unwrap_or_else(|_| Err(MetadataError::Replication(ReplicationError::Stopping).into()))
     }
 
@@ -342,7 +356,8 @@ impl Controller {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<(), ReplicationError> {
-        let image = self.context.store.commit(change_lock, records).await?;
+        let raised = self.deltas_for(records).map(|raise| [&[raise], records].concat());
+        let image = self.context.store.commit(change_lock, raised.as_deref().unwrap_or(records)).await?;
         self.context.replicas.reconcile(&image).await.serve().await
     }
 

@@ -29,6 +29,9 @@ pub const GROUPS: &str = "group.version";
 /// Enables share groups.
 pub const QUEUES: &str = "share.version";
 
+/// Enables metadata records that list only the changed partitions of a topic.
+pub const ASSIGNMENTS: &str = "assignment.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -56,6 +59,12 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: groups with group.protocol=consumer, and group settings; set on first use",
     },
     Feature { name: QUEUES, newest: 1, meaning: "1: share groups; set on first use" },
+    Feature {
+        name: ASSIGNMENTS,
+        newest: 1,
+        meaning: "1: only the changed partitions of a topic are written to the metadata log; set by the first \
+                  reassignment in a topic with 1,000 partitions or more",
+    },
 ];
 
 /// A cluster's finalized feature levels.

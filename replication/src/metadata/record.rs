@@ -23,6 +23,8 @@
 //! 13 ACL removed      0  the same
 //! 14 quota            0  user, client id, address, each u8 (0 absent, 1 default, 2 a text follows), i8 quota, f64 value (0: removed)
 //! 15 group configs    0  text group, configs { text, text }
+//! 16 topic changed    0  id 16, partitions { u32 index, replicas { i32 node, u64 replica } }, configs { text, text },
+//!                        the fields after the configs of topic version 3 with what the lists gain, the same with what they lose
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -42,7 +44,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 15 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 16 also does.
 
 mod access;
 
@@ -57,7 +59,8 @@ use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
 use super::{
-    BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange, features::FeatureLevels,
+    BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange, delta::TopicDelta,
+    features::FeatureLevels,
 };
 
 /// A record of the metadata log.
@@ -69,6 +72,8 @@ pub(crate) enum MetadataRecord {
     Broker(BrokerInfo),
     /// Creates or updates a topic.
     Topic(TopicInfo),
+    /// Updates some of a topic's partitions.
+    TopicChanged(TopicDelta),
     /// A topic was deleted, and with it its replicas.
     TopicDeleted { id: Uuid },
     /// Producer IDs below `next` are allocated.
@@ -113,6 +118,7 @@ impl MetadataRecord {
             Self::Topic(topic) if !topic.is_settled() => (3, 3),
             Self::Topic(topic) if topic.moves != Moves::default() => (3, 2),
             Self::Topic(topic) => (3, topic.first_replica().is_none().into()),
+            Self::TopicChanged(_) => (16, 0),
             Self::TopicDeleted { .. } => (4, 0),
             Self::ProducerIds { .. } => (5, 0),
             Self::Replicas { .. } => (6, 0),
@@ -149,6 +155,7 @@ impl MetadataRecord {
             }
             Self::Access(change) => access::put(&mut out, change),
             Self::Topic(topic) => put_topic(&mut out, topic, version),
+            Self::TopicChanged(delta) => put_delta(&mut out, delta),
             Self::TopicDeleted { id } => out.put_slice(id.as_bytes()),
             Self::ProducerIds { next } => out.put_i64(*next),
             Self::Replicas { next } => out.put_u64(*next),
@@ -219,6 +226,7 @@ impl MetadataRecord {
                 Self::Features(FeatureLevels { epoch, levels: levels.into_iter().collect() })
             }
             (15, 0) => Self::GroupConfigs { group: get_text(bytes)?, configs: get_configs(bytes)? },
+            (16, 0) => Self::TopicChanged(get_delta(bytes)?),
             (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(
@@ -252,7 +260,46 @@ fn put_topic(out: &mut BytesMut, topic: &TopicInfo, version: u16) {
         }
     }
     put_configs(out, &topic.configs);
-    let Moves { added, joining, leaving, fixed, pinned, abandoned, former_factor } = &topic.moves;
+    put_moves(out, &topic.moves, version);
+}
+
+fn put_delta(out: &mut BytesMut, delta: &TopicDelta) {
+    out.put_slice(delta.id.as_bytes());
+    out.put_u32(delta.assignments.len() as u32);
+    for (index, nodes, replicas) in &delta.assignments {
+        out.put_u32(*index);
+        out.put_u32(nodes.len() as u32);
+        for (node, ReplicaId(replica)) in nodes.iter().zip(replicas) {
+            out.put_i32(*node);
+            out.put_u64(*replica);
+        }
+    }
+    put_configs(out, &delta.configs);
+    put_moves(out, &delta.gained, 3);
+    put_moves(out, &delta.lost, 3);
+}
+
+fn get_delta(bytes: &mut &[u8]) -> io::Result<TopicDelta> {
+    let id = get_uuid(bytes)?;
+    let assignments = get_list(bytes, 8, |bytes| {
+        let (index, (nodes, replicas)) = (bytes.try_get_u32()?, get_assignment(bytes)?);
+        Ok((index, nodes, replicas))
+    })?;
+    let configs = get_configs(bytes)?;
+    Ok(TopicDelta { id, assignments, configs, gained: get_moves(bytes, 3)?, lost: get_moves(bytes, 3)? })
+}
+
+/// Reads one partition's nodes and replica IDs.
+fn get_assignment(bytes: &mut &[u8]) -> io::Result<(Vec<i32>, Vec<ReplicaId>)> {
+    let placement = |bytes: &mut &[u8]| match (bytes.try_get_i32()?, bytes.try_get_u64()?) {
+        (_, u64::MAX) => Err(malformed("replica ID overflow".to_owned())),
+        (node, replica) => Ok((node, ReplicaId(replica))),
+    };
+    Ok(get_list(bytes, 12, placement)?.into_iter().unzip())
+}
+
+fn put_moves(out: &mut BytesMut, moves: &Moves, version: u16) {
+    let Moves { added, joining, leaving, fixed, pinned, abandoned, former_factor } = moves;
     if version >= 2 {
         let marks = (pinned.iter().map(|partition| PINNED | u64::from(partition.unsigned_abs())))
             .chain(abandoned.iter().map(|replica| ABANDONED | replica.0))
@@ -281,15 +328,13 @@ fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
         let replicas = numbers.collect::<io::Result<_>>()?;
         (partitions, replicas)
     } else {
-        let placement = |bytes: &mut &[u8]| match (bytes.try_get_i32()?, bytes.try_get_u64()?) {
-            (_, u64::MAX) => Err(malformed("replica ID overflow".to_owned())),
-            (node, replica) => Ok((node, ReplicaId(replica))),
-        };
-        get_list(bytes, 4, |bytes| Ok(get_list(bytes, 12, placement)?.into_iter().unzip()))?
-            .into_iter()
-            .unzip()
+        get_list(bytes, 4, get_assignment)?.into_iter().unzip()
     };
     let configs = get_configs(bytes)?;
+    Ok(TopicInfo { name, id, partitions, replicas, configs, moves: get_moves(bytes, version)? })
+}
+
+fn get_moves(bytes: &mut &[u8], version: u16) -> io::Result<Moves> {
     let mut moves = Moves::default();
     if version >= 2 {
         for ReplicaId(number) in get_replicas(bytes)? {
@@ -307,7 +352,7 @@ fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
         moves.joining = get_replicas(bytes)?;
         moves.leaving = get_replicas(bytes)?;
     }
-    Ok(TopicInfo { name, id, partitions, replicas, configs, moves })
+    Ok(moves)
 }
 
 fn put_replicas(out: &mut BytesMut, replicas: &BTreeSet<ReplicaId>) {

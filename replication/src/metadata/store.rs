@@ -2,7 +2,7 @@
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -10,8 +10,11 @@ use std::{
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, REWRITE_BATCH};
+use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, REWRITE_BATCH, delta, features};
 use crate::{Partition, ReplicationError, lock};
+
+/// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
+const REWRITE_BYTES: u64 = 32 << 20;
 
 /// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
 /// and IDs. The guard is valid only in the leader epoch in which it was acquired. After that epoch, another controller
@@ -31,6 +34,10 @@ pub(crate) struct MetadataStore {
     taking_producer_ids: tokio::sync::Mutex<()>,
     /// Moving average of the commit latency, in microseconds.
     commit_micros: AtomicU64,
+    /// Set from the start of a change until it has succeeded. A change that failed may still be committed later.
+    is_uncertain: AtomicBool,
+    /// The size of the log after this node last compacted it.
+    compacted_bytes: AtomicU64,
 }
 
 impl MetadataStore {
@@ -45,6 +52,8 @@ impl MetadataStore {
             changing: tokio::sync::Mutex::default(),
             taking_producer_ids: tokio::sync::Mutex::default(),
             commit_micros: AtomicU64::new(0),
+            is_uncertain: AtomicBool::new(false),
+            compacted_bytes: AtomicU64::new(0),
         })
     }
 
@@ -101,7 +110,17 @@ impl MetadataStore {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<Arc<MetadataImage>, ReplicationError> {
-        let image = self.append(**change_lock, records).await?;
+        // A delta is valid only for the state that it was computed from.
+        let is_certain = !self.is_uncertain.swap(true, Ordering::Relaxed);
+        let before = self.advance()?;
+        let finalized = match records.first() {
+            Some(MetadataRecord::Features(changed)) => changed,
+            _ => &before.features,
+        };
+        let may_shorten = finalized.levels.contains_key(features::ASSIGNMENTS);
+        let shortened = (is_certain && may_shorten).then(|| delta::shorten(&before, records));
+        let image = self.append(**change_lock, shortened.as_deref().unwrap_or(records)).await?;
+        self.is_uncertain.store(false, Ordering::Relaxed);
         self.compact_metadata_log(change_lock).await;
         Ok(image)
     }
@@ -118,15 +137,33 @@ impl MetadataStore {
 
     async fn rewrite_if_long(&self, epoch: i32) -> Result<(), ReplicationError> {
         let image = self.image();
-        if !image.wants_rewrite(self.metadata.offsets()?.log_start) {
+        let is_large =
+            self.log_bytes()? >= REWRITE_BYTES.max(4 * self.compacted_bytes.load(Ordering::Relaxed));
+        if !is_large && !image.wants_rewrite(self.metadata.offsets()?.log_start) {
             return Ok(());
         }
+        // Start a new segment, so that the obsolete records can be deleted.
+        self.metadata.log().roll();
         for records in image.to_records().chunks(REWRITE_BATCH) {
             self.metadata.append_in(epoch, MetadataRecord::batch(records, self.metadata.now_ms())).await?;
         }
         self.metadata.trim(image.next_offset).await?;
         self.advance()?;
+        self.compacted_bytes.store(self.log_bytes()?, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// The size of the segments that have records after the log start offset.
+    fn log_bytes(&self) -> Result<u64, ReplicationError> {
+        let log_start = self.metadata.offsets()?.log_start;
+        Ok(self
+            .metadata
+            .log()
+            .segments()
+            .iter()
+            .filter(|it| it.end_offset > log_start)
+            .map(|it| it.size)
+            .sum())
     }
 
     /// Allocates a new block of producer IDs and returns the block's first ID. This is safe without the metadata change

@@ -21,7 +21,7 @@ use crate::{
         dispatch::Dispatcher,
         elections::{Elections, balance_leaders, unclean::UncleanElections, watch_leaders},
         isr::{IsrTracker, watch_replicas},
-        local_replicas::{follow, hibernate_followers, restart_groups},
+        local_replicas::{follow, hibernate_replicas, restart_groups},
         placement::{Placement, place},
         reconfiguration::Reconfiguration,
         registration::Registration,
@@ -29,7 +29,10 @@ use crate::{
         scrub::scrub_segments,
     },
     context::{NodeContext, events::Events},
-    membership::{Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress},
+    membership::{
+        Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress,
+        threads::watch_threads,
+    },
     metadata::{
         BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
         controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
@@ -37,7 +40,7 @@ use crate::{
     options::NodeOptions,
     partition::replicas::{FileDisposition, Replicas, stop_raft_tasks},
     peers::{
-        PeerTransport, cannot_return,
+        PeerRuntimes, PeerTransport, cannot_return,
         frame::Hello,
         known_loss,
         lost_writes::{LostWriteDetector, Run},
@@ -115,11 +118,12 @@ impl Unopened {
                 run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
                 features: features::known(),
                 is_suspect: Some(false),
+                replica_limit: Some(options.replica_limit),
                 ..Hello::default()
             };
             let lost_writes = LostWriteDetector::read(&*options.disk, &options.data_dir);
-            let (net, runtime) = (Arc::clone(&cluster.net), options.runtimes[0].clone());
-            PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtime)
+            let (net, runtimes) = (Arc::clone(&cluster.net), PeerRuntimes::of(&options));
+            PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtimes)
         });
         let transport =
             peer_transport.as_ref().map_or(transport, |peer_transport| Arc::clone(peer_transport) as _);
@@ -142,6 +146,7 @@ impl Unopened {
             monotonic: Arc::clone(&options.monotonic),
             synced: Arc::clone(&options.synced),
             tuning: options.tuning,
+            threads: options.runtimes.len(),
             faults,
         })
         .map_err(|error| {
@@ -372,8 +377,9 @@ impl Node {
         }
         let (weak, requests) = (Arc::downgrade(&node.context), Arc::new(tokio::sync::Mutex::new(revived)));
         let restarts = move || restart_groups(Weak::clone(&weak), Arc::clone(&requests));
-        node.context.replicas.lanes()[0].runtime().spawn(supervise("partition restarts", restarts));
+        node.context.replicas.control_runtime().spawn(supervise("partition restarts", restarts));
         node.context.spawn_loop("progress checks", &node.membership, watch_progress);
+        node.context.spawn_loop("hibernation", &node.context, hibernate_replicas);
         node.context.spawn_loop("segment checks", &node.context, scrub_segments);
         node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
         Ok(node)
@@ -428,11 +434,13 @@ impl Node {
     fn start_control_loops(&self) {
         self.context.spawn_loop("metadata updates", &self.context, follow);
         self.context.spawn_loop("heartbeats", &self.membership, poll_heartbeats);
+        let membership = Arc::downgrade(&self.membership);
+        let checks = supervise("thread checks", move || watch_threads(Weak::clone(&membership)));
+        self.context.options.heartbeat_runtime.spawn(checks);
         self.context.spawn_loop("liveness", &self.membership, watch_nodes);
         self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
         self.context.spawn_loop("elections", &self.elections, watch_leaders);
         self.context.spawn_loop("leader balance", &self.elections, balance_leaders);
-        self.context.spawn_loop("hibernation", &self.context, hibernate_followers);
         self.context.spawn_loop("replica placement", &self.placement, place);
         self.context.spawn_loop("replica repair", &self.repair, repair_replicas);
     }
@@ -508,7 +516,8 @@ impl Opened {
             wal_dir: options.wal_dir.clone(),
         };
         let mut directory = DataDirectory::open(Arc::clone(&options.disk), &options.data_dir, &opener)?;
-        let limits = PoolLimits { open_segments: options.open_segments, ..PoolLimits::default() };
+        let NodeOptions { open_segments, written_segments, .. } = *options;
+        let limits = PoolLimits { open_segments, written_segments, ..PoolLimits::default() };
         let pool = SegmentPool::new(Arc::clone(&options.disk), limits);
         let directory_is_fresh = directory.is_fresh();
         let mut phase = None;

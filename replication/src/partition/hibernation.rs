@@ -1,32 +1,71 @@
-//! Hibernation: an idle follower stops its Raft task, which accounts for most of its memory, and restarts it on demand.
+//! Hibernation: an idle replica stops its Raft task, which accounts for most of its memory, and restarts it on demand.
 //!
 //! To openraft, waking from hibernation is a restart, and the new Raft task assumes that the whole log is durable. The
 //! old task therefore stops only when no request is using it. The new task starts only after the old task's writes are
-//! durable. Leaders never hibernate, because a restart would need an election.
+//! durable.
+//!
+//! A leader hibernates only if every replica has its whole log. It keeps serving reads, and resumes its term without an
+//! election. That would be unsafe after a crash, but a hibernating leader has lost no entry. Batches wait in
+//! `Submit::Hibernating` until a majority has responded to the new task.
 
 use std::{
     ops::Deref,
     sync::{
-        Arc,
+        Arc, MutexGuard, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
-use tokio::sync::{Mutex, oneshot};
+use openraft::async_runtime::WatchReceiver;
+use tokio::{
+    sync::{Mutex, oneshot},
+    task::JoinHandle,
+    time::timeout,
+};
 
-use super::{Partition, RaftHandle, Role, replicas::RaftSetup};
-use crate::{lock, storage::flusher::Work};
+use super::{Partition, RaftHandle, Role, append::Submit, replicas::RaftSetup, status::Follower};
+use crate::{ReplicationError, lock, storage::flusher::Work};
+
+/// Batches fail after waiting this long for a waking leader to reach a majority.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replica's hibernation state.
 #[derive(Default)]
 pub(super) struct Hibernation {
     /// The setup for restarting the Raft task; `Some` only while the replica hibernates. This mutex is held while the
     /// task stops or starts.
-    next: Mutex<Option<RaftSetup>>,
+    pub(super) next: Mutex<Option<RaftSetup>>,
     /// The number of requests using the Raft task.
     users: AtomicUsize,
     /// Nothing has used the Raft task since the last call of [`Partition::was_idle`].
     is_idle: AtomicBool,
+    /// Whether this replica is a leader that has woken, and has not reached a majority yet.
+    is_waking: AtomicBool,
+    /// The replicas' progress when this leader last hibernated in its current term.
+    followers: std::sync::Mutex<Vec<Follower>>,
+}
+
+impl Hibernation {
+    pub(super) fn note_use(&self) {
+        self.is_idle.store(false, SeqCst);
+    }
+
+    pub(super) fn is_waking(&self) -> bool {
+        self.is_waking.load(SeqCst)
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.users.load(SeqCst) == 0
+    }
+
+    pub(super) fn followers(&self) -> MutexGuard<'_, Vec<Follower>> {
+        lock(&self.followers)
+    }
+
+    pub(super) fn forget_followers(&self) {
+        *self.followers() = Vec::new();
+    }
 }
 
 /// A guard that counts one request as a user of the Raft task.
@@ -34,7 +73,7 @@ struct User<'a>(&'a Hibernation);
 
 impl Drop for User<'_> {
     fn drop(&mut self) {
-        self.0.is_idle.store(false, SeqCst);
+        self.0.note_use();
         self.0.users.fetch_sub(1, SeqCst);
     }
 }
@@ -53,7 +92,28 @@ impl Deref for Awake<'_> {
     }
 }
 
+/// Prevents hibernation while it is held. Unlike [`Awake`], it does not wake the replica.
+pub(crate) struct StayAwake(Weak<Partition>);
+
+impl Drop for StayAwake {
+    fn drop(&mut self) {
+        if let Some(partition) = self.0.upgrade() {
+            partition.hibernation.users.fetch_sub(1, SeqCst);
+        }
+    }
+}
+
 impl Partition {
+    pub(crate) fn stay_awake(self: &Arc<Self>) -> StayAwake {
+        self.hibernation.users.fetch_add(1, SeqCst);
+        StayAwake(Arc::downgrade(self))
+    }
+
+    /// Discards the replicas' progress from before the last hibernation, because a follower has lost entries.
+    pub(crate) fn forget_followers(&self) {
+        self.hibernation.forget_followers();
+    }
+
     /// Returns the Raft handle, waking the replica from hibernation if needed.
     pub(crate) async fn awake(self: &Arc<Self>) -> Option<Awake<'_>> {
         self.hibernation.users.fetch_add(1, SeqCst);
@@ -61,52 +121,160 @@ impl Partition {
         if let Some(raft_handle) = self.raft_handle() {
             return Some(Awake { raft_handle, _user: user });
         }
-        let this = Arc::clone(self);
-        let starts = self.lane.runtime().spawn(async move {
-            let mut next = this.hibernation.next.lock().await;
-            let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
-            match setup.open(&this).await {
-                Ok(()) => *next = None,
-                Err(error) => {
-                    tracing::warn!(%error, partition = ?this, "failed to wake the replica from hibernation")
-                }
-            }
-        });
-        starts.await.ok()?;
+        self.start_waking().await.ok()?;
         Some(Awake { raft_handle: self.raft_handle()?, _user: user })
     }
 
-    /// Whether this replica is a follower that is not hibernating and has been idle since the previous call of this
-    /// method.
+    /// Like [`Partition::awake`], but also waits until a waking leader accepts writes.
+    pub(crate) async fn writable(self: &Arc<Self>) -> Option<Awake<'_>> {
+        let awake = self.awake().await?;
+        if matches!(*lock(&self.submit), Submit::Hibernating(_)) {
+            timeout(WAKE_TIMEOUT, self.reached_majority(&awake)).await.ok()?;
+        }
+        Some(awake)
+    }
+
+    /// Restarts the Raft task on the partition's runtime, if the replica hibernates.
+    pub(crate) fn start_waking(self: &Arc<Self>) -> JoinHandle<()> {
+        self.hibernation.note_use();
+        let this = Arc::clone(self);
+        self.lane.runtime().spawn(async move {
+            let mut next = this.hibernation.next.lock().await;
+            let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
+            let leads = matches!(*lock(&this.submit), Submit::Hibernating(_));
+            if let Err(error) = Box::pin(setup.open(&this, leads)).await {
+                tracing::warn!(%error, partition = ?this, "failed to wake the replica from hibernation");
+                if leads {
+                    this.stop_after_write_error(&error.to_string());
+                }
+                return;
+            }
+            *next = None;
+            if leads {
+                tokio::spawn(Arc::clone(&this).resume_appends());
+            }
+        })
+    }
+
+    /// Proposes the batches that arrived while this leader was waking, once openraft accepts them.
+    async fn resume_appends(self: Arc<Self>) {
+        let Some(raft_handle) = self.raft_handle() else { return };
+        self.hibernation.is_waking.store(true, SeqCst);
+        self.lane.note_waking();
+        while timeout(WAKE_TIMEOUT, self.reached_majority(&raft_handle)).await.is_err() {
+            let Submit::Hibernating(waiting) = &mut *lock(&self.submit) else { break };
+            waiting.drain(..).for_each(|(_, ticket)| ticket.fail(&ReplicationError::NotLeader));
+        }
+        self.hibernation.is_waking.store(false, SeqCst);
+        let mut submit = lock(&self.submit);
+        if let Submit::Hibernating(waiting) = &mut *submit {
+            waiting.drain(..).for_each(|(batch, ticket)| self.propose(&raft_handle, batch, ticket));
+            *submit = Submit::Open(raft_handle);
+        }
+    }
+
+    /// Waits until a majority has responded to this leader's Raft task; openraft rejects writes before that. Also
+    /// returns if the term is over or the task has exited.
+    async fn reached_majority(&self, raft_handle: &RaftHandle) {
+        let Some(term) = lock(&self.marks).leading else { return };
+        if self.is_alone() {
+            return;
+        }
+        let mut metrics = raft_handle.metrics();
+        loop {
+            let is_done = {
+                let now = metrics.borrow_watched();
+                now.last_quorum_acked.is_some() || now.current_term > term || now.running_state.is_err()
+            };
+            if is_done || metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn is_hibernating(&self) -> bool {
+        self.raft_handle().is_none() && self.is_online()
+    }
+
+    /// Whether this replica is not hibernating and has been idle since the previous call of this method.
     pub(crate) fn was_idle(&self) -> bool {
         self.hibernation.is_idle.swap(true, SeqCst)
             && self.raft_handle().is_some()
             && self.has_nothing_to_do()
     }
 
-    /// Whether this is a follower whose whole log is durable and applied.
+    /// Whether this is a follower or a serving leader whose whole log is durable and applied.
     fn has_nothing_to_do(&self) -> bool {
         let marks = lock(&self.marks);
-        matches!(marks.role, Role::Waiting)
+        let follows = matches!(marks.role, Role::Waiting)
             && !marks.alone
-            && marks.vote.is_some_and(|vote| vote.committed && vote.node != self.replica.0)
+            && marks.vote.is_some_and(|vote| vote.committed && vote.node != self.replica.0);
+        (follows || matches!(marks.role, Role::Serving))
             && marks.applied.is_some()
             && [marks.durable, self.log().last_log_id()] == [marks.applied; 2]
     }
 
+    /// On the leader: the replicas' progress, if all of them are voters and have the whole log.
+    fn caught_up_followers(&self) -> Option<Vec<Follower>> {
+        let (last, voters) = (self.log().last_log_id(), self.voter_sets());
+        self.followers().filter(|all| {
+            matches!(&voters[..], [voters] if voters.len() == all.len())
+                && all.iter().all(|it| it.matched == last)
+        })
+    }
+
     /// Hibernates this replica by stopping its Raft task. Does nothing if the task has been used since the last call to
-    /// `Partition::was_idle`.
-    pub(crate) async fn hibernate(&self, setup: RaftSetup) {
+    /// `Partition::was_idle`. Returns whether the task was stopped.
+    pub(crate) async fn hibernate(self: Arc<Self>, setup: RaftSetup) -> bool {
         let mut next = self.hibernation.next.lock().await;
-        let is_unused = |_: &mut RaftHandle| {
-            self.hibernation.users.load(SeqCst) == 0 && self.hibernation.is_idle.load(SeqCst)
+        let Some(raft_handle) = self.take_idle_raft_handle() else { return false };
+        *next = self.shut_down(raft_handle).await.then_some(setup);
+        if self.offsets().is_ok() && !self.has_nothing_to_do() {
+            // The task appended a batch just before it stopped, and that append has failed. Only a new term keeps the
+            // producer's retry from becoming a duplicate.
+            self.leave(Role::Waiting);
+            self.start_waking();
+        }
+        lock(&self.unsent).clear();
+        self.log().shrink();
+        true
+    }
+
+    fn take_idle_raft_handle(&self) -> Option<RaftHandle> {
+        let mut submit = lock(&self.submit);
+        if !self.has_nothing_to_do() {
+            return None;
+        }
+        let leads = match &*submit {
+            Submit::Closed => false,
+            Submit::Open(_) => {
+                let followers = self.caught_up_followers()?;
+                *self.hibernation.followers() = followers;
+                true
+            }
+            Submit::Hibernating(_) => return None,
         };
-        let Some(raft_handle) = lock(&self.raft_handle).take_if(is_unused) else { return };
+        let is_idle =
+            |_: &mut RaftHandle| self.hibernation.is_unused() && self.hibernation.is_idle.load(SeqCst);
+        let raft_handle = lock(&self.raft_handle).take_if(is_idle)?;
+        if leads {
+            *submit = Submit::Hibernating(Vec::new());
+        }
+        Some(raft_handle)
+    }
+
+    /// Stops a Raft task, and waits until its writes are durable. Returns `false` if the flusher has stopped.
+    pub(super) async fn shut_down(&self, raft_handle: RaftHandle) -> bool {
         // The Raft task may have exited already.
         let _ = raft_handle.shutdown().await;
+        self.flushed().await
+    }
+
+    /// Waits until the queued writes are durable. Returns `false` if the flusher has stopped.
+    pub(super) async fn flushed(&self) -> bool {
         let (sender, written) = oneshot::channel();
         self.lane.push(Work::barrier(sender));
-        *next = written.await.ok().map(|()| setup);
+        written.await.is_ok()
     }
 
     /// Shuts down the Raft task after the replica has been stopped. Later requests cannot restart the task.
@@ -118,5 +286,13 @@ impl Partition {
             // The Raft task may have exited already.
             let _ = raft_handle.shutdown().await;
         }
+    }
+
+    /// Starts the first Raft task, or one that replaces a stopped task. Requests for the Raft handle wait meanwhile.
+    pub(crate) async fn start_raft_task(self: &Arc<Self>, setup: RaftSetup) -> Result<(), ReplicationError> {
+        let _next = self.hibernation.next.lock().await;
+        // The replica may have been stopped before this task ran, and nothing would stop the new Raft task.
+        self.applied_offsets()?;
+        setup.open(self, false).await
     }
 }

@@ -71,7 +71,7 @@ impl Partition {
             now,
             max_batch_bytes,
             restart_requests,
-            submit: Mutex::new(None),
+            submit: Mutex::default(),
             raft_handle: Mutex::new(None),
             hibernation: Default::default(),
             producers: Arc::new(Mutex::new(producers)),
@@ -94,6 +94,7 @@ impl Partition {
             candidacy: Default::default(),
             takeover: Default::default(),
             has_diverged: AtomicBool::new(false),
+            follower_read_ms: AtomicI64::new(0),
         })
     }
 
@@ -191,7 +192,7 @@ pub(super) fn boundary_at(log: &Log, index: u64) -> Result<Boundary, Replication
 }
 
 /// Number of headers to read at a time.
-const HEADS_AT_A_TIME: u64 = 1024;
+pub(super) const HEADS_AT_A_TIME: usize = 1024;
 
 /// Rebuilds the committed producer state as of entry `at`: loads the newest `.snapshot` file at or below that entry's
 /// offset, then replays the later batch headers.
@@ -238,11 +239,9 @@ fn replayed(
     now_ms: i64,
 ) -> Result<ProducerState, ReplicationError> {
     while next <= applied.index {
-        let heads = log.heads(next..(applied.index + 1).min(next + HEADS_AT_A_TIME))?;
-        let count = heads.len() as u64;
-        if count == 0 {
-            break;
-        }
+        let heads = log.merged_heads(next..applied.index + 1, HEADS_AT_A_TIME)?;
+        let Some(last) = heads.last() else { break };
+        next = last.last_entry().index + 1;
         for head in heads {
             let EntryHead::Batch { log_id, header } = head else { continue };
             if !header.is_control() {
@@ -251,7 +250,6 @@ fn replayed(
                 producers.end_transaction(&header, marker, now_ms);
             }
         }
-        next += count;
     }
     Ok(producers)
 }

@@ -4,6 +4,7 @@
 use std::{
     ops::Range,
     sync::{Arc, atomic::Ordering},
+    task::Waker,
 };
 
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use tokio::sync::oneshot;
 use super::{
     Boundary, Commits, EIO, Marks, Partition, RaftHandle, Role, Unreadable,
     aborted::{Closed, marker_at},
+    append::Submit,
+    changes::Changed,
     completion::{Acks, Appended, Completion, Ticket},
     epoch_of,
     producers::{Producers, log_append_time},
@@ -206,6 +209,16 @@ impl Partition {
         lock(&self.unsent).take(term, indexes, max_bytes)
     }
 
+    /// Whether the log has an entry after `index`. If not, wakes the task when this leader appends a batch.
+    pub(crate) fn has_entries_after(&self, index: Option<u64>, waker: &Waker) -> bool {
+        let mut unsent = lock(&self.unsent);
+        let has_entries = self.log().last_log_id().map(|last| last.index) > index;
+        if !has_entries {
+            unsent.wake_on_batch(waker);
+        }
+        has_entries
+    }
+
     /// Evicts cached batches up to an index. Followers that still need them are served from disk.
     pub(crate) fn forget_unsent(&self, upto: u64) {
         lock(&self.unsent).forget(upto);
@@ -272,6 +285,7 @@ impl Partition {
         let durable = (marks.alone && marks.leading.is_some()).then_some(marks.durable);
         marks.invariants.commit(committed, durable)?;
         marks.committed = committed;
+        self.lane.note_commit();
         Ok(())
     }
 
@@ -294,9 +308,15 @@ impl Partition {
                     marks.invariants.entry(log_id, crc32c(&control))?;
                 }
                 marks.applied = Some(log_id);
+                if let Payload::Head(header) = &payload
+                    && header.entries() > 1
+                {
+                    marks.applied = Some(header.last_entry(log_id));
+                    marks.invariants.skip_to(header.last_entry(log_id));
+                }
                 serves |= marks.leading == Some(log_id.term);
                 results.push(match payload {
-                    Payload::Blank => Applied::Nothing,
+                    Payload::Blank | Payload::Skipped => Applied::Nothing,
                     Payload::Membership(membership) => {
                         // Unsent batches may be cached for a follower that this membership change removed, so evict
                         // those batches.
@@ -332,12 +352,7 @@ impl Partition {
             if let Some(applied) = marks.applied {
                 self.log().applied(applied);
             }
-            if serves && matches!(marks.role, Role::Waiting) {
-                marks.role = Role::Serving;
-                marks.epoch = marks.leading.map_or(marks.epoch, epoch_of);
-            } else {
-                serves = false;
-            }
+            serves &= matches!(marks.role, Role::Waiting);
         }
         self.set_commits(Commits::Timely);
         if removed {
@@ -346,19 +361,35 @@ impl Partition {
             // watchdog triggers the election instead.
             self.leave(Role::Waiting);
         } else if serves {
-            tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
-            if !self.is_alone() {
-                lock(&self.producers).elected();
-            }
-            *lock(&self.submit) = self.raft_handle();
-            self.in_sync.store(u32::MAX, Ordering::Relaxed);
-            self.changes.fetch_add(1, Ordering::Relaxed);
+            self.begin_serving();
         }
         for (completion, appended) in joined {
             Completion::complete(completion, Ok(appended));
         }
         self.wake();
         Ok(())
+    }
+
+    /// Starts serving as leader, unless another thread has stopped the replica meanwhile.
+    fn begin_serving(&self) {
+        {
+            let mut submit = lock(&self.submit);
+            let mut marks = lock(&self.marks);
+            let (Role::Waiting, Some(term)) = (&marks.role, marks.leading) else { return };
+            if !marks.alone {
+                lock(&self.producers).elected();
+            }
+            self.in_sync.store(u32::MAX, Ordering::Relaxed);
+            *submit = self.raft_handle().map_or(Submit::Closed, Submit::Open);
+            (marks.role, marks.epoch) = (Role::Serving, epoch_of(term));
+        }
+        tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
+        self.note_change();
+    }
+
+    /// Tells peers and control loops to look at this replica again. Call this after the change.
+    pub(crate) fn note_change(&self) {
+        self.changes.note(Changed { replica: self.replica, topic: self.topic_id, partition: self.index });
     }
 
     fn apply_batch<'a>(
@@ -422,7 +453,7 @@ impl Partition {
     /// Updates the ISR bitmask.
     pub(crate) fn set_in_sync(&self, replicas: u32) {
         if self.in_sync.swap(replicas, Ordering::Relaxed) != replicas {
-            self.changes.fetch_add(1, Ordering::Relaxed);
+            self.note_change();
         }
     }
 
@@ -439,12 +470,11 @@ impl Partition {
 
     /// Stops serving and switches to `role`. All pending appends fail with the error that corresponds to `role`. They
     /// fail before any watermark moves.
-    fn leave(&self, role: Role) {
+    pub(super) fn leave(&self, role: Role) {
         tracing::debug!(partition = ?self, replica = %self.replica, ?role, "stopped serving");
-        *lock(&self.submit) = None;
-        self.changes.fetch_add(1, Ordering::Relaxed);
         let error = role.error().unwrap_or(ReplicationError::NotLeader);
-        {
+        let before = {
+            let mut submit = lock(&self.submit);
             let mut marks = lock(&self.marks);
             let is_removed = matches!(role, Role::Deleted) && matches!(marks.role, Role::Failed(_));
             if marks.role.is_final() && !is_removed {
@@ -452,8 +482,14 @@ impl Partition {
             }
             marks.role = role;
             marks.leading = None;
+            std::mem::take(&mut *submit)
+        };
+        self.hibernation.forget_followers();
+        self.note_change();
+        if let Submit::Hibernating(waiting) = before {
+            waiting.into_iter().for_each(|(_, ticket)| ticket.fail(&error));
         }
-        self.forget_unsent(u64::MAX);
+        lock(&self.unsent).clear();
         let local = std::mem::take(&mut *lock(&self.local));
         for (_, _, ticket) in local {
             ticket.fail(&error);
@@ -528,7 +564,7 @@ impl Partition {
             };
             let unreadable = Unreadable { reason: reason.clone(), is_lost };
             if lock(&self.unreadable).insert(path.clone(), unreadable).is_none() {
-                self.changes.fetch_add(1, Ordering::Relaxed);
+                self.note_change();
                 self.files.corruption.notify_one();
                 tracing::error!(
                     partition = ?self,
@@ -664,16 +700,17 @@ impl Partition {
         };
         self.lane.push(work);
         durable.await.map_err(|_| std::io::Error::other("the flusher stopped"))?;
-        lock(&self.marks).unstable = known.first_unstable_offset();
+        // Hold the lock, so that no fetch combines the new transaction state with the old offsets.
+        let mut marks = lock(&self.marks);
+        marks.unstable = known.first_unstable_offset();
         lock(&self.closed).clear();
         *lock(&self.producers) = Producers::from_committed(known);
         lock(&self.segment_starts).retain(|start| *start >= contents.next_offset);
-        self.installed(contents);
+        self.installed(&mut marks, contents);
         Ok(())
     }
 
-    fn installed(&self, contents: SnapshotContents) {
-        let mut marks = lock(&self.marks);
+    fn installed(&self, marks: &mut Marks, contents: SnapshotContents) {
         marks.applied = contents.log_id;
         marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);

@@ -24,7 +24,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, RwLock,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
@@ -45,39 +45,49 @@ use self::{
     raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
     removal::Leaving,
 };
-use super::PartitionSetup;
+use super::{PartitionSetup, changes::ChangeLog};
 use crate::{
     NodeOptions, Partition, ReplicationError, lock,
     membership::progress::NodeProgress,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     peers::lost_writes::LastCommits,
-    raft::transport::{Peers, Throttle, Transport},
+    raft::{
+        throttle::Throttle,
+        transport::{Peers, Transport},
+    },
+    read,
     storage::{
         flusher::{AfterDurable, Flusher, Work},
         lane::Lane,
         space::Space,
     },
+    write,
 };
 
 /// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore
 /// the node's startup time, in milliseconds, multiplied by this factor.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
+/// After creating this many replicas, `Replicas::reconcile` lets other tasks run.
+const CREATIONS_PER_TURN: usize = 32;
+
 pub(crate) struct Replicas {
     options: NodeOptions,
     pool: Arc<SegmentPool>,
     flusher: Arc<Flusher>,
     space: Arc<Space>,
+    /// One lane per worker, and then the lane of the runtime that started the node.
     lanes: Vec<Arc<Lane>>,
-    next_lane: AtomicUsize,
     timers: Timers,
     metadata_timers: Timers,
     transport: Arc<dyn Transport>,
     throttle: Arc<Throttle>,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
-    /// Counts leadership and ISR changes. Heartbeats carry it, so that peers know when to refresh their view.
-    changes: Arc<AtomicU64>,
+    /// Leadership and ISR changes. Heartbeats carry its version, so that peers know when to refresh their view.
+    changes: Arc<ChangeLog>,
+    /// Every replica with a lower ID that is assigned to this node has been created, unless that failed.
+    reconciled_replica_ids: AtomicU64,
     /// The metadata image that the replicas were last reconciled with.
     image: Mutex<Arc<MetadataImage>>,
     /// Topics with a replica that could not be created.
@@ -175,10 +185,10 @@ impl Replicas {
         let start = |runtime: &tokio::runtime::Handle| {
             flusher.add_lane(|number| Lane::start(number, runtime.clone(), Arc::clone(flusher.queue())))
         };
-        let lanes: Vec<_> = options.runtimes.iter().map(start).collect();
-        if lanes.is_empty() {
+        if options.runtimes.is_empty() {
             return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));
         }
+        let lanes = options.runtimes.iter().chain([&tokio::runtime::Handle::current()]).map(start).collect();
         let (timers, metadata_timers) = match &options.cluster {
             Some(_) => (watched()?, of_metadata()?),
             None => (unwatched()?, unwatched()?),
@@ -191,7 +201,7 @@ impl Replicas {
             flusher,
             space,
             lanes,
-            next_lane: AtomicUsize::new(0),
+            reconciled_replica_ids: AtomicU64::new(0),
             timers,
             metadata_timers,
             transport,
@@ -199,7 +209,7 @@ impl Replicas {
             restart_requests,
             // Peers refetch this node's list of led partitions when this counter changes. If a value repeated after a
             // restart, they could keep a stale list. So derive the initial value from the clock.
-            changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
+            changes: Arc::new(ChangeLog::starting_at((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
             image: Mutex::default(),
             failed_topics: Mutex::default(),
             found: Mutex::default(),
@@ -213,8 +223,14 @@ impl Replicas {
         &self.progress
     }
 
+    #[cfg(test)]
     pub(crate) fn lanes(&self) -> &[Arc<Lane>] {
         &self.lanes
+    }
+
+    /// The runtime of the control loops and of the metadata Raft group.
+    pub(crate) fn control_runtime(&self) -> &tokio::runtime::Handle {
+        self.lanes[self.lanes.len() - 1].runtime()
     }
 
     /// The throttle for replicas that are far behind.
@@ -238,8 +254,8 @@ impl Replicas {
         self.flusher.partition(replica)
     }
 
-    /// A counter of leadership and ISR changes. This node sends the counter's value in its heartbeats.
-    pub(crate) fn changes(&self) -> &AtomicU64 {
+    /// The log of leadership and ISR changes. This node sends its version in heartbeats.
+    pub(crate) fn changes(&self) -> &ChangeLog {
         &self.changes
     }
 
@@ -252,6 +268,16 @@ impl Replicas {
     /// restarted.
     fn last_commit(&self, partition: &Partition) -> Option<LogId> {
         partition.committed().max(self.committed_before.get(&partition.replica()).copied())
+    }
+
+    /// Whether any replica's commit index has advanced since the last call.
+    pub(crate) fn take_has_committed(&self) -> bool {
+        self.lanes.iter().filter(|lane| lane.take_has_committed()).count() > 0
+    }
+
+    /// Whether any leader has woken from hibernation since the last call.
+    pub(crate) fn take_has_woken(&self) -> bool {
+        self.lanes.iter().filter(|lane| lane.take_has_woken()).count() > 0
     }
 
     /// The last committed entry of each replica (see `Replicas::last_commit`). Omits any replica that is the only voter
@@ -285,7 +311,7 @@ impl Replicas {
                 Ok(log) => log,
                 Err(error) => {
                     // recovery has logged the error
-                    let offline = Partition::offline(self.setup(&state, self.lane()), &error.to_string());
+                    let offline = Partition::offline(self.setup(&state), &error.to_string());
                     found.open.insert(state.replica, offline);
                     continue;
                 }
@@ -308,7 +334,7 @@ impl Replicas {
                         ReplicationError::Storage(reason) => reason,
                         other => other.to_string(),
                     };
-                    Partition::offline(self.setup(&state, self.lane()), &reason)
+                    Partition::offline(self.setup(&state), &reason)
                 }
             };
             found.open.insert(state.replica, partition);
@@ -326,11 +352,8 @@ impl Replicas {
 
     /// Wraps a recovered replica without starting a Raft task, so it handles no requests.
     pub(crate) fn unopened(&self, RecoveredGroup { state, log, .. }: &RecoveredGroup) -> Arc<Partition> {
-        let whole = log
-            .as_ref()
-            .ok()
-            .and_then(|log| Partition::new(self.setup(state, self.lane()), Arc::clone(log)).ok());
-        whole.unwrap_or_else(|| Partition::offline(self.setup(state, self.lane()), "it is corrupt"))
+        let whole = log.as_ref().ok().and_then(|log| Partition::new(self.setup(state), Arc::clone(log)).ok());
+        whole.unwrap_or_else(|| Partition::offline(self.setup(state), "it is corrupt"))
     }
 
     /// Makes the replicas and their configs match the image. The caller must hold the metadata change lock.
@@ -379,7 +402,10 @@ impl Replicas {
             }
         }
         self.remove_unassigned_recovered(image);
-        for (topic, partition, replica) in missing {
+        for (count, (topic, partition, replica)) in (1_usize..).zip(missing) {
+            if count.is_multiple_of(CREATIONS_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
             let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
             let made = self.leaving.free_directory_name(&state.directory()).await;
             // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
@@ -395,6 +421,7 @@ impl Replicas {
                 }
             }
         }
+        self.reconciled_replica_ids.store(image.next_replica(), Ordering::Release);
         reconciled
     }
 
@@ -443,7 +470,7 @@ impl Replicas {
             "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
         );
         let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-        Partition::offline(self.setup(&state, self.lane()), reason)
+        Partition::offline(self.setup(&state), reason)
     }
 
     /// Removes the recovered replicas that the image does not assign to this node.
@@ -489,7 +516,6 @@ impl Replicas {
         voters: Option<Vec<ReplicaId>>,
     ) -> Result<Opening, ReplicationError> {
         let log = Log::create(&self.pool, &self.options.data_dir.join(state.directory()), state, config)?;
-        let lane = self.lane();
         // This must be the replica's first WAL record.
         let record = WalRecord::Created {
             replica: state.replica,
@@ -497,8 +523,8 @@ impl Replicas {
             topic: state.topic.clone(),
             partition: state.partition,
         };
-        lane.push(Work::record(record, AfterDurable::Nothing));
-        self.open_on(lane, state, log, voters)
+        self.lane(state).push(Work::record(record, AfterDurable::Nothing));
+        self.start(state, log, voters)
     }
 
     fn open(
@@ -511,18 +537,17 @@ impl Replicas {
         let is_metadata = METADATA_REPLICAS.contains(&state.replica.0);
         let is_blank = state.end.last.is_none();
         let voters = initial_voters.filter(|_| is_metadata && is_blank).map(<[_]>::to_vec);
-        self.open_on(self.lane(), state, log, voters)
+        self.start(state, log, voters)
     }
 
     /// Starts a replica's Raft task on its runtime, and initializes the Raft group if `voters` is given.
-    fn open_on(
+    fn start(
         &self,
-        lane: Arc<Lane>,
         state: &GroupState,
         log: Arc<Log>,
         voters: Option<Vec<ReplicaId>>,
     ) -> Result<Opening, ReplicationError> {
-        let partition = Partition::new(self.setup(state, lane), log)?;
+        let partition = Partition::new(self.setup(state), log)?;
         self.flusher.add_partition(&partition);
         let started = self.start_raft_task(Arc::clone(&partition));
         let timers = self.timers_of(&partition);
@@ -544,12 +569,12 @@ impl Replicas {
         })
     }
 
-    fn setup<'a>(&self, state: &'a GroupState, lane: Arc<Lane>) -> PartitionSetup<'a> {
+    fn setup<'a>(&self, state: &'a GroupState) -> PartitionSetup<'a> {
         let topic = state.topic.as_str();
         PartitionSetup {
             state,
             internal: topic == METADATA_TOPIC || self.options.internal_topics.contains(&topic),
-            lane,
+            lane: Arc::clone(self.lane(state)),
             space: Arc::clone(&self.space),
             now: Arc::clone(&self.options.now),
             files: Arc::clone(self.flusher.files()),
@@ -565,7 +590,7 @@ impl Replicas {
         partition: Arc<Partition>,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + 'static {
         let setup = self.raft_setup(&partition);
-        async move { setup.open(&partition).await }
+        async move { Box::pin(partition.start_raft_task(setup)).await }
     }
 
     fn raft_setup(&self, partition: &Arc<Partition>) -> RaftSetup {
@@ -575,15 +600,21 @@ impl Replicas {
         RaftSetup { timers: self.timers_of(partition), peers }
     }
 
-    /// Hibernates the followers that have been idle since the last call. Returns their number.
+    /// Hibernates the replicas that have been idle since the last call. Returns their number.
     pub(crate) async fn hibernate_idle(&self) -> usize {
         let mut idle = self.partitions();
-        idle.retain(|partition| partition.was_idle());
+        // A group that relies on openraft's timers must keep running.
+        idle.retain(|it| it.was_idle() && (self.is_watched(it.replica()) || it.is_alone()));
+        let mut count = 0;
         // Hibernate a few partitions at a time, so that clients are served in between.
         for some in idle.chunks(32) {
-            join_all(some.iter().map(|partition| partition.hibernate(self.raft_setup(partition)))).await;
+            let stopping = some
+                .iter()
+                .map(|it| it.lane().runtime().spawn(Arc::clone(it).hibernate(self.raft_setup(it))));
+            count +=
+                join_all(stopping).await.into_iter().filter(|stopped| matches!(stopped, Ok(true))).count();
         }
-        idle.len()
+        count
     }
 
     /// Whether this replica's elections are driven by node heartbeats rather than by openraft's timers.
@@ -679,16 +710,27 @@ impl Replicas {
     }
 
     fn insert(&self, partition: Arc<Partition>) {
-        write(&self.partitions).insert((partition.topic_id(), partition.index()), partition);
+        write(&self.partitions).insert((partition.topic_id(), partition.index()), Arc::clone(&partition));
         // A sole voter may have become leader before it was added to `partitions`. It would then be missing from the
-        // peers' copies of this node's leader list, so make the peers fetch the list again.
-        self.changes.fetch_add(1, Ordering::Relaxed);
+        // peers' copies of this node's leader list, so tell the peers again.
+        partition.note_change();
     }
 
-    fn lane(&self) -> Arc<Lane> {
-        let next = self.next_lane.fetch_add(1, Ordering::Relaxed);
-        Arc::clone(&self.lanes[next % self.lanes.len()])
+    fn lane(&self, state: &GroupState) -> &Arc<Lane> {
+        let workers = self.options.runtimes.len();
+        let is_metadata = state.topic_id == METADATA_TOPIC_ID;
+        &self.lanes[if is_metadata { workers } else { worker_of(state.topic_id, state.partition, workers) }]
     }
+}
+
+/// The worker of a partition. Nodes with the same number of workers choose the same one, so entries arrive on the
+/// thread that appends them. Steps of the golden ratio spread a topic's partitions evenly, and also every n-th of them,
+/// which is what a node leads.
+fn worker_of(topic: Uuid, partition: i32, workers: usize) -> usize {
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    let (high, low) = topic.as_u64_pair();
+    let position = (high ^ low).wrapping_add(partition.unsigned_abs().into()).wrapping_mul(GOLDEN_RATIO);
+    ((u128::from(position) * workers as u128) >> 64) as usize
 }
 
 /// Returns a topic's effective log config. The settings were validated when they were set. If parsing fails anyway,
@@ -700,10 +742,20 @@ pub(crate) fn log_config(topic: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     })
 }
 
-fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(|poisoned| poisoned.into_inner())
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn write<T>(lock: &RwLock<T>) -> std::sync::RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(|poisoned| poisoned.into_inner())
+    #[test]
+    fn the_partitions_that_a_node_leads_use_all_workers() {
+        for (workers, nodes) in [(2, 1), (3, 3), (4, 4), (6, 3), (8, 1), (8, 4), (12, 6)] {
+            let mut counts = vec![0; workers];
+            (0..240).for_each(|at| counts[worker_of(Uuid::from_u128(77), at * nodes, workers)] += 1);
+            let even = 240 / workers;
+            assert!(
+                counts.iter().all(|count| even.abs_diff(*count) <= even / 5),
+                "{nodes} nodes: {counts:?}"
+            );
+        }
+    }
 }

@@ -42,7 +42,14 @@ impl Partition {
 
     /// Restarts the partition if its Raft task has panicked or exited with an error.
     pub(crate) fn check(&self, raft_handle: &RaftHandle) {
-        if ended(raft_handle).now_or_never().is_none() || self.raft_handle().is_none() || !self.is_online() {
+        let has_ended = |raft_handle: &RaftHandle| ended(raft_handle).now_or_never().is_some();
+        // The caller's handle may be that of an earlier Raft task. Several threads may also notice the same crash, and
+        // only the first one counts it.
+        if !has_ended(raft_handle)
+            || !self.raft_handle().is_some_and(|current| has_ended(&current))
+            || !self.is_online()
+            || !self.stop_writing(Role::Broken("its Raft task crashed".to_owned()))
+        {
             return;
         }
         let cause =
@@ -56,10 +63,8 @@ impl Partition {
         if crashes > MAX_CRASHES {
             return self.fail("its Raft task crashes repeatedly; earlier log lines have the cause");
         }
-        if self.stop_writing(Role::Broken("its Raft task crashed".to_owned())) {
-            tracing::error!(partition = ?self, cause, "the partition's Raft task crashed and is restarted");
-            self.schedule_restart();
-        }
+        tracing::error!(partition = ?self, cause, "the partition's Raft task crashed and is restarted");
+        self.schedule_restart();
     }
 
     /// For fault tests: makes the Raft task panic.
@@ -94,8 +99,8 @@ impl Partition {
         match result {
             Ok(()) => {
                 self.restart.failures.store(0, Ordering::Relaxed);
-                // Bump the change counter, so that the periodic check for leaderless partitions does a new scan.
-                self.changes.fetch_add(1, Ordering::Relaxed);
+                // The replica may need an election.
+                self.note_change();
                 tracing::info!(partition = ?self, "the partition is back online");
             }
             Err(ReplicationError::Stopping) => {}

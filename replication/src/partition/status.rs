@@ -9,7 +9,7 @@ use std::{
 };
 
 use log_store::{LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
-use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver};
+use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::alias::InstantOf};
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
@@ -21,7 +21,7 @@ use crate::{
     ReplicationError, lock,
     metadata::TopicInfo,
     raft::{
-        entry::{Committed, Proposal, Responder, from_raft},
+        entry::{Committed, Proposal, Responder, TypeConfig, from_raft},
         invariants::Violation,
     },
 };
@@ -83,11 +83,14 @@ impl Partition {
     ///
     /// # Errors
     /// This replica is not the leader, or no majority responds.
-    pub async fn confirm_leadership(&self) -> Result<(), ReplicationError> {
+    pub async fn confirm_leadership(self: &Arc<Self>) -> Result<(), ReplicationError> {
         if self.is_alone() {
             return self.offsets().map(drop);
         }
-        let raft_handle = self.raft_handle().ok_or(ReplicationError::NotLeader)?;
+        if !self.is_elected() {
+            return Err(ReplicationError::NotLeader);
+        }
+        let raft_handle = self.awake().await.ok_or(ReplicationError::NotLeader)?;
         let confirmed =
             timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await;
         // Without the timeout, unresponsive replicas could block this forever.
@@ -141,17 +144,19 @@ impl Partition {
     }
 
     /// Returns the last applied entry if this replica leads a group of several voters and has uncommitted entries. The
-    /// leader's initial no-op counts as an entry. Otherwise returns `None`.
+    /// leader's initial no-op counts as an entry, and so does a waking leader's wait for a majority. Otherwise returns
+    /// `None`.
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
         let leads = marks.leading.is_some() && !marks.alone;
-        (leads && marks.applied < self.log().last_log_id()).then_some(marks.applied)
+        (leads && (marks.applied < self.log().last_log_id() || self.hibernation.is_waking()))
+            .then_some(marks.applied)
     }
 
     pub(crate) fn set_commits(&self, commits: Commits) {
         let before = self.commits.swap(commits as u8, Ordering::Relaxed);
         if (before == Commits::Stuck as u8) != (commits == Commits::Stuck) {
-            self.changes.fetch_add(1, Ordering::Relaxed);
+            self.note_change();
         }
     }
 
@@ -213,7 +218,7 @@ impl Partition {
     }
 
     /// The term of an entry, if the log has it.
-    fn term_at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         let log = self.open_log()?;
         let is_held =
             log.floor().is_none_or(|floor| floor.index < index) && index <= log.last_log_id()?.index;
@@ -277,32 +282,75 @@ impl Partition {
 
     /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
-        let Some(raft_handle) = self.raft_handle() else { return Vec::new() };
-        let metrics = raft_handle.metrics();
-        let metrics = metrics.borrow_watched();
-        let responses = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.replica().0);
-        let silent = responses.filter(|(_, at)| at.as_ref().is_none_or(|at| at.elapsed() > time));
-        silent.map(|(id, _)| ReplicaId(*id)).collect()
+        let followers = self.followers().into_iter().flatten().filter(|it| it.replica != self.replica);
+        followers
+            .filter(|it| it.responded.is_none_or(|at| at.elapsed() > time))
+            .map(|it| it.replica)
+            .collect()
     }
 
     /// Whether `follower` has replicated an entry of the current leader epoch. Meaningful only on the leader. This is
     /// stricter than ISR membership, because a new leader starts with all followers in the ISR.
     pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
-        let Some(raft_handle) = self.raft_handle() else { return false };
-        let metrics = raft_handle.metrics();
-        let metrics = metrics.borrow_watched();
-        let last = metrics.replication.as_ref().and_then(|it| it.get(&follower.0)?.as_ref());
-        last.is_some_and(|last| from_raft(last).term == metrics.current_term)
+        let term = lock(&self.marks).leading;
+        let mut followers = self.followers().into_iter().flatten();
+        followers.any(|it| it.replica == follower && it.matched.is_some_and(|last| Some(last.term) == term))
     }
 
     /// On the leader: each replica's match index, and the commit index.
     pub(crate) fn progress(&self) -> Option<(Vec<(ReplicaId, u64)>, u64)> {
-        let raft_handle = self.raft_handle()?;
-        let metrics = raft_handle.metrics();
-        let metrics = metrics.borrow_watched();
-        let replicas = metrics.replication.as_ref()?.iter();
-        let replicas =
-            replicas.map(|(id, log_id)| (ReplicaId(*id), log_id.as_ref().map_or(0, |it| it.index)));
-        Some((replicas.collect(), metrics.cluster_committed.as_ref().map_or(0, |log_id| log_id.index)))
+        // Read the commit index first, so that it is not newer than the match indexes.
+        let committed = self.committed().map_or(0, |last| last.index);
+        let replicas = self.followers()?.into_iter();
+        Some((replicas.map(|it| (it.replica, it.matched.map_or(0, |last| last.index))).collect(), committed))
     }
+
+    /// On the leader: the progress of all replicas, including this one. A leader that has woken from hibernation starts
+    /// from what it knew before.
+    pub(super) fn followers(&self) -> Option<Vec<Follower>> {
+        let current = self.raft_handle().and_then(|raft_handle| {
+            let metrics = raft_handle.metrics();
+            let metrics = metrics.borrow_watched();
+            let followers = metrics.replication.as_ref()?.iter().map(|(id, matched)| Follower {
+                replica: ReplicaId(*id),
+                matched: matched.as_ref().map(from_raft),
+                responded: metrics.heartbeat.as_ref().and_then(|all| Some(**all.get(id)?.as_ref()?)),
+            });
+            Some(followers.collect::<Vec<_>>())
+        });
+        let remembered = self.hibernation.followers();
+        let Some(mut current) = current else { return (!remembered.is_empty()).then(|| remembered.clone()) };
+        for follower in &mut current {
+            if let Some(before) = remembered.iter().find(|it| it.replica == follower.replica) {
+                follower.matched = follower.matched.max(before.matched);
+                follower.responded = follower.responded.or(before.responded);
+            }
+        }
+        Some(current)
+    }
+
+    /// Sends a heartbeat, and with it the commit index, to all followers. Does not wait.
+    pub(crate) fn send_heartbeat(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        self.lane.runtime().spawn(async move {
+            let raft_handle = match this.raft_handle() {
+                Some(raft_handle) => Some(raft_handle),
+                None => this.writable().await.map(|awake| awake.clone()),
+            };
+            if let Some(raft_handle) = raft_handle {
+                // The Raft task may have exited.
+                let _ = raft_handle.trigger().heartbeat().await;
+            }
+        });
+    }
+}
+
+/// A leader's knowledge of one replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Follower {
+    replica: ReplicaId,
+    /// The last entry that the replica is known to have.
+    pub(super) matched: Option<LogId>,
+    /// When the last request that it acknowledged was sent.
+    responded: Option<InstantOf<TypeConfig>>,
 }

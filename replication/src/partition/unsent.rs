@@ -4,7 +4,7 @@
 //! usually have not acknowledged the previous append yet. Without this cache, sending the batch would cost a file read,
 //! a checksum and a copy per follower. On a cache miss, the batch is read from the log.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{collections::VecDeque, ops::Range, sync::Arc, task::Waker};
 
 use log_store::{LogId, RecordBatch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -17,7 +17,11 @@ const MIN_BYTES: usize = 16 << 10;
 
 /// The batches of one partition, in the order of the log.
 #[derive(Debug, Default)]
-pub(crate) struct Unsent(VecDeque<Kept>);
+pub(crate) struct Unsent {
+    batches: VecDeque<Kept>,
+    /// The replication streams that wait for the next batch.
+    streams: Vec<Waker>,
+}
 
 #[derive(Debug)]
 struct Kept {
@@ -38,19 +42,27 @@ impl Unsent {
         followers: usize,
         budget: &Arc<Semaphore>,
     ) {
+        self.streams.drain(..).for_each(Waker::wake);
         // Entries from this leader's earlier terms may have been overwritten in the meantime, so clear the cache when
         // the term changes.
-        if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
-            self.0.clear();
+        if self.batches.back().is_some_and(|last| last.log_id.term != log_id.term) {
+            self.batches.clear();
         }
         let bytes = u32::try_from(batch.size().max(MIN_BYTES)).unwrap_or(u32::MAX);
         loop {
             if let Ok(_permit) = Arc::clone(budget).try_acquire_many_owned(bytes) {
-                return self.0.push_back(Kept { log_id, batch: batch.clone(), followers, _permit });
+                return self.batches.push_back(Kept { log_id, batch: batch.clone(), followers, _permit });
             }
-            if self.0.pop_front().is_none() {
+            if self.batches.pop_front().is_none() {
                 return;
             }
+        }
+    }
+
+    /// Wakes a task at the next call of [`Unsent::keep`].
+    pub(crate) fn wake_on_batch(&mut self, waker: &Waker) {
+        if !self.streams.iter().any(|known| known.will_wake(waker)) {
+            self.streams.push(waker.clone());
         }
     }
 
@@ -62,9 +74,9 @@ impl Unsent {
         indexes: Range<u64>,
         max_bytes: u64,
     ) -> Vec<(LogId, RecordBatch)> {
-        let first = self.0.partition_point(|kept| kept.log_id.index < indexes.start);
+        let first = self.batches.partition_point(|kept| kept.log_id.index < indexes.start);
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        for (kept, index) in self.0.range_mut(first..).zip(indexes) {
+        for (kept, index) in self.batches.range_mut(first..).zip(indexes) {
             bytes += kept.batch.size() as u64;
             if kept.log_id != (LogId { term, index }) || bytes > max_bytes && !taken.is_empty() {
                 break;
@@ -72,15 +84,20 @@ impl Unsent {
             kept.followers = kept.followers.saturating_sub(1);
             taken.push((kept.log_id, kept.batch.clone()));
         }
-        while self.0.pop_front_if(|kept| kept.followers == 0).is_some() {}
+        while self.batches.pop_front_if(|kept| kept.followers == 0).is_some() {}
         taken
+    }
+
+    /// Evicts all batches, and forgets the waiting tasks, which would otherwise stay allocated.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
     }
 
     /// Evicts batches up to an index, even if a follower still needs them.
     pub(crate) fn forget(&mut self, upto: u64) {
-        while self.0.pop_front_if(|kept| kept.log_id.index <= upto).is_some() {}
-        if self.0.is_empty() {
-            self.0.shrink_to_fit();
+        while self.batches.pop_front_if(|kept| kept.log_id.index <= upto).is_some() {}
+        if self.batches.is_empty() {
+            self.batches.shrink_to_fit();
         }
     }
 }

@@ -17,6 +17,7 @@
 //!   response     vote
 //! ```
 //! Each response ends with u64 run ID | u64 last durable group commit (see `LostWriteDetector`); older versions omit these.
+//! A response to an append then has u8 whether consumers read from the follower.
 //! Batch records are not copied: they are sent as the log's slices and received as slices of the frame.
 
 use std::io;

@@ -29,7 +29,7 @@ use super::{
     codec::{Chunks, malformed, take},
     lost_writes::Run,
 };
-use crate::metadata::features::Levels;
+use crate::{metadata::features::Levels, raft::transport::Channel};
 
 const MAGIC: u32 = 0x414c_5650;
 /// The range of supported peer protocol versions.
@@ -37,6 +37,10 @@ const NEWEST: u16 = 1;
 const OLDEST: u16 = 1;
 /// The request kind of AppendEntries.
 pub(super) const APPEND: u8 = 1;
+/// The number of the priority connection in a handshake.
+const PRIORITY: u16 = u16::MAX;
+/// Smaller buffers are copied together before they are written, because a system call takes only 64 buffers.
+const COPIED_BYTES: usize = 2 << 10;
 /// Maximum size of a handshake message, which is untrusted input.
 const MAX_HELLO_BYTES: usize = 64 << 10;
 /// Maximum message size. Any record batch fits, because a batch cannot be larger than a WAL file.
@@ -75,6 +79,11 @@ pub(crate) struct Hello {
     pub(crate) is_suspect: Option<bool>,
     /// The address to relay this connection to. The reply echoes it if the peer agrees to relay.
     pub(crate) relay_to: Option<String>,
+    /// The largest number of replicas that the sender can hold. Older versions omit this and all later fields. The
+    /// versions that send it accept merged batches.
+    pub(crate) replica_limit: Option<u64>,
+    /// What the connecting node uses the connection for.
+    pub(crate) channel: Option<Channel>,
 }
 
 impl Hello {
@@ -102,6 +111,14 @@ impl Hello {
             body.extend(self.is_suspect.map(u8::from));
             if self.is_suspect.is_some() {
                 put_text(&mut body, self.relay_to.as_deref().unwrap_or_default());
+                if let Some(limit) = self.replica_limit {
+                    body.put_u64(limit);
+                    match self.channel {
+                        Some(Channel::Priority) => body.put_u16(PRIORITY),
+                        Some(Channel::Bulk(index)) => body.put_u16(index),
+                        None => {}
+                    }
+                }
             }
         }
         let mut out = BytesMut::with_capacity(16 + body.len());
@@ -141,6 +158,9 @@ impl Hello {
         hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
         hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
         hello.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
+        hello.replica_limit = bytes.try_get_u64().ok();
+        let channel = |index| if index == PRIORITY { Channel::Priority } else { Channel::Bulk(index) };
+        hello.channel = bytes.try_get_u16().ok().map(channel);
         Ok(hello)
     }
 }
@@ -316,15 +336,21 @@ pub(super) fn decode_response(mut message: Bytes) -> io::Result<(u8, u64, Bytes)
 #[derive(Default)]
 pub(super) struct Outgoing {
     pieces: VecDeque<Bytes>,
+    /// Copies of the small buffers that follow `pieces`.
+    copied: BytesMut,
     bytes: usize,
 }
 
 impl Outgoing {
     pub(super) fn push(&mut self, piece: Bytes) {
-        if !piece.is_empty() {
-            self.bytes += piece.len();
-            self.pieces.push_back(piece);
+        self.bytes += piece.len();
+        if piece.len() < COPIED_BYTES {
+            return self.copied.extend_from_slice(&piece);
         }
+        if !self.copied.is_empty() {
+            self.pieces.push_back(self.copied.split().freeze());
+        }
+        self.pieces.push_back(piece);
     }
 
     pub(super) fn extend(&mut self, pieces: Chunks) {
@@ -338,24 +364,25 @@ impl Buf for Outgoing {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.front().map_or(&[], |piece| piece)
+        self.pieces.front().map_or(&self.copied, |piece| piece)
     }
 
     fn chunks_vectored<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize {
-        let slices = into.iter_mut().zip(&self.pieces);
+        let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([&self.copied[..]]);
+        let slices = into.iter_mut().zip(pieces.filter(|piece| !piece.is_empty()));
         slices.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
     }
 
     fn advance(&mut self, mut written: usize) {
         self.bytes -= written;
-        while written > 0 {
-            let Some(first) = self.pieces.front_mut() else { return };
+        while let Some(first) = self.pieces.front_mut() {
             if first.len() > written {
                 return first.advance(written);
             }
             written -= first.len();
             self.pieces.pop_front();
         }
+        self.copied.advance(written);
     }
 }
 
@@ -377,6 +404,8 @@ mod tests {
             is_gone: true,
             is_suspect: Some(true),
             relay_to: Some("third:3".to_owned()),
+            replica_limit: Some(9),
+            channel: Some(Channel::Bulk(2)),
         }
     }
 
@@ -389,9 +418,14 @@ mod tests {
             is_gone: false,
             is_suspect: None,
             relay_to: None,
+            replica_limit: None,
+            channel: None,
             ..hello()
         };
-        for hello in [hello(), earlier] {
+        let single_threaded = Hello { replica_limit: None, channel: None, ..hello() };
+        for hello in
+            [hello(), earlier, single_threaded, Hello { channel: Some(Channel::Priority), ..hello() }]
+        {
             assert_eq!(read_hello(&mut &hello.encode()[..]).await.unwrap(), hello);
         }
         let bytes = hello().encode();

@@ -9,7 +9,7 @@ use super::{codec, frame};
 pub fn peer_frames(input: &[u8]) {
     let Some((choice, mut stream)) = input.split_first() else { return };
     let mut bytes = Bytes::copy_from_slice(stream);
-    match choice % 11 {
+    match choice % 12 {
         0 => drop(frame::read_hello(&mut stream).now_or_never()),
         1 => drop(frame::read_rejection(&mut stream).now_or_never()),
         2 => drop(frame::Messages::default().next(&mut stream).now_or_never()),
@@ -20,6 +20,7 @@ pub fn peer_frames(input: &[u8]) {
         7 => drop(codec::get_voted(&mut bytes)),
         8 => drop(codec::get_snapshot(bytes)),
         9 => drop(codec::get_transfer_leader(bytes)),
+        11 => drop(crate::membership::leaders::Report::decode(bytes)),
         _ => drop(codec::get_installed(&mut bytes)),
     }
 }

@@ -31,7 +31,7 @@ use super::{
     },
     net::{Net, Stream},
 };
-use crate::lock;
+use crate::{lock, raft::transport::Channel};
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ const MAX_IN_FLIGHT_KIB: usize = 64 << 10;
 const BACKLOG: usize = 256;
 const RECENT_RESPONSE: Duration = Duration::from_secs(2);
 /// Maximum number of requests per write.
-const MAX_REQUESTS_PER_WRITE: usize = 64;
+const MAX_REQUESTS_PER_WRITE: usize = 1024;
 
 type LinkResult = Result<Bytes, Failure>;
 
@@ -69,7 +69,7 @@ pub(super) struct Link {
     permits: Arc<Semaphore>,
     /// Whether the last connection attempt failed.
     down: watch::Receiver<bool>,
-    last_response: Mutex<Option<Instant>>,
+    last_response: Arc<Mutex<Option<Instant>>>,
 }
 
 #[derive(Debug)]
@@ -134,7 +134,9 @@ impl Link {
     ) -> Self {
         let (queue, requested) = mpsc::unbounded_channel();
         let (is_down, down) = watch::channel(false);
+        let last_response = Arc::default();
         let connection = Connection {
+            last_response: Arc::clone(&last_response),
             dialer,
             relay,
             silenced,
@@ -144,12 +146,7 @@ impl Link {
             down: is_down,
         };
         runtime.spawn(connection.run());
-        Self {
-            queue,
-            permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)),
-            down,
-            last_response: Mutex::default(),
-        }
+        Self { queue, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)), down, last_response }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -199,9 +196,7 @@ impl Link {
                 permits: Some(permits),
             };
             self.queue.send(QueuedRequest { kind, replica, body, waiting }).map_err(|_| ended())?;
-            let response = receiver.await.unwrap_or_else(|_| Err(ended()))?;
-            *lock(&self.last_response) = Some(Instant::now());
-            Ok(response)
+            receiver.await.unwrap_or_else(|_| Err(ended()))
         };
         timeout(max_wait, requested).await.unwrap_or_else(|_| {
             Err(Failure::Unreachable(format!("no response within {} ms", max_wait.as_millis())))
@@ -214,6 +209,7 @@ pub(super) struct Dialer {
     pub(super) address: Arc<str>,
     pub(super) registry: Arc<PeerRegistry>,
     pub(super) net: Arc<dyn Net>,
+    pub(super) channel: Channel,
 }
 
 impl Dialer {
@@ -235,9 +231,13 @@ impl Dialer {
             .unwrap_or_else(|_| Err(Failure::Unreachable("the connection timed out".to_owned())))
     }
 
+    fn hello(&self) -> Hello {
+        Hello { channel: Some(self.channel), ..self.registry.own() }
+    }
+
     async fn open_tunnel(&self, relay: &str) -> io::Result<Box<dyn Stream>> {
         let mut stream = self.net.connect(relay).await?;
-        let own = Hello { relay_to: Some(self.address.to_string()), ..self.registry.own() };
+        let own = Hello { relay_to: Some(self.address.to_string()), ..self.hello() };
         write_hello(&mut stream, &own).await?;
         let other = read_hello(&mut stream).await?;
         // Check that the reply echoes `relay_to`, because older versions ignore relay requests.
@@ -248,7 +248,7 @@ impl Dialer {
     }
 
     async fn handshake(&self, stream: &mut Box<dyn Stream>) -> Result<(), Failure> {
-        let own = self.registry.own();
+        let own = self.hello();
         write_hello(stream, &own).await.map_err(unreachable)?;
         let other = read_hello(stream).await.map_err(unreachable)?;
         let rejection = read_rejection(stream).await.map_err(unreachable)?;
@@ -311,6 +311,7 @@ struct Connection {
     next: AtomicU64,
     waiting: Mutex<HashMap<u64, PendingResponse>>,
     down: watch::Sender<bool>,
+    last_response: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Connection {
@@ -352,7 +353,7 @@ impl Connection {
 
     /// Writes requests and reads responses. Returns `Ok` when this node stops.
     async fn drive(&mut self, stream: Box<dyn Stream>, first: QueuedRequest) -> io::Result<()> {
-        let Self { requested, next, waiting, silenced, .. } = self;
+        let Self { requested, next, waiting, silenced, last_response, .. } = self;
         let (is_quiet, silence) = (Notify::new(), || io::Error::other("timed out waiting for a response"));
         let (mut from, mut to) = tokio::io::split(stream);
         let send = async {
@@ -411,6 +412,10 @@ impl Connection {
                     Status::Failed => Err(Failure::Unreachable(String::from_utf8_lossy(&body).into_owned())),
                 };
                 if let Some(waiting) = lock(waiting).remove(&number) {
+                    // Pings prove nothing about congestion, but responses to requests that have timed out do.
+                    if response.is_ok() && waiting.permits.is_some() {
+                        *lock(last_response) = Some(Instant::now());
+                    }
                     // the caller may have given up
                     let _ = waiting.response.send(response);
                 }

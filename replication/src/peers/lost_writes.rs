@@ -109,18 +109,20 @@ impl LostWriteDetector {
         lock(&self.saved).1.clone()
     }
 
-    /// Rewrites the `promises` file if anything has changed.
-    pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: LastCommits) {
-        let now = (lock(&self.rounds).clone(), commits);
+    /// Rewrites the `promises` file if anything has changed. `commits` is `None` if they are as in the last call.
+    pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: Option<LastCommits>) {
+        let rounds = lock(&self.rounds).clone();
         let mut saved = lock(&self.saved);
-        if now == *saved {
+        if rounds == saved.0 && commits.as_ref().is_none_or(|commits| *commits == saved.1) {
             return;
         }
+        let now = (rounds, commits.unwrap_or_else(|| saved.1.clone()));
         let file = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Write);
         match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&now.0, &now.1))], 0)) {
             Ok(()) => *saved = now,
             Err(error) => {
-                tracing::debug!(%error, "failed to save the peers' durable WAL positions; will retry")
+                tracing::debug!(%error, "failed to save the peers' durable WAL positions; will retry");
+                *saved = (Rounds::default(), now.1);
             }
         }
     }
@@ -254,7 +256,7 @@ mod tests {
         lost_writes.record_durable_round(1, 8);
         lost_writes.record_durable_round(2, 100);
         assert_eq!(lost_writes.lost(&node(1, 5)), None, "it still runs");
-        lost_writes.save(&RealDisk, dir.path(), Vec::new());
+        lost_writes.save(&RealDisk, dir.path(), Some(Vec::new()));
         for lost_writes in [lost_writes, LostWriteDetector::read(&RealDisk, dir.path())] {
             assert_eq!(lost_writes.lost(&node(3, 8)), Some(9));
             assert_eq!(lost_writes.lost(&node(3, 9)), None);
@@ -292,7 +294,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lost_writes = LostWriteDetector::default();
         lost_writes.met(&node(1, 96));
-        lost_writes.save(&RealDisk, dir.path(), Vec::new());
+        lost_writes.save(&RealDisk, dir.path(), Some(Vec::new()));
         let (lost_writes, rejoined) =
             (LostWriteDetector::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
         assert_eq!((lost_writes.lost(&node(2, 65)), lost_writes.lost(&rejoined)), (Some(96), None));

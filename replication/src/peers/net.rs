@@ -12,7 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::resolver::Resolver;
+use super::{movable::Movable, resolver::Resolver};
 use crate::lock;
 
 /// A bidirectional byte stream.
@@ -106,6 +106,11 @@ impl Net for Tcp {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        async move { self.next().await.map(with_nodelay) }.boxed()
+        async move {
+            let stream = self.next().await?;
+            let _ = stream.set_nodelay(true);
+            Ok(Box::new(Movable::new(stream)) as Box<dyn Stream>)
+        }
+        .boxed()
     }
 }

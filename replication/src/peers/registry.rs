@@ -61,6 +61,8 @@ struct PeerAddresses {
     found_cluster: bool,
     /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
+    /// Each node's `Hello::replica_limit`.
+    replica_limits: HashMap<i32, Option<u64>>,
     /// See [`PeerRegistry::block_former_addresses`].
     blocked: HashSet<Arc<str>>,
 }
@@ -366,6 +368,7 @@ impl PeerRegistry {
         self.lost_writes.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
+        places.replica_limits.insert(other.node, other.replica_limit);
         if places.blocked.contains(address) {
             places.blocked.clear();
         }
@@ -447,6 +450,19 @@ impl PeerRegistry {
         let image = self.image.load();
         let node = image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)?;
         self.address_of_node(node)
+    }
+
+    /// The replica limit that a node reported in its last handshake.
+    pub(crate) fn replica_limit(&self, node: i32) -> Option<u64> {
+        *lock(&self.places).replica_limits.get(&node)?
+    }
+
+    /// Whether the node of a replica runs a version that accepts merged batches.
+    pub(super) fn accepts_merged(&self, target: Target) -> bool {
+        let image = self.image.load();
+        let node =
+            image.topics_by_id.get(&target.topic).and_then(|it| it.node_of(target.partition, target.replica));
+        node.and_then(|node| self.replica_limit(node)).is_some()
     }
 
     pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {

@@ -11,7 +11,7 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 use super::{HANDSHAKE_TIMEOUT, PeerTransport, net::Stream};
-use crate::lock;
+use crate::{raft::transport::Channel, read};
 
 /// Bytes that are copied at a time in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -21,7 +21,7 @@ const STABLE: Duration = Duration::from_millis(500);
 impl PeerTransport {
     /// The address of the node that relays the connections to `address`.
     pub(crate) fn relay_of(&self, address: &str) -> Option<Arc<str>> {
-        lock(&self.links).get(address)?.relay.borrow().clone()
+        read(&self.links).get(address)?.relay.borrow().clone()
     }
 
     /// Sets the route to `address`: through the node at `relay`, or direct if `relay` is `None`. If the route changes,
@@ -40,7 +40,7 @@ impl PeerTransport {
 
     /// Returns to the direct link if it works.
     pub(crate) async fn try_direct(self: Arc<Self>, address: Arc<str>) {
-        let dialer = self.dialer(&address);
+        let dialer = self.dialer(&address, Channel::Priority);
         if dialer.connect(None).await.is_ok() {
             tokio::time::sleep(STABLE).await;
             if !self.is_stopped() && dialer.connect(None).await.is_ok() {

@@ -152,6 +152,8 @@ pub(crate) enum Payload {
     },
     /// Only the header of a batch, as `apply` reads it.
     Head(BatchHeader),
+    /// A placeholder in a leader's request that omits entries; see `merged`. It is never sent or stored.
+    Skipped,
 }
 
 /// Encoding version of control entries (Raft entries other than record batches).
@@ -169,7 +171,7 @@ impl Payload {
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Batch { batch, .. } | Self::Copy { batch, .. } => batch.size(),
-            Self::Blank | Self::Membership(_) | Self::Trim { .. } | Self::Head(_) => 0,
+            Self::Blank | Self::Membership(_) | Self::Trim { .. } | Self::Head(_) | Self::Skipped => 0,
         }
     }
 
@@ -189,7 +191,7 @@ impl Payload {
                 out.put_i64(*log_start);
                 Some(out.freeze())
             }
-            Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) => None,
+            Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) | Self::Skipped => None,
         }
     }
 
@@ -268,6 +270,7 @@ impl fmt::Display for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Blank => f.write_str("blank"),
+            Self::Skipped => f.write_str("skipped"),
             Self::Membership(membership) => write!(f, "membership {membership}"),
             Self::Trim { log_start } => write!(f, "trim to {log_start}"),
             Self::Batch { batch, .. } | Self::Copy { batch, .. } => {

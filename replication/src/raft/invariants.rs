@@ -257,6 +257,11 @@ impl Invariants {
         Ok(())
     }
 
+    /// Notes that the batch that was just applied stands for all entries up to `last`.
+    pub(crate) fn skip_to(&mut self, last: LogId) {
+        self.applied = Some(last);
+    }
+
     /// Notes that a snapshot replaced everything up to `last`.
     pub(crate) fn installed(&mut self, last: Option<LogId>) {
         self.applied = last;

@@ -15,7 +15,7 @@ use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
 use futures_util::stream::{self, Stream};
 use log_store::{
-    Entry, LogId, LogStoreError, Vote,
+    Entry, Log, LogId, LogStoreError, Vote,
     compaction::follow,
     log::{EntryHead, QueuedWrite},
     wal::WalRecord,
@@ -30,6 +30,7 @@ use tokio::sync::oneshot;
 use super::{
     entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
     invariants::{Invariants, Violation},
+    merged::{last_of, skipped},
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
@@ -57,7 +58,7 @@ pub(crate) struct RaftLog {
     partition: Arc<Partition>,
     /// The index at which the last read for replication ended. This is per follower, because openraft creates one log
     /// reader for each.
-    read_upto: u64,
+    read_upto: Option<u64>,
     /// Stores no-op (`Blank`) entries as one-record batches, so that openraft's storage test suite also exercises the
     /// batch code.
     #[cfg(test)]
@@ -71,7 +72,7 @@ impl RaftLog {
     pub(crate) fn new(partition: Arc<Partition>) -> Self {
         Self {
             partition,
-            read_upto: 0,
+            read_upto: None,
             #[cfg(test)]
             blank_as_batch: false,
             #[cfg(test)]
@@ -110,6 +111,7 @@ impl RaftLog {
             Payload::Head(header) => {
                 unreachable!("a header of {} bytes was appended as an entry", header.size())
             }
+            Payload::Skipped => unreachable!("a placeholder was appended as an entry"),
             control => {
                 let payload = control.encode_control().unwrap_or_default();
                 (Entry::Control { log_id, payload }, None)
@@ -139,17 +141,38 @@ impl RaftLog {
 
     /// Reads entries for a follower. Waiting for the disk on the runtime's thread would stall clients, and could make
     /// peers consider the node down. Old entries are therefore read on a blocking thread.
-    async fn read(&self, range: std::ops::Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
+    ///
+    /// With `may_merge`, entries that compaction has emptied stay merged. All returned entries are then committed.
+    async fn read(
+        &self,
+        range: std::ops::Range<u64>,
+        max_bytes: u64,
+        may_merge: bool,
+    ) -> Result<Vec<Entry>, LogStoreError> {
         let log = self.partition.log();
+        let read_committed = if may_merge { Log::merged_entries } else { Log::entries };
         // Uncommitted entries could be truncated while the blocking thread reads them, so that thread reads only
         // committed entries.
         let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
         if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
-            let read = tokio::task::spawn_blocking(move || log.entries(range.start..end, max_bytes));
+            let read = tokio::task::spawn_blocking(move || read_committed(&log, range.start..end, max_bytes));
             // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
         }
+        if range.start < end {
+            return read_committed(&log, range.start..end, max_bytes);
+        }
         log.entries(range, max_bytes)
+    }
+
+    /// The last entry that a follower of this leader probably has: all that is committed, and all that the previous
+    /// leader sent. If the guess is right, it saves openraft a binary search with a round trip and a read per step.
+    fn guess(&self, range: &std::ops::Range<u64>) -> Option<[RaftEntry; 2]> {
+        let before_term = self.partition.log().terms().last()?.first_index.saturating_sub(1);
+        let index = before_term.max(self.partition.committed().map_or(0, |last| last.index));
+        let placeholder = |index| Some(skipped(LogId { term: self.partition.term_at(index)?, index }));
+        let is_useful = self.partition.is_elected() && range.start < index && index < range.end;
+        is_useful.then(|| Some([placeholder(range.start)?, placeholder(index)?]))?
     }
 
     fn heads(&self, range: std::ops::Range<u64>) -> io::Result<Vec<RaftEntry>> {
@@ -168,7 +191,7 @@ impl RaftLog {
 }
 
 /// Converts a stored header into an entry for the state machine.
-fn applied_entry(head: EntryHead) -> io::Result<RaftEntry> {
+pub(crate) fn applied_entry(head: EntryHead) -> io::Result<RaftEntry> {
     Ok(match head {
         EntryHead::Control { log_id, payload, .. } => {
             RaftEntry { log_id: to_raft(log_id), payload: Payload::decode_control(&payload)? }
@@ -195,7 +218,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
 
     /// Reads entries for replication, including their records. Stops at a byte limit, but returns at least one entry if
     /// the range is not empty. If the entry at `start` has been purged, returns nothing instead of skipping to later
-    /// entries. openraft then sends a snapshot.
+    /// entries. openraft then sends a snapshot. The result may omit entries; see `merged`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let log = self.partition.log();
         let is_purged = || log.floor().is_some_and(|floor| start <= floor.index);
@@ -203,10 +226,17 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         if range.is_empty() || is_purged() {
             return Ok(Vec::new());
         }
-        let max_bytes = if start == self.read_upto { REPLICATION_BYTES } else { PROBE_BYTES };
+        if self.read_upto.is_none()
+            && let Some(guess) = self.guess(&range)
+        {
+            self.read_upto = Some(guess[1].log_id.index + 1);
+            return Ok(guess.into());
+        }
+        let is_sequential = self.read_upto.unwrap_or(0) == start;
+        let max_bytes = if is_sequential { REPLICATION_BYTES } else { PROBE_BYTES };
         let unsent = self.partition.take_unsent(range.clone(), max_bytes);
         let entries = match unsent.is_empty() {
-            true => self.read(range, max_bytes).await,
+            true => Box::pin(self.read(range, max_bytes, is_sequential)).await,
             false => Ok(unsent.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect()),
         };
         let entries = match entries {
@@ -221,21 +251,22 @@ impl RaftLogReader<TypeConfig> for RaftLog {
                 return Ok(Vec::new());
             }
         };
-        self.read_upto = start + entries.len() as u64;
-        entries
-            .into_iter()
-            .map(|entry| {
-                Ok(match entry {
-                    Entry::Control { log_id, payload } => {
-                        RaftEntry { log_id: to_raft(log_id), payload: Payload::decode_control(&payload)? }
-                    }
-                    Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
-                        let appended_ms = log.appended_ms(batch.base_offset());
-                        RaftEntry { log_id: to_raft(log_id), payload: Payload::Copy { batch, appended_ms } }
-                    }
-                })
-            })
-            .collect()
+        let mut read = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let (log_id, payload) = match entry {
+                Entry::Control { log_id, payload } => (log_id, Payload::decode_control(&payload)?),
+                Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
+                    let appended_ms = log.appended_ms(batch.base_offset());
+                    (log_id, Payload::Copy { batch, appended_ms })
+                }
+            };
+            let entry = RaftEntry { log_id: to_raft(log_id), payload };
+            let last = last_of(&entry);
+            read.push(entry);
+            read.extend((last != log_id).then(|| skipped(last)));
+        }
+        self.read_upto = Some(read.last().map_or(start, |last| last.log_id.index + 1));
+        Ok(read)
     }
 
     /// Streams headers to the state machine, in bounded chunks.
@@ -348,61 +379,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
-        let mut tickets = Vec::new();
-        let log = self.partition.log();
-        let mut end = (log.last_log_id(), log.next_offset());
-        let mut continues = Ok(());
-        let stored = entries.into_iter().enumerate().map_while(|(place, entry)| {
-            let log_id = from_raft(&entry.log_id);
-            let mut entry = entry;
-            if let Payload::Copy { batch, .. } = &mut entry.payload {
-                if batch.base_offset() != end.1
-                    && let Ok(follows) = follow(batch.clone(), end.1)
-                {
-                    *batch = follows;
-                }
-                let header = batch.header();
-                continues = Invariants::copied(log_id, &header, end.0, end.1);
-                end.1 = header.next_offset();
-            }
-            if let Payload::Membership(membership) = &entry.payload {
-                self.partition.before_append_membership(membership);
-            }
-            end.0 = Some(log_id);
-            let (entry, ticket) = self.stored(entry);
-            tickets.extend(ticket.map(|ticket| (place, ticket)));
-            continues.is_ok().then_some(entry)
-        });
-        let mut writes = Vec::with_capacity(1);
-        log.append(stored, self.partition.now_ms(), &mut writes);
-        continues.map_err(|violation| self.broken(violation))?;
-        let mut last = None;
-        let mut tickets = tickets.into_iter().peekable();
-        for (place, write) in writes.iter().enumerate() {
-            let ticket = tickets.next_if(|(of, _)| *of == place).map(|(_, ticket)| ticket);
-            match write {
-                QueuedWrite::Control { log_id, payload, .. } => {
-                    last = Some(*log_id);
-                    self.partition
-                        .appended_control(*log_id, payload)
-                        .map_err(|violation| self.broken(violation))?;
-                }
-                QueuedWrite::Batch { log_id, batch, position, .. } => {
-                    last = Some(*log_id);
-                    self.partition
-                        .appended(*log_id, batch, *position == 0, ticket)
-                        .map_err(|violation| self.broken(violation))?;
-                }
-            }
-        }
-        let Some(last) = last else {
-            callback.io_completed(Ok(()));
-            return Ok(());
-        };
-        let next_offset = self.partition.log().next_offset();
-        self.push(Work::append(Arc::clone(&self.partition), writes, last, next_offset, callback));
-        Ok(())
+        self.append_entries(entries, Some(callback))
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
@@ -473,6 +450,66 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 }
 
 impl RaftLog {
+    /// Appends entries in memory, and queues them for the next group commit. `callback` runs once they are durable.
+    pub(crate) fn append_entries(
+        &self,
+        entries: impl IntoIterator<Item = RaftEntry>,
+        callback: Option<IOFlushed<TypeConfig>>,
+    ) -> io::Result<()> {
+        // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
+        let mut tickets = Vec::new();
+        let log = self.partition.log();
+        let mut end = (log.last_log_id(), log.next_offset());
+        let mut continues = Ok(());
+        let stored = entries.into_iter().enumerate().map_while(|(place, entry)| {
+            let log_id = from_raft(&entry.log_id);
+            let mut entry = entry;
+            if let Payload::Copy { batch, .. } = &mut entry.payload {
+                if batch.base_offset() != end.1
+                    && let Ok(follows) = follow(batch.clone(), end.1)
+                {
+                    *batch = follows;
+                }
+                let header = batch.header();
+                continues = Invariants::copied(log_id, &header, end.0, end.1);
+                end.1 = header.next_offset();
+            }
+            if let Payload::Membership(membership) = &entry.payload {
+                self.partition.before_append_membership(membership);
+            }
+            end.0 = Some(last_of(&entry));
+            let (entry, ticket) = self.stored(entry);
+            tickets.extend(ticket.map(|ticket| (place, ticket)));
+            continues.is_ok().then_some(entry)
+        });
+        let mut writes = Vec::with_capacity(1);
+        log.append(stored, self.partition.now_ms(), &mut writes);
+        continues.map_err(|violation| self.broken(violation))?;
+        let mut tickets = tickets.into_iter().peekable();
+        for (place, write) in writes.iter().enumerate() {
+            let ticket = tickets.next_if(|(of, _)| *of == place).map(|(_, ticket)| ticket);
+            match write {
+                QueuedWrite::Control { log_id, payload, .. } => {
+                    self.partition
+                        .appended_control(*log_id, payload)
+                        .map_err(|violation| self.broken(violation))?;
+                }
+                QueuedWrite::Batch { log_id, batch, position, .. } => {
+                    self.partition
+                        .appended(*log_id, batch, *position == 0, ticket)
+                        .map_err(|violation| self.broken(violation))?;
+                }
+            }
+        }
+        let Some(last) = writes.last().map(QueuedWrite::last_entry) else {
+            callback.into_iter().for_each(|callback| callback.io_completed(Ok(())));
+            return Ok(());
+        };
+        let next_offset = log.next_offset();
+        self.push(Work::append(Arc::clone(&self.partition), writes, last, next_offset, callback));
+        Ok(())
+    }
+
     /// Whether the log may be purged up to `upto`, which is beyond the log's end. Such a purge removes all entries, so
     /// a snapshot must cover everything up to `upto` (durability rule 4).
     fn may_purge_beyond_end(&self, upto: LogId) -> bool {

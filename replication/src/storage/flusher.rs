@@ -24,8 +24,8 @@
 //! Any failed fsync, WAL write or checkpoint write is fatal: the process aborts, and recovery determines what is
 //! durable at the next start (durability rule 6). A failed segment write stops only that Raft group.
 //!
-//! Submodules: `round` builds a group commit and `commit` makes it durable. `checkpoint` frees WAL space, `zeroing`
-//! erases old records, and `faults` handles fatal errors.
+//! Submodules: `round` builds a group commit, `segment_write` writes its segments and `commit` makes it durable.
+//! `checkpoint` frees WAL space, `zeroing` erases old records, and `faults` handles fatal errors.
 
 mod checkpoint;
 mod commit;
@@ -35,6 +35,7 @@ mod planted;
 mod queue;
 mod round;
 mod segment_sync;
+mod segment_write;
 #[cfg(test)]
 mod simulated;
 mod zeroing;
@@ -44,7 +45,7 @@ use std::{
     fmt,
     path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex,
+        Arc, Condvar, Mutex, RwLock,
         atomic::{AtomicU64, Ordering},
     },
     thread::JoinHandle,
@@ -64,9 +65,9 @@ pub(crate) use self::{
     commit::Finished,
     faults::{Fatal, FatalOnPanic, Faults},
 };
-use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer};
+use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter};
 use super::{background::Files, lane::Lane, space::Space};
-use crate::{Partition, Tuning, lock};
+use crate::{Partition, Tuning, lock, read, write};
 
 /// Retry backoff after failing to create a WAL file or to write a checkpoint.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -107,6 +108,8 @@ pub(crate) struct FlusherSetup {
     pub(crate) monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
     pub(crate) synced: Arc<dyn Fn(Duration) + Send + Sync>,
     pub(crate) tuning: Tuning,
+    /// The number of threads that may write segments at the same time.
+    pub(crate) threads: usize,
     pub(crate) faults: Faults,
 }
 
@@ -117,7 +120,7 @@ pub(crate) struct Flusher {
     /// Notified when a WAL file is created or a checkpoint makes old ones reusable.
     space_available: Condvar,
     lanes: Mutex<Vec<Arc<Lane>>>,
-    partitions: Mutex<HashMap<ReplicaId, Arc<Partition>>>,
+    partitions: RwLock<HashMap<ReplicaId, Arc<Partition>>>,
     files: Arc<Files>,
     space: Arc<Space>,
     monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
@@ -127,6 +130,7 @@ pub(crate) struct Flusher {
     round_bytes: usize,
     max_record_bytes: usize,
     segment_syncer: SegmentSyncer,
+    segment_writer: SegmentWriter,
     rounds: AtomicU64,
     round_total_bytes: AtomicU64,
     /// Sequence number of the last durable group commit.
@@ -172,11 +176,17 @@ impl Flusher {
             monotonic,
             synced,
             tuning,
+            threads,
             faults,
         } = setup;
         let options = wal.options();
         let (round_bytes, max_record_bytes) = (options.round_bytes(), options.max_record_bytes());
         let segment_syncer = SegmentSyncer::new(Arc::clone(&faults.fatal));
+        test_hook! {
+            // A simulation stays deterministic only on one thread.
+            let threads = if faults.simulated.is_some() { 1 } else { threads };
+        }
+        let segment_writer = SegmentWriter::new(threads, Arc::clone(&faults.fatal));
         let checkpoint_begun = monotonic();
         let durable_round = AtomicU64::new(wal.position().round);
         let flusher = Arc::new(Self {
@@ -195,7 +205,7 @@ impl Flusher {
             }),
             space_available: Condvar::new(),
             lanes: Mutex::default(),
-            partitions: Mutex::default(),
+            partitions: RwLock::default(),
             files: Files::start(disk, data_dir, corrupt, tuning.idle_after, Arc::clone(&faults.fatal))?,
             space,
             monotonic,
@@ -205,6 +215,7 @@ impl Flusher {
             round_bytes,
             max_record_bytes,
             segment_syncer,
+            segment_writer,
             rounds: AtomicU64::new(0),
             round_total_bytes: AtomicU64::new(0),
             durable_round,
@@ -268,7 +279,7 @@ impl Flusher {
 
     /// Registers a partition, so that checkpoints can read its commit index.
     pub(crate) fn add_partition(&self, partition: &Arc<Partition>) {
-        lock(&self.partitions).insert(partition.replica(), Arc::clone(partition));
+        write(&self.partitions).insert(partition.replica(), Arc::clone(partition));
     }
 
     /// The state of a replica as of the last durable group commit.
@@ -278,17 +289,17 @@ impl Flusher {
 
     /// The partition of a replica, while it is open.
     pub(crate) fn partition(&self, replica: ReplicaId) -> Option<Arc<Partition>> {
-        lock(&self.partitions).get(&replica).cloned()
+        read(&self.partitions).get(&replica).cloned()
     }
 
     /// All open replicas, including the metadata replica.
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
-        lock(&self.partitions).values().cloned().collect()
+        read(&self.partitions).values().cloned().collect()
     }
 
     /// Removes a partition that was deleted.
     pub(crate) fn remove_partition(&self, replica: ReplicaId) {
-        lock(&self.partitions).remove(&replica);
+        write(&self.partitions).remove(&replica);
     }
 
     /// Sequence number of the last durable group commit.
@@ -339,7 +350,7 @@ impl Flusher {
         for lane in lock(&self.lanes).iter() {
             lane.forget();
         }
-        lock(&self.partitions).clear();
+        write(&self.partitions).clear();
     }
 
     fn run(self: Arc<Self>) {

@@ -1,7 +1,7 @@
 //! A lane is a flush queue that connects one runtime to the flusher.
 //!
-//! A partition's Raft task, its state machine and the connections that wait for the partition all run on the same
-//! single-threaded runtime. Each runtime has a flush queue (`Lane`). The queue batches both the work sent to the
+//! A partition's Raft task, its state machine and its replication streams all run on the same single-threaded
+//! runtime. Each runtime has a flush queue (`Lane`). The queue batches both the work sent to the
 //! flusher and the completions that come back. A group commit therefore costs one wakeup in each direction, regardless
 //! of the number of partitions and batches:
 //!
@@ -13,7 +13,10 @@
 //! 64 busy partitions, a group commit then includes batches from all 64. Without the yield, a group commit had only
 //! four batches.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
+};
 
 use tokio::{
     runtime::Handle,
@@ -21,7 +24,13 @@ use tokio::{
 };
 
 use super::flusher::{Finished, Queue, Work};
-use crate::{lock, partition::unsent::UNSENT_BYTES, supervise};
+use crate::{
+    lock,
+    partition::{append::Proposals, unsent::UNSENT_BYTES},
+    raft::transport::Channel,
+    raft::window::Window,
+    supervise,
+};
 
 /// Once this many bytes are queued, they are submitted to the flusher without waiting for the other ready Raft tasks to
 /// run. This lets disk and CPU work overlap. If the threshold were above the bytes that producers have in flight,
@@ -29,7 +38,7 @@ use crate::{lock, partition::unsent::UNSENT_BYTES, supervise};
 /// eight 16 KiB batches in flight, were 10% to 60% faster with this threshold than with 1 MiB.
 const SUBMIT_BYTES: usize = 128 << 10;
 
-/// One runtime's flush queue.
+/// One runtime's flush queue, and the other state that its partitions share.
 #[derive(Debug)]
 pub(crate) struct Lane {
     number: usize,
@@ -40,6 +49,10 @@ pub(crate) struct Lane {
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
     unsent_budget: Arc<Semaphore>,
+    proposals: Proposals,
+    window: Arc<Window>,
+    has_committed: AtomicBool,
+    has_woken: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -63,11 +76,24 @@ impl Lane {
             finished: Mutex::default(),
             complete: Notify::new(),
             unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES)),
+            proposals: Proposals::default(),
+            window: Arc::default(),
+            has_committed: AtomicBool::new(true),
+            has_woken: AtomicBool::new(false),
         });
         let (sending, completing) = (Arc::clone(&lane), Arc::clone(&lane));
         runtime.spawn(supervise("flush queue", move || Arc::clone(&sending).run_submissions()));
         runtime.spawn(supervise("flush completions", move || Arc::clone(&completing).run_completions()));
+        let proposing = Arc::clone(&lane);
+        runtime.spawn(supervise("proposals", move || {
+            let lane = Arc::clone(&proposing);
+            async move { lane.proposals.run().await }
+        }));
         lane
+    }
+
+    pub(crate) fn proposals(&self) -> &Proposals {
+        &self.proposals
     }
 
     pub(crate) fn runtime(&self) -> &Handle {
@@ -78,6 +104,33 @@ impl Lane {
     /// bytes, shared by all leaders on this runtime.
     pub(crate) fn unsent_budget(&self) -> &Arc<Semaphore> {
         &self.unsent_budget
+    }
+
+    /// The connection on which this runtime's leaders send entries.
+    pub(crate) fn channel(&self) -> Channel {
+        Channel::Bulk(u16::try_from(self.number).unwrap_or(0))
+    }
+
+    pub(crate) fn window(&self) -> &Arc<Window> {
+        &self.window
+    }
+
+    pub(crate) fn note_commit(&self) {
+        self.has_committed.store(true, Ordering::Release);
+    }
+
+    /// Whether a partition's commit index has advanced since the last call.
+    pub(crate) fn take_has_committed(&self) -> bool {
+        self.has_committed.swap(false, Ordering::AcqRel)
+    }
+
+    pub(crate) fn note_waking(&self) {
+        self.has_woken.store(true, Ordering::Release);
+    }
+
+    /// Whether a leader has woken from hibernation since the last call.
+    pub(crate) fn take_has_woken(&self) -> bool {
+        self.has_woken.swap(false, Ordering::AcqRel)
     }
 
     /// Queues work, preserving the order within each Raft group.

@@ -22,6 +22,7 @@ mod lasting;
 mod liveness;
 mod network;
 mod recovery;
+pub(crate) mod scale;
 mod scenarios;
 mod wires;
 
@@ -110,13 +111,22 @@ struct Member {
     node: Option<Arc<Node>>,
     /// How far the node's wall clock is ahead of simulated time.
     ahead_ms: Arc<AtomicI64>,
+    replica_limit: u64,
 }
 
 impl Member {
     fn new(id: i32) -> Self {
         let (dir, disk) =
             (tempfile::tempdir().unwrap(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
-        Self { id, dir, disk, limited: Mutex::default(), node: None, ahead_ms: Arc::default() }
+        Self {
+            id,
+            dir,
+            disk,
+            limited: Mutex::default(),
+            node: None,
+            ahead_ms: Arc::default(),
+            replica_limit: u64::MAX,
+        }
     }
 }
 
@@ -264,6 +274,7 @@ impl Cluster {
         let own = Mutex::new(SeededRng::new(
             self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
         ));
+        let workers = 1 + lock(&own).below(4) as usize;
         let disk = lock(&member.limited).insert(TestDisk::over(member.disk.clone())).clone();
         let options = NodeOptions {
             now: Arc::new(move || {
@@ -271,6 +282,9 @@ impl Cluster {
             }),
             monotonic: Arc::new(move || begun.elapsed()),
             entropy: Arc::new(move || lock(&own).next()),
+            // Each start has one to four workers. They share the simulation's thread, which keeps it deterministic.
+            runtimes: vec![tokio::runtime::Handle::current(); workers],
+            replica_limit: member.replica_limit,
             wal_file_bytes: 128 << 10,
             log_defaults: defaults,
             broker: BrokerInfo { id: member.id, endpoints: Vec::new(), rack: None, peer: None },

@@ -1223,8 +1223,7 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
         let records = vec![known.clone(); REWRITE_BATCH];
         bench.node.context.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
     }
-    let log = "__cluster_metadata-0/00000000000000000000.log";
-    bench.disk.fail_writes_after(1, log, io::ErrorKind::StorageFull);
+    bench.disk.fail_writes_after(1, ".log", io::ErrorKind::StorageFull);
     assert!(bench.node.create_topics(vec![topic("b")], false).await[0].is_ok());
     assert!(bench.node.context.metadata.offsets().is_err(), "the rewrite was to fail");
     bench.disk.heal_writes();

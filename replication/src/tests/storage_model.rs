@@ -137,6 +137,7 @@ impl Storage {
             monotonic: Arc::clone(&options.monotonic),
             synced: Arc::clone(&options.synced),
             tuning: options.tuning,
+            threads: 2,
             faults: Faults::new(Arc::new(|error| panic!("{error}"))),
         })
         .unwrap();

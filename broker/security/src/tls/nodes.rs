@@ -17,6 +17,11 @@ use crate::log_limit::WarningLimiter;
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
+/// Buffers a stream, because rustls would otherwise read only 4 KiB per system call.
+fn buffered<S: Stream>(stream: S) -> BufReader<S> {
+    BufReader::with_capacity(64 << 10, stream)
+}
+
 /// Wraps peer connections in mutual TLS.
 #[derive(Debug)]
 pub struct NodeTls {
@@ -41,7 +46,7 @@ impl PeerEncryption for NodeTls {
         let config = self.tls.loaded.load().caller.clone();
         async move {
             let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
-            let encrypted = call(config, stream, address).await.inspect_err(|reason| {
+            let encrypted = call(config, buffered(stream), address).await.inspect_err(|reason| {
                 if let Some(more) = self.warnings.try_log(self.begun.elapsed()) {
                     tracing::warn!(more, "the node at {address}: {reason}");
                 }
@@ -56,7 +61,7 @@ impl PeerEncryption for NodeTls {
             // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
             let mut stream = BufReader::with_capacity(1, stream);
             match stream.fill_buf().await? == [HANDSHAKE] {
-                true => Ok(Box::new(self.tls.accept(stream).await?) as Box<dyn Stream>),
+                true => Ok(Box::new(self.tls.accept(buffered(stream)).await?) as Box<dyn Stream>),
                 false if self.is_required => {
                     Err(io::Error::other("the peer is not using TLS, which this node requires"))
                 }

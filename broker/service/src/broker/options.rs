@@ -15,6 +15,7 @@ use crate::{
     topics,
 };
 
+/// The options for a node that runs entirely on the current runtime.
 pub fn node_options(
     config: &Config,
     disk: Arc<dyn Disk>,
@@ -35,6 +36,7 @@ pub fn node_options(
         wal_file_bytes: config.wal_file_bytes,
         disk,
         runtimes: vec![runtime::Handle::current()],
+        heartbeat_runtime: runtime::Handle::current(),
         now: Arc::new(move || clock.now_ms()),
         monotonic,
         entropy: Arc::new(entropy),
@@ -52,6 +54,8 @@ pub fn node_options(
         log_defaults: config.log_defaults.clone(),
         internal_topics: &topics::INTERNAL,
         open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
+        written_segments: usize::try_from(limits.written_segments()).unwrap_or(usize::MAX),
+        replica_limit: limits.partitions(),
         tuning: Default::default(),
         settings: config.node_settings(),
         cluster_id: config.cluster_id(),

@@ -145,6 +145,13 @@ pub const SETTINGS: &[Setting] = &[
         "The rack or zone of this broker, reported in Metadata responses for consumers that prefer a nearby replica.",
     ),
     setting(
+        "node.threads",
+        integer(0, 1024),
+        "0",
+        "The number of worker threads, which share the client connections and the partitions. 0 uses one for each core \
+         that the process may use, within the CPU limit of its cgroup.",
+    ),
+    setting(
         "log.dir",
         Kind::Text,
         "./alluvium-data",

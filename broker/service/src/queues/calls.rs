@@ -30,7 +30,7 @@ use uuid::Uuid;
 use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_handler_runtime},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_worker},
     error::ServiceError,
     groups::settings::Reset,
 };
@@ -98,7 +98,7 @@ impl Call {
         user: &Principal,
     ) -> Result<T, ServiceError> {
         let response = match node == broker.config.node_id {
-            true => on_handler_runtime(broker, self.respond(Arc::clone(broker), user.clone())).await,
+            true => on_worker(broker, self.respond(Arc::clone(broker), user.clone())).await,
             false => Some(
                 broker.node.forward_to_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?,
             )

@@ -171,7 +171,7 @@ impl HostedQueue {
         broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
         let (unset, ticket) = consumer.map(|it| (it.unset, broker.queues.memory.ticket(it.user))).unzip();
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
-        broker.runtime.clone().spawn(async move {
+        hosted.partition.runtime().spawn(async move {
             let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
                 .await
                 .unwrap_or_else(|_| Err(stopped_error()));
@@ -317,8 +317,9 @@ impl HostedQueue {
         broker: &Broker,
         change: impl FnOnce(&mut Queue, &Settings, i64) -> T,
     ) -> Result<Option<T>, ServiceError> {
+        let changed = self.with(broker, change);
         self.feeding.wake.notify_one();
-        self.with(broker, change)
+        changed
     }
 
     /// Waits until all changes so far are persisted.

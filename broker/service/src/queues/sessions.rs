@@ -95,12 +95,20 @@ impl Sessions {
         lock(&self.0).get(consumer).is_some_and(|it| it.connection != (context.peer, context.listener))
     }
 
-    /// Closes a connection's sessions and returns their members.
-    pub(super) fn end_of(&self, context: &Context) -> Vec<ShareConsumer> {
+    /// Releases the records of a member whose session has ended, unless it has opened a new session meanwhile.
+    pub(crate) fn release_unless_reopened(&self, broker: &Broker, consumer: &ShareConsumer) {
+        let sessions = lock(&self.0);
+        if !sessions.contains_key(consumer) {
+            broker.queues.abandon(broker, consumer);
+        }
+    }
+
+    /// Closes a connection's sessions and releases their records. The lock keeps the members from reconnecting and
+    /// acquiring records in between.
+    pub(super) fn end_of(&self, broker: &Broker, context: &Context) {
         let mut sessions = lock(&self.0);
-        sessions
-            .extract_if(|_, it| it.connection == (context.peer, context.listener))
-            .map(|(consumer, _)| consumer)
-            .collect()
+        for (consumer, _) in sessions.extract_if(|_, it| it.connection == (context.peer, context.listener)) {
+            broker.queues.abandon(broker, &consumer);
+        }
     }
 }

@@ -21,10 +21,11 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
-use replication::Partition;
+use replication::{Partition, ReplicationError};
 use tokio::time::Instant;
 
 use super::{lock, markers::End};
+use crate::error::HasErrorCode;
 
 /// The minimum time that a committed marker is remembered. A delayed duplicate cannot arrive this late, because TCP
 /// stops retransmitting a closed connection's data much sooner.
@@ -54,17 +55,25 @@ impl Fence {
         self.decisions.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Fails if the transaction marker is stale or a duplicate. If the check passes, the caller must append the marker
-    /// before any other request is handled.
-    pub(super) fn check(&self, partition: &Partition, end: End, leader_epoch: i32) -> Result<(), ErrorCode> {
-        let Some((key, order)) = entry(partition, end) else { return Ok(()) };
+    /// Calls `append` to append the transaction marker, unless the marker is stale or a duplicate. No other marker is
+    /// noted as committed between the check and the append.
+    pub(super) fn unless_stale<T>(
+        &self,
+        (partition, leader_epoch): (&Partition, i32),
+        end: End,
+        append: impl FnOnce(Option<i32>) -> Result<T, ReplicationError>,
+    ) -> Result<T, ErrorCode> {
+        let Some((key, order)) = entry(partition, end) else {
+            return append(None).map_err(|error| error.code());
+        };
         if !partition.offsets().is_ok_and(|offsets| offsets.epoch == leader_epoch) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        match lock(&self.committed).get(&key) {
+        let committed = lock(&self.committed);
+        match committed.get(&key) {
             // This error tells the coordinator to stop retrying the marker.
             Some((last, _)) if order <= *last => Err(ErrorCode::TransactionCoordinatorFenced),
-            _ => Ok(()),
+            _ => append(Some(leader_epoch)).map_err(|error| error.code()),
         }
     }
 

@@ -9,7 +9,7 @@ use alluvium_protocol::{
 use consumer_groups::transactions::{Decision, Partitions, Producer};
 use futures_util::future::join_all;
 use log_store::Marker;
-use replication::{Completion, Partition, metadata::MetadataImage};
+use replication::{Completion, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -201,23 +201,19 @@ async fn write(
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
     let fence = &broker.transactions.fence;
-    let check = || fence.check(&partition, end, leader_epoch);
+    let led = (&*partition, leader_epoch);
     if name == CONSUMER_OFFSETS {
-        broker.groups.end_transaction(broker, index, end, check).await?;
+        let host = broker.groups.loaded_host(broker, index).await?;
+        let ended =
+            fence.unless_stale(led, end, |_| host.end_transaction(end.producer, end.marker, end.bumped))?;
+        ended.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?;
     } else {
-        check()?;
-        append(&partition, end).await?;
+        let (sender, written) = oneshot::channel();
+        fence.unless_stale(led, end, |epoch| {
+            partition.end_transaction(end.producer, end.marker, end.bumped, epoch, Completion::Once(sender))
+        })?;
+        written.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?.map_err(|error| error.code())?;
     }
     fence.note_committed(&partition, end);
     Ok(())
-}
-
-async fn append(partition: &Arc<Partition>, end: End) -> Result<(), ErrorCode> {
-    let (sender, written) = oneshot::channel();
-    let submitted = partition.end_transaction(end.producer, end.marker, end.bumped, Completion::Once(sender));
-    submitted.map_err(|error| error.code())?;
-    match written.await {
-        Ok(result) => result.map(drop).map_err(|error| error.code()),
-        Err(_) => Err(ErrorCode::NotLeaderOrFollower),
-    }
 }

@@ -95,15 +95,15 @@ impl Partition {
         self.start_election().await;
     }
 
-    pub(super) async fn step_down(&self) {
+    pub(super) async fn step_down(self: &Arc<Self>) {
         if let Some(vote) = self.vote() {
             self.enter_term(vote.term + 1).await;
         }
     }
 
     /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
-    async fn enter_term(&self, term: u64) {
-        let Some(raft_handle) = self.raft_handle() else { return };
+    async fn enter_term(self: &Arc<Self>, term: u64) {
+        let Some(raft_handle) = self.awake().await else { return };
         // The vote request must pass Raft's up-to-date check, so pretend that the candidate's last log entry is from
         // the new term.
         let vote = Vote { term, node: NO_REPLICA.0, committed: false };

@@ -26,6 +26,8 @@ const INITIALIZE_STAGGER: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(super) struct Timers {
     config: Arc<Config>,
+    /// The same settings for a leader that wakes from hibernation.
+    resuming: Arc<Config>,
     /// Whether openraft's timers are enabled. If not, elections are driven by node heartbeats.
     run: bool,
 }
@@ -38,9 +40,15 @@ pub(crate) struct RaftSetup {
 }
 
 impl RaftSetup {
-    /// Starts a replica's Raft task. A sole voter elects itself immediately.
-    pub(crate) async fn open(self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
-        let Self { timers: Timers { config, run }, peers } = self;
+    /// Starts a replica's Raft task; call this on the partition's runtime. With `resumes`, a leader continues its term.
+    /// Otherwise a sole voter elects itself immediately.
+    pub(crate) async fn open(
+        self,
+        partition: &Arc<Partition>,
+        resumes: bool,
+    ) -> Result<(), ReplicationError> {
+        let Self { timers: Timers { config, resuming, run }, peers } = self;
+        let config = if resumes { resuming } else { config };
         let replica = partition.replica().0;
         let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
         let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
@@ -48,6 +56,9 @@ impl RaftSetup {
             .await
             .map_err(|error| failed("opening the Raft group", error.to_string()))?;
         partition.attach(raft_handle.clone());
+        if resumes {
+            return Ok(());
+        }
         if partition.is_alone() {
             raft_handle
                 .trigger()
@@ -133,23 +144,23 @@ const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 /// Raft timers for data partitions in a cluster. Elections for these partitions are driven by node heartbeats, not by
 /// openraft's timers.
 pub(super) fn watched() -> Result<Timers, ReplicationError> {
-    Ok(Timers { config: raft_config(1000, FOR_EVER_MS, FOR_EVER_MS + 1)?, run: false })
+    timers(1000, FOR_EVER_MS, FOR_EVER_MS + 1, false)
 }
 
 /// Timers for the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
 /// enough to tolerate Raft heartbeats that a busy disk has delayed.
 pub(super) fn of_metadata() -> Result<Timers, ReplicationError> {
-    Ok(Timers { config: raft_config(300, 1000, 1500)?, run: true })
+    timers(300, 1000, 1500, true)
 }
 
 /// Timers for a node without cluster options, where openraft drives all elections.
 pub(super) fn unwatched() -> Result<Timers, ReplicationError> {
-    Ok(Timers { config: raft_config(300, 400, 500)?, run: true })
+    timers(300, 400, 500, true)
 }
 
 /// Builds the openraft config. Timer ticks start disabled, since a single voter does not need them. Raft groups that
 /// need ticks enable them later.
-fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc<Config>, ReplicationError> {
+fn timers(heartbeat: u64, timeout_min: u64, timeout_max: u64, run: bool) -> Result<Timers, ReplicationError> {
     let config = Config {
         cluster_name: "alluvium".to_owned(),
         heartbeat_interval: heartbeat,
@@ -166,10 +177,15 @@ fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc
         max_in_snapshot_log_to_keep: 0,
         purge_batch_size: 1,
         log_stage_capacity: Some(8),
+        // The log reader limits a request by its bytes. One merged batch can stand for any number of entries.
+        max_payload_entries: 1 << 40,
+        // The memory budget of the clients limits the proposals, and the queue allocates only what it holds.
+        api_channel_size: Some(1 << 28),
         ..Config::default()
     };
-    config
+    let config = config
         .validate()
-        .map(Arc::new)
-        .map_err(|error| ReplicationError::Storage(format!("invalid Raft settings: {error}")))
+        .map_err(|error| ReplicationError::Storage(format!("invalid Raft settings: {error}")))?;
+    let resuming = Arc::new(Config { enable_leader_restore: Some(true), ..config.clone() });
+    Ok(Timers { config: Arc::new(config), resuming, run })
 }

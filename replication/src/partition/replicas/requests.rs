@@ -1,6 +1,10 @@
 //! Handles incoming Raft requests for local replicas.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use log_store::{LogId, ReplicaId};
 use openraft::{
@@ -15,10 +19,11 @@ use openraft::{
 
 use super::Replicas;
 use crate::{
-    Partition, lock,
+    Partition,
     partition::hibernation::Awake,
     raft::{
         entry::{TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
+        merged::{expand, has_merged, last_entry},
         snapshot::SnapshotContents,
     },
 };
@@ -41,7 +46,7 @@ impl Replicas {
         self.check_leader(&partition, &request.vote, named.map(from_raft))?;
         partition.takeover().observe(&request);
         if self.progress.has_withdrawn() && !request.entries.is_empty() {
-            return Err(rejected("the disk is stalled".to_owned()));
+            return Err(rejected("the disk or a thread is stalled".to_owned()));
         }
         if !partition.is_internal()
             && let Err(full) = self.space.admit()
@@ -53,12 +58,26 @@ impl Replicas {
                 if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
             admitted.map_err(ended)?;
         }
-        let raft_handle = raft_handle(&partition).await?;
-        raft_handle
-            .append_entries(request)
-            .await
-            .inspect_err(|_| partition.check(&raft_handle))
-            .map_err(ended)
+        if has_merged(&request) {
+            return Box::pin(self.append_merged(&partition, request)).await;
+        }
+        append_entries(&partition, request).await
+    }
+
+    /// Handles a request in which a batch stands for several entries.
+    async fn append_merged(
+        &self,
+        partition: &Arc<Partition>,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Reply<AppendEntriesResponse<TypeConfig>> {
+        let appended = partition.append_compacted(request, self.raft_setup(partition)).await;
+        let Some(mut request) = appended.map_err(ended)? else { return Ok(AppendEntriesResponse::Success) };
+        expand(&mut request);
+        let last = last_entry(&request).map(to_raft);
+        Ok(match append_entries(partition, request).await? {
+            AppendEntriesResponse::Success => AppendEntriesResponse::PartialSuccess(last),
+            other => other,
+        })
     }
 
     /// Handles a vote request, or a pre-vote request if `is_pre_vote` is set.
@@ -135,9 +154,9 @@ impl Replicas {
     /// Waits briefly for a replica to be created on this node. For a new topic, the first leader's requests may arrive
     /// before the local replica exists.
     async fn wait_for(&self, replica: ReplicaId) {
-        for _ in 0..100 {
-            if self.flusher.partition(replica).is_some() || lock(&self.image).is_replica_id_allocated(replica)
-            {
+        let is_reconciled = || replica.0 < self.reconciled_replica_ids.load(Ordering::Acquire);
+        for _ in 0..180 {
+            if is_reconciled() || self.by_replica(replica).is_some_and(|it| it.raft_handle().is_some()) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -165,6 +184,14 @@ fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) 
     }
     let new = request.entries.iter().filter(|it| it.payload.is_batch() && Some(it.log_id.index) > end);
     new.map(|entry| entry.payload.size() as u64).sum()
+}
+
+async fn append_entries(
+    partition: &Arc<Partition>,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> Reply<AppendEntriesResponse<TypeConfig>> {
+    let raft_handle = raft_handle(partition).await?;
+    raft_handle.append_entries(request).await.inspect_err(|_| partition.check(&raft_handle)).map_err(ended)
 }
 
 async fn raft_handle(partition: &Arc<Partition>) -> Reply<Awake<'_>> {

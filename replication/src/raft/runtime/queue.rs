@@ -15,7 +15,7 @@ use openraft::{
     OptionalSend,
     async_runtime::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError},
 };
-use tokio::{sync::Semaphore, task::coop::cooperative};
+use tokio::{sync::Notify, task::coop::cooperative};
 
 use crate::lock;
 
@@ -27,13 +27,16 @@ pub(crate) struct LeanQueue;
 
 struct Shared<T> {
     state: Mutex<State<T>>,
-    /// Holds one permit per free slot in the channel. The semaphore is closed when the receiver is dropped.
-    permits: Semaphore,
+    capacity: usize,
+    /// Notified when a full channel gets a free slot, or is closed.
+    has_room: Notify,
 }
 
 struct State<T> {
     messages: VecDeque<T>,
     senders: usize,
+    /// The receiver was dropped.
+    is_closed: bool,
     receiver: Option<Waker>,
 }
 
@@ -49,28 +52,36 @@ impl Mpsc for LeanQueue {
     type WeakSender<T: OptionalSend> = WeakSender<T>;
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
-        let state = Mutex::new(State { messages: VecDeque::new(), senders: 1, receiver: None });
-        let shared = Arc::new(Shared { state, permits: Semaphore::new(buffer) });
+        let state =
+            Mutex::new(State { messages: VecDeque::new(), senders: 1, is_closed: false, receiver: None });
+        let shared = Arc::new(Shared { state, capacity: buffer, has_room: Notify::new() });
         (Sender(Arc::clone(&shared)), Receiver(shared))
     }
 }
 
 impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let Ok(permits) = self.0.permits.acquire().await else { return Err(SendError(message)) };
-        permits.forget();
-        let mut state = lock(&self.0.state);
-        if self.0.permits.is_closed() {
-            return Err(SendError(message));
+        loop {
+            let has_room = {
+                let mut state = lock(&self.0.state);
+                if state.is_closed {
+                    return Err(SendError(message));
+                }
+                if state.messages.len() < self.0.capacity {
+                    if state.messages.capacity() == 0 {
+                        state.messages.reserve_exact(1);
+                    }
+                    state.messages.push_back(message);
+                    let receiver = state.receiver.take();
+                    drop(state);
+                    receiver.into_iter().for_each(Waker::wake);
+                    return Ok(());
+                }
+                // Create the future under the lock, so that no notification is missed.
+                self.0.has_room.notified()
+            };
+            has_room.await;
         }
-        if state.messages.capacity() == 0 {
-            state.messages.reserve_exact(1);
-        }
-        state.messages.push_back(message);
-        let receiver = state.receiver.take();
-        drop(state);
-        receiver.into_iter().for_each(Waker::wake);
-        Ok(())
     }
 
     fn downgrade(&self) -> WeakSender<T> {
@@ -116,8 +127,10 @@ impl<T> Receiver<T> {
     fn next(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
         let mut state = lock(&self.0.state);
         if let Some(message) = state.messages.pop_front() {
-            drop(state);
-            self.0.permits.add_permits(1);
+            if state.messages.len() + 1 == self.0.capacity {
+                drop(state);
+                self.0.has_room.notify_waiters();
+            }
             return Ok(message);
         }
         if state.senders == 0 {
@@ -146,10 +159,11 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.permits.close();
         let mut state = lock(&self.0.state);
+        state.is_closed = true;
         let left = (mem::take(&mut state.messages), state.receiver.take());
         drop(state);
+        self.0.has_room.notify_waiters();
         // Dropping a message runs its completion, so drop the messages only after releasing the lock.
         drop(left);
     }

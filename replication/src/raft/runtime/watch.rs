@@ -10,7 +10,7 @@ use std::{
     ops::Deref,
     sync::{
         Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -20,13 +20,15 @@ use openraft::{
 };
 use tokio::sync::Notify;
 
-/// A watch channel whose send takes two uncontended locks: one for the value, and one for the list of waiting receivers.
+/// A watch channel whose send takes one uncontended lock, and a second one only if a receiver is waiting.
 #[derive(Debug)]
 pub(crate) struct LeanWatch;
 
 struct Shared<T> {
     slot: RwLock<Slot<T>>,
     changed: Notify,
+    /// Whether a receiver may be waiting for `changed`.
+    is_awaited: AtomicBool,
     senders: AtomicUsize,
     receivers: AtomicUsize,
 }
@@ -40,6 +42,13 @@ struct Slot<T> {
 }
 
 impl<T> Shared<T> {
+    /// Wakes the waiting receivers. Call this after changing the slot.
+    fn notify(&self) {
+        if self.is_awaited.swap(false, Ordering::SeqCst) {
+            self.changed.notify_waiters();
+        }
+    }
+
     /// A closure that panics under the lock cannot leave a half-changed value, so poisoning is ignored.
     fn read(&self) -> RwLockReadGuard<'_, Slot<T>> {
         self.slot.read().unwrap_or_else(PoisonError::into_inner)
@@ -70,6 +79,7 @@ impl Watch for LeanWatch {
         let shared = Arc::new(Shared {
             slot: RwLock::new(Slot { value: init, version: 0, closed: false }),
             changed: Notify::new(),
+            is_awaited: AtomicBool::new(false),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(1),
         });
@@ -91,7 +101,7 @@ impl<T> Drop for WatchSender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.write().closed = true;
-            self.0.changed.notify_waiters();
+            self.0.notify();
         }
     }
 }
@@ -107,7 +117,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchSender
         let old = mem::replace(&mut slot.value, value);
         slot.version += 1;
         drop(slot);
-        self.0.changed.notify_waiters();
+        self.0.notify();
         drop(old);
         Ok(())
     }
@@ -121,7 +131,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchSender
         slot.version += u64::from(modified);
         drop(slot);
         if modified {
-            self.0.changed.notify_waiters();
+            self.0.notify();
         }
         modified
     }
@@ -164,6 +174,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchReceiv
         loop {
             // Create the `notified` future before checking the version, so that no later change is missed.
             let notified = self.shared.changed.notified();
+            self.shared.is_awaited.store(true, Ordering::SeqCst);
             {
                 let slot = self.shared.read();
                 if slot.version != self.seen {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{Durable, Flusher, RETRY_BACKOFF, round::STORED_TO_WAL_RATIO};
-use crate::{lock, storage::background::Job, wait};
+use crate::{lock, read, storage::background::Job, wait};
 
 /// Unless the node is busy, a checkpoint starts once recovery would have to replay this many bytes, even if the WAL has
 /// space left.
@@ -95,7 +95,7 @@ impl Flusher {
 
     /// Removes WAL files on an idle node, keeping a number proportional to the stored data.
     fn shrink(&self, durable: &mut Durable) {
-        let stored: u64 = lock(&self.partitions).values().map(|partition| partition.size()).sum();
+        let stored: u64 = read(&self.partitions).values().map(|partition| partition.size()).sum();
         let kept = stored / STORED_TO_WAL_RATIO / durable.wal.file_bytes();
         let kept = usize::try_from(kept).unwrap_or(usize::MAX).max(IDLE_WAL_FILES);
         let obsolete = durable.wal.shrink_to(kept);
@@ -146,7 +146,7 @@ impl Flusher {
         let mut states = durable.shadow.clone();
         let (mut touched, mut saves) = (Vec::new(), Vec::new());
         {
-            let partitions = lock(&self.partitions);
+            let partitions = read(&self.partitions);
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
                     // Capture the producer state first, so that it is not ahead of the checkpoint's commit index.
@@ -171,7 +171,7 @@ impl Flusher {
             }
         }
         let ends: Vec<_> = {
-            let partitions = lock(&self.partitions);
+            let partitions = read(&self.partitions);
             let open =
                 states.iter().filter_map(|state| Some((Arc::clone(partitions.get(&state.replica)?), state)));
             open.map(|(partition, state)| (partition, state.end.segment)).collect()

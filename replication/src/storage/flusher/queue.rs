@@ -82,10 +82,9 @@ impl Work {
         writes: Vec<QueuedWrite>,
         last: LogId,
         next_offset: i64,
-        callback: IOFlushed<TypeConfig>,
+        callback: Option<IOFlushed<TypeConfig>>,
     ) -> Self {
         let bytes = writes.iter().map(write_bytes).sum();
-        let callback = Some(callback);
         Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
     }
 
@@ -103,9 +102,10 @@ impl Work {
             count += 1;
         }
         let front: Vec<QueuedWrite> = writes.drain(..count).collect();
-        let (last, next_offset) = match front.last()? {
-            QueuedWrite::Control { log_id, offset, .. } => (*log_id, *offset),
-            QueuedWrite::Batch { log_id, batch, .. } => (*log_id, batch.next_offset()),
+        let last = front.last()?.last_entry();
+        let next_offset = match front.last()? {
+            QueuedWrite::Control { offset, .. } => *offset,
+            QueuedWrite::Batch { batch, .. } => batch.next_offset(),
         };
         self.bytes -= bytes;
         let partition = Arc::clone(partition);

@@ -8,15 +8,16 @@ use std::{
 
 use log_store::{
     LogStoreError, ReplicaId, Segment,
-    log::{QueuedWrite, write_to_segments},
+    log::QueuedWrite,
     wal::{RoundBuilder, WalRecord},
 };
 
 use super::{
     Flusher,
     commit::Finished,
-    queue::{AfterDurable, Kind, Work, write_bytes},
+    queue::{AfterDurable, Kind, Work},
     segment_sync::{LARGE_BATCH, Synced},
+    segment_write::Writes,
 };
 use crate::{Partition, storage::background::Job};
 
@@ -79,7 +80,7 @@ impl Flusher {
     /// Writes batches into their segments, and encodes all work into the group commit (`round`), in the order in which
     /// it was queued.
     pub(super) fn encode(&self, work: Vec<Work>, round: &mut Round) {
-        let mut groups: Vec<(Arc<Partition>, Vec<QueuedWrite>)> = Vec::new();
+        let mut groups: Vec<Writes> = Vec::new();
         let mut at: HashMap<ReplicaId, usize> = HashMap::new();
         let mut ranges = Vec::with_capacity(work.len());
         let mut kinds = Vec::with_capacity(work.len());
@@ -87,10 +88,10 @@ impl Flusher {
             match kind {
                 Kind::Append { partition, writes, last, next_offset, callback } => {
                     let group = *at.entry(partition.replica()).or_insert_with(|| {
-                        groups.push((Arc::clone(&partition), Vec::new()));
+                        groups.push(Writes::new(Arc::clone(&partition)));
                         groups.len() - 1
                     });
-                    let all = &mut groups[group].1;
+                    let all = &mut groups[group].writes;
                     let start = all.len();
                     all.extend(writes);
                     ranges.push((group, start..all.len()));
@@ -106,13 +107,14 @@ impl Flusher {
                 Kind::Barrier(sender) => round.after.push((lane, None, AfterDurable::Signal(sender))),
             }
         }
-        let failed = self.write_segments(&groups);
+        let mut groups = self.segment_writer.write(groups);
+        let failed = self.segments_written(&mut groups);
         for ((lane, step), (group, range)) in kinds.into_iter().zip(ranges) {
             match step {
                 // The Raft group has been stopped, so drop its queued work and completions.
                 Step::Append(_) if failed.contains(&group) => {}
                 Step::Append(finished) => {
-                    let (partition, writes) = &groups[group];
+                    let Writes { partition, writes, .. } = &groups[group];
                     for write in &writes[range] {
                         let segment = match write {
                             QueuedWrite::Batch { segment, .. } => Some(segment),
@@ -144,39 +146,39 @@ impl Flusher {
         }
     }
 
-    /// Writes each Raft group's batches to its segments. Returns the indexes in `groups` for which that failed.
-    fn write_segments(&self, groups: &[(Arc<Partition>, Vec<QueuedWrite>)]) -> Vec<usize> {
+    /// Handles the results of the segment writes. Returns the indexes in `groups` whose writes failed.
+    fn segments_written(&self, groups: &mut [Writes]) -> Vec<usize> {
         let mut failed = Vec::new();
         let mut dirty = Vec::new();
         let mut bytes = 0;
-        for (number, (partition, writes)) in groups.iter().enumerate() {
-            if partition.is_broken() {
-                failed.push(number);
-                continue;
+        test_hook! {
+            let has_error = groups.iter().any(|group| matches!(group.result, Some(Err(_))));
+            if has_error && self.faults.mutation == super::Mutation::ErrorSpreads {
+                failed.extend(0..groups.len());
             }
-            if let Err(error) = write_to_segments(writes, &mut dirty) {
-                self.stop_group(partition, &error);
+        }
+        for (number, group) in groups.iter_mut().enumerate() {
+            dirty.append(&mut group.dirty);
+            let Writes { partition, writes, result, .. } = &*group;
+            if !matches!(result, Some(Ok(()))) {
+                result
+                    .iter()
+                    .filter_map(|it| it.as_ref().err())
+                    .for_each(|error| self.stop_group(partition, error));
                 failed.push(number);
-                test_hook! {
-                    if self.faults.mutation == super::Mutation::ErrorSpreads {
-                        failed.extend(0..groups.len());
-                    }
-                }
                 continue;
             }
             if partition.is_internal() {
                 reserve_space(writes);
             }
-            let last = writes.last().map(|write| match write {
-                QueuedWrite::Control { log_id, .. } | QueuedWrite::Batch { log_id, .. } => log_id.index,
-            });
-            if let Some(last) = last {
-                partition.log().written(last);
+            let log = partition.log();
+            if let Some(last) = writes.last() {
+                log.written(last.last_entry().index);
             }
-            if partition.log().has_rolled() {
+            if log.has_rolled() {
                 self.files.add(Job::FinishRolled(Arc::clone(partition)));
             }
-            bytes += writes.iter().map(write_bytes).sum::<usize>() as u64;
+            bytes += group.bytes() as u64;
         }
         self.files.wrote(dirty, bytes);
         self.space.wrote(bytes);

@@ -34,6 +34,10 @@ impl Cluster {
     async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
         let mut cluster = Self::unstarted(seed, 3, Mutation::None);
         cluster.heal().await;
+        // Until its first heartbeat, a node counts as down.
+        while (0..3).any(|at| (1..=3).any(|id| !cluster.node(at).is_alive(id))) {
+            sleep_ms(1).await;
+        }
         let first = cluster.elected().await.context.options.broker.id as usize - 1;
         let order = [first, (first + 1) % 3, (first + 2) % 3];
         cluster.create_topics(order.map(|at| at as i32 + 1).into()).await;
@@ -345,12 +349,14 @@ fn a_silent_connection_for_forwarded_requests_is_replaced() {
         cluster.node(controller).set_client_handler(Arc::new(|request| async { Some(request) }.boxed()));
         let forward =
             async || cluster.node(other).forward_to_node(id, "request".into(), SECOND / 5).await.is_ok();
-        assert!(forward().await);
+        // Forwarded requests take turns on the connections. There is one for each worker.
+        let on_all = async || futures_util::future::join_all([(); 4].map(|()| forward())).await;
+        assert_eq!(on_all().await, [true; 4]);
         sleep_ms(300).await;
         cluster.network.silence_connections(SECOND / 4);
-        assert!(!forward().await);
+        assert!(on_all().await.contains(&false));
         let begun = Instant::now();
-        while !forward().await {
+        while on_all().await.contains(&false) {
             assert!(begun.elapsed() < 3 * SECOND);
             sleep_ms(50).await;
         }
@@ -490,8 +496,8 @@ fn a_controller_that_commits_nothing_is_replaced() {
 }
 
 /// A controller that is elected but never becomes active is replaced. In this test, the network drops large frames, and
-/// the new controller's first entry is sent together with a large entry. The controller's connections therefore keep
-/// failing and reconnecting.
+/// the only follower that the new controller reaches lacks a large entry. That connection therefore keeps failing and
+/// reconnecting.
 #[test]
 fn a_controller_that_cannot_begin_is_replaced() {
     on_virtual_time(async {
@@ -503,9 +509,13 @@ fn a_controller_that_cannot_begin_is_replaced() {
             configs: Configs::new(),
             is_pinned: true,
         };
+        let id = |at: usize| cluster.members[at].id;
+        cluster.network.cut(id(at), id(other), true);
         cluster.node(at).create_topics(vec![large], false).await.remove(0).unwrap();
-        cluster.network.drop_large_frames(cluster.members[next].id);
+        cluster.network.drop_large_frames(id(next));
+        cluster.network.cut(id(next), id(at), true);
         cluster.move_controller(at, next).await;
+        cluster.network.cut(id(at), id(other), false);
         assert!(cluster.node(next).context.metadata.is_elected() && !cluster.node(next).is_metadata_leader());
         let begun = Instant::now();
         while cluster.node(other).controller_client.request_producer_ids().await.is_err() {

@@ -12,7 +12,7 @@ use log_store::ReplicaId;
 use openraft::{
     AnyError,
     errors::Unreachable,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse},
     type_config::alias::{SnapshotOf, VoteOf},
 };
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use crate::{
     raft::{
         entry::{Payload, RaftEntry, TypeConfig},
         snapshot::SnapshotContents,
-        transport::{RpcFuture, Target, Transport},
+        transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
 };
 
@@ -337,7 +337,7 @@ fn again(request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequ
             Payload::Copy { batch, appended_ms } => {
                 Payload::Copy { batch: batch.clone(), appended_ms: *appended_ms }
             }
-            Payload::Batch { .. } | Payload::Head(_) => return None,
+            Payload::Batch { .. } | Payload::Head(_) | Payload::Skipped => return None,
         };
         Some(RaftEntry { log_id: *log_id, payload })
     });
@@ -351,11 +351,14 @@ impl Transport for SimulatedTransport {
         &self,
         Target { replica: peer, .. }: Target,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcFuture<'_, AppendEntriesResponse<TypeConfig>> {
+        _channel: Channel,
+    ) -> RpcFuture<'_, AppendReply> {
         if let Some(again) = again(&request) {
             self.repeat(peer, async move |node| drop(node.append(peer, again, |_| false).await));
         }
-        self.rpc(peer, async move |node| node.append(peer, request, |_| false).await)
+        self.rpc(peer, async move |node| {
+            Ok(AppendReply { response: node.append(peer, request, |_| false).await?, has_readers: true })
+        })
     }
 
     fn vote(

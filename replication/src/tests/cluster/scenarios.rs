@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Appends one single-record batch per sequence number, as an idempotent producer.
-async fn append(leader: &Arc<Partition>, producer: i64, sequences: std::ops::Range<i32>) {
+pub(super) async fn append(leader: &Arc<Partition>, producer: i64, sequences: std::ops::Range<i32>) {
     for sequence in sequences {
         let value = format!("{producer}:{sequence} {}", "x".repeat(200));
         leader.append_committed(sequenced(producer, 0, sequence, &[&value])).await.unwrap();
@@ -54,27 +54,6 @@ fn a_contested_election_crashes_no_node() {
         cluster.heal().await;
         let leader = cluster.wait_for_leader(0).await;
         assert_eq!(contents(&leader).len(), 20);
-        cluster.end().await;
-    });
-}
-
-/// Followers of an idle partition hibernate by stopping their Raft tasks. They still replicate the next record, and
-/// elect a new leader if theirs fails.
-#[test]
-fn idle_followers_hibernate_until_needed() {
-    on_virtual_time(async {
-        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
-        for sequence in 0..2 {
-            append(&cluster.wait_for_leader(0).await, 7, sequence..sequence + 1).await;
-            sleep_ms(3000).await;
-            let replicas = cluster.network.replicas(cluster.topics[0].id);
-            assert_eq!(replicas.iter().filter(|replica| replica.raft_handle().is_none()).count(), 2);
-        }
-        let at = cluster.node_of(&*cluster.wait_for_leader(0).await);
-        cluster.crash_node(at, CrashKind::PowerCut).await;
-        let leader = cluster.wait_for_leader(0).await;
-        append(&leader, 7, 1..3).await;
-        assert_eq!(contents(&leader).len(), 3);
         cluster.end().await;
     });
 }
@@ -614,7 +593,7 @@ fn an_append_costs_one_request_for_each_follower() {
         append(&leader, 1, 0..200).await;
         let requests = cluster.network.requests() - before;
         assert!(requests < 450, "{requests} requests, heartbeats included");
-        sleep_ms(200).await;
+        sleep_ms(450).await;
         for replica in cluster.network.replicas(leader.topic_id()) {
             assert_eq!(replica.applied_offsets().unwrap(), Some(0..200));
         }

@@ -42,7 +42,7 @@ pub(super) struct UnverifiedBatch {
 /// added. Sends each batch's result to its `check_result` channel.
 pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverified: Vec<UnverifiedBatch>) {
     let broker = Arc::clone(broker);
-    broker.runtime.clone().spawn(async move {
+    tokio::spawn(async move {
         let mut by_producer: HashMap<Producer, Vec<UnverifiedBatch>> = HashMap::new();
         unverified.into_iter().for_each(|entry| by_producer.entry(entry.producer).or_default().push(entry));
         for (producer, unverified) in by_producer {

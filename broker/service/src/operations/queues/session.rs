@@ -117,7 +117,7 @@ pub async fn share_fetch(
         writes.push(async move { (id, async { applied?.await }.await) });
     }
     if epoch == FINAL_EPOCH {
-        broker.queues.abandon(broker, &member);
+        broker.queues.sessions.release_unless_reopened(broker, &member);
     }
     for (id, stored) in join_all(writes).await {
         results.entry(id).or_default().acknowledge_error = stored.err();

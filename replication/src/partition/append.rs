@@ -1,0 +1,278 @@
+//! The leader's append path: checks a batch, and proposes it to the Raft task. Any thread may append.
+//!
+//! Lock order: `submit`, then `marks`, then `producers`. A failing `Ticket` locks `producers`.
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use log_store::{RecordBatch, batch::marker::Marker};
+use tokio::{
+    sync::{Notify, oneshot},
+    task::unconstrained,
+};
+
+use super::{
+    Partition, RaftHandle,
+    completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
+    producers::{Admission, VerificationGuard},
+};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{
+    ReplicationError, lock,
+    raft::entry::{Proposal, Responder},
+};
+
+/// Where a checked batch goes.
+#[derive(Default)]
+pub(super) enum Submit {
+    /// This replica is not serving as leader.
+    #[default]
+    Closed,
+    Open(RaftHandle),
+    /// The leader hibernates or is waking. The batches are proposed in this order once it is awake.
+    Hibernating(Vec<(RecordBatch, Ticket)>),
+}
+
+/// A batch on its way to a Raft task.
+struct Proposed {
+    partition: Arc<Partition>,
+    raft_handle: RaftHandle,
+    batch: RecordBatch,
+    ticket: Ticket,
+}
+
+/// The batches for all Raft tasks of one runtime. Waking a task from another thread costs a system call, so the batches
+/// are handed over together, and one task passes them on.
+#[derive(Default)]
+pub(crate) struct Proposals {
+    queued: Mutex<Vec<Proposed>>,
+    arrived: Notify,
+}
+
+impl fmt::Debug for Proposals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proposals").finish_non_exhaustive()
+    }
+}
+
+impl Proposals {
+    fn push(&self, proposed: Proposed) {
+        let mut queued = lock(&self.queued);
+        queued.push(proposed);
+        let is_first = queued.len() == 1;
+        drop(queued);
+        if is_first {
+            self.arrived.notify_one();
+        }
+    }
+
+    /// Passes the batches to their Raft tasks, in order. Never returns.
+    pub(crate) async fn run(&self) {
+        let mut taken = Vec::new();
+        loop {
+            std::mem::swap(&mut *lock(&self.queued), &mut taken);
+            for Proposed { partition, raft_handle, batch, ticket } in taken.drain(..) {
+                let (ticket, responder) = match ticket.acks() {
+                    Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
+                    Acks::None | Acks::Leader => (Some(ticket), None),
+                };
+                // The Raft task's queue has no limit, so this does not wait. If the task has exited, the ticket is
+                // dropped, which fails the append.
+                let proposal = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
+                if unconstrained(proposal).await.is_err() {
+                    partition.check(&raft_handle);
+                }
+            }
+            self.arrived.notified().await;
+        }
+    }
+}
+
+impl Partition {
+    /// Checks the producer's sequence number and submits one batch to Raft, without waiting. Batches are submitted in
+    /// the order of the calls. `completion` gets the result once `acks` is satisfied. The caller must already have
+    /// validated `batch` with `log_store::batch`.
+    ///
+    /// Source: KIP-98 (sequences), KIP-185 (five batches in flight).
+    pub fn append(self: &Arc<Self>, batch: RecordBatch, acks: Acks, completion: Completion) {
+        self.append_in_transaction(batch, acks, completion, None);
+    }
+
+    /// Records that a batch was rejected with a retriable error, so that its producer's later batches cannot overtake
+    /// the retry.
+    pub fn note_rejection(&self, header: &log_store::BatchHeader) {
+        lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
+    }
+
+    /// Call this before asking the transaction coordinator to verify a transactional batch, and pass the returned guard
+    /// to `Partition::append_in_transaction`. Returns `None` if the transaction is already open in this partition, so
+    /// that no verification is needed.
+    pub fn start_verification(&self, producer_id: i64, producer_epoch: i16) -> Option<VerificationGuard> {
+        lock(&self.producers).start_verification(producer_id, producer_epoch)
+    }
+
+    /// Like `Partition::append`, but for a transactional batch. Call this after the coordinator has verified that this
+    /// partition is part of the producer's transaction. Pass the result of `Partition::start_verification` as
+    /// `verification`.
+    pub fn append_in_transaction(
+        self: &Arc<Self>,
+        batch: RecordBatch,
+        acks: Acks,
+        completion: Completion,
+        verification: Option<VerificationGuard>,
+    ) {
+        self.append_checked(batch, acks, completion, verification, None);
+    }
+
+    /// Like `Partition::append_in_transaction` with [`Acks::All`], but fails unless this replica still leads in
+    /// `leader_epoch`. Use this for a batch that was derived from the partition's own records.
+    pub fn append_in_epoch(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+        batch: RecordBatch,
+        completion: Completion,
+        verification: Option<VerificationGuard>,
+    ) {
+        self.append_checked(batch, Acks::All, completion, verification, Some(leader_epoch));
+    }
+
+    fn append_checked(
+        self: &Arc<Self>,
+        batch: RecordBatch,
+        acks: Acks,
+        completion: Completion,
+        verification: Option<VerificationGuard>,
+        leader_epoch: Option<i32>,
+    ) {
+        // A sole voter commits a batch as soon as it is durable. Wait for that commit, so that the producer's next
+        // request sees the batch.
+        let acks = if acks == Acks::Leader && self.is_alone() { Acks::All } else { acks };
+        let mut ticket = Ticket::new(completion, acks);
+        // Internal topics (offsets, metadata) may use the reserved space.
+        if !self.internal
+            && let Err(error) = self.space.admit()
+        {
+            self.note_rejection(&batch.header());
+            return ticket.fail(&error);
+        }
+        if batch.size() > self.max_batch_bytes {
+            let (bytes, limit) = (batch.size(), self.max_batch_bytes);
+            return ticket.fail(&ReplicationError::BatchTooLarge { bytes, limit });
+        }
+        let Some(submit) = self.lock_submit(leader_epoch) else {
+            self.note_rejection(&batch.header());
+            return ticket.fail(&self.reject());
+        };
+        let header = batch.header();
+        if header.has_producer() && header.base_sequence >= 0 {
+            let mut completion = ticket.into_completion();
+            let admission = lock(&self.producers).admit(&header, &mut completion, verification);
+            ticket = Ticket::new(completion, acks);
+            match admission {
+                Ok(Admission::New) => ticket.in_flight(InFlightKey {
+                    producers: Arc::clone(&self.producers),
+                    producer_id: header.producer_id,
+                    base_sequence: header.base_sequence,
+                }),
+                Ok(Admission::Duplicate { base_offset, timestamp }) => {
+                    let log_start = lock(&self.marks).log_start;
+                    return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
+                }
+                // This batch is a retry of one that is still in flight; it completes when the original does.
+                Ok(Admission::Joined) => return drop(ticket.into_completion()),
+                Err(error) => return self.reject_sequence(ticket, error),
+            }
+        } else if header.is_transactional()
+            && let Err(error) = lock(&self.producers).admit_unsequenced(&header, verification)
+        {
+            return ticket.fail(&error);
+        }
+        self.submit(submit, batch, ticket);
+    }
+
+    /// Appends a transaction marker. `bumped` means that the marker has a higher producer epoch than the transaction's
+    /// batches (KIP-890). If `leader_epoch` is given, this replica must still lead in that epoch.
+    ///
+    /// # Errors
+    /// Fails with [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`] or
+    /// [`ReplicationError::NotLeader`]. In each case nothing is appended, and `completion` gets no result.
+    ///
+    /// Source: KIP-98, KIP-890, KIP-1228.
+    pub fn end_transaction(
+        self: &Arc<Self>,
+        (producer_id, producer_epoch): (i64, i16),
+        marker: Marker,
+        bumped: bool,
+        leader_epoch: Option<i32>,
+        completion: Completion,
+    ) -> Result<(), ReplicationError> {
+        let submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
+        lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
+        let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
+        self.submit(submit, batch, Ticket::new(completion, Acks::All));
+        Ok(())
+    }
+
+    /// Locks `submit`, if this replica serves as leader, and does so in `leader_epoch` if that is given.
+    fn lock_submit(&self, leader_epoch: Option<i32>) -> Option<MutexGuard<'_, Submit>> {
+        let submit = lock(&self.submit);
+        let is_open = !matches!(*submit, Submit::Closed);
+        (is_open && leader_epoch.is_none_or(|epoch| epoch == lock(&self.marks).epoch)).then_some(submit)
+    }
+
+    /// Passes a batch on while holding the `submit` lock.
+    fn submit(self: &Arc<Self>, mut submit: MutexGuard<'_, Submit>, batch: RecordBatch, ticket: Ticket) {
+        self.hibernation.note_use();
+        match &mut *submit {
+            Submit::Closed => ticket.fail(&ReplicationError::NotLeader),
+            Submit::Open(raft_handle) => self.propose(raft_handle, batch, ticket),
+            Submit::Hibernating(waiting) => {
+                waiting.push((batch, ticket));
+                if waiting.len() == 1 {
+                    self.start_waking();
+                }
+            }
+        }
+    }
+
+    /// Queues a batch for the Raft task.
+    pub(super) fn propose(self: &Arc<Self>, raft_handle: &RaftHandle, batch: RecordBatch, ticket: Ticket) {
+        self.lane.proposals().push(Proposed {
+            partition: Arc::clone(self),
+            raft_handle: raft_handle.clone(),
+            batch,
+            ticket,
+        });
+    }
+
+    /// Rejects a batch with an error that is fatal to its producer. A deposed leader does not know what the producer
+    /// has written to the new leader, so this replica first confirms that it still leads.
+    fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
+        let (is_alone, led) = {
+            let marks = lock(&self.marks);
+            (marks.alone, marks.leading)
+        };
+        test_hook! {
+            let is_alone = is_alone || planted::has(Bug::ProducerErrorWithoutQuorum);
+        }
+        if is_alone {
+            return ticket.fail(&error);
+        }
+        let this = Arc::clone(self);
+        self.lane.runtime().spawn(async move {
+            let leads = this.confirm_leadership().await.is_ok();
+            let leads = leads && led.is_some() && lock(&this.marks).leading == led;
+            ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });
+        });
+    }
+
+    /// [`Partition::append`] with [`Acks::All`]; waits for the result.
+    pub async fn append_committed(self: &Arc<Self>, batch: RecordBatch) -> AppendResult {
+        let (sender, receiver) = oneshot::channel();
+        self.append(batch, Acks::All, Completion::Once(sender));
+        receiver.await.unwrap_or(Err(ReplicationError::Stopping))
+    }
+}

@@ -1,0 +1,101 @@
+//! How a follower copies a compacted part of the log in time and space that grow with its size, not with its history.
+//!
+//! openraft handles entries one by one, but one empty batch of a compacted log can stand for a billion of them. Such
+//! entries are committed, so Raft has nothing left to decide about them. The follower therefore stops its Raft task as
+//! for hibernation, and appends and applies the batches itself. The next ordinary request restarts the task.
+
+use std::{sync::Arc, time::Duration};
+
+use log_store::LogId;
+use openraft::raft::AppendEntriesRequest;
+
+use super::{Partition, Role, recover::HEADS_AT_A_TIME, replicas::RaftSetup};
+use crate::{
+    ReplicationError, lock,
+    raft::{
+        entry::{TypeConfig, from_raft, vote_from_raft},
+        log::{RaftLog, applied_entry},
+        merged::last_entry,
+    },
+};
+
+/// How often, and at what interval, to check whether the Raft task has finished the previous requests.
+const SETTLE_CHECKS: u32 = 50;
+const SETTLE_INTERVAL: Duration = Duration::from_millis(1);
+
+impl Partition {
+    /// Appends and applies a leader's committed entries. Gives the request back if it does not simply continue the log,
+    /// or if the Raft task is in use.
+    ///
+    /// # Errors
+    /// The entries could not be written or applied.
+    pub(crate) async fn append_compacted(
+        self: &Arc<Self>,
+        request: AppendEntriesRequest<TypeConfig>,
+        setup: RaftSetup,
+    ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, ReplicationError> {
+        for _ in 0..SETTLE_CHECKS {
+            if !self.is_continued_by(&request) || self.is_settled() {
+                break;
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+        let mut next = self.hibernation.next.lock().await;
+        let is_ready = || self.is_continued_by(&request) && self.is_settled();
+        if next.is_none() && is_ready() {
+            let raft_handle = lock(&self.raft_handle).take_if(|_| self.hibernation.is_unused());
+            if let Some(raft_handle) = raft_handle {
+                *next = self.shut_down(raft_handle).await.then_some(setup);
+            }
+        }
+        // Check again, because the Raft task may have voted before it stopped.
+        let (true, Some(last)) = (next.is_some() && is_ready(), last_entry(&request)) else {
+            return Ok(Some(request));
+        };
+        let storage = |error: std::io::Error| ReplicationError::Storage(error.to_string());
+        RaftLog::new(Arc::clone(self)).append_entries(request.entries, None).map_err(storage)?;
+        if !self.flushed().await || self.is_flushing() {
+            return Err(self.rejection());
+        }
+        let applied = self.apply_committed(last);
+        applied.inspect_err(|error| self.fail(&error.to_string()))?;
+        Ok(None)
+    }
+
+    /// Whether the request comes from the known leader, and begins at the end of the log.
+    fn is_continued_by(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let marks = lock(&self.marks);
+        matches!(marks.role, Role::Waiting)
+            && marks.vote == Some(vote_from_raft(&request.vote))
+            && request.prev_log_id.as_ref().map(from_raft) == self.log().last_log_id()
+    }
+
+    /// Whether the whole log is durable, and all that is known to be committed is applied.
+    fn is_settled(&self) -> bool {
+        let marks = lock(&self.marks);
+        marks.applied == marks.committed && marks.durable == self.log().last_log_id()
+    }
+
+    /// Does the work of the stopped Raft task's state machine, for the entries up to `last`.
+    fn apply_committed(self: &Arc<Self>, last: LogId) -> Result<(), ReplicationError> {
+        let storage = |error: &dyn std::error::Error| ReplicationError::Storage(error.to_string());
+        self.commit(Some(last)).map_err(|violation| storage(&violation))?;
+        let mut results = Vec::new();
+        loop {
+            let next = lock(&self.marks).applied.map_or(0, |applied| applied.index + 1);
+            let heads = self.log().merged_heads(next..last.index + 1, HEADS_AT_A_TIME)?;
+            if heads.is_empty() {
+                break;
+            }
+            let entries = heads
+                .into_iter()
+                .map(|head| applied_entry(head).map(|it| (from_raft(&it.log_id), it.payload)));
+            let mut entries = entries.collect::<Result<_, _>>().map_err(|error| storage(&error))?;
+            self.apply(&mut entries, &mut results).map_err(|violation| storage(&violation))?;
+        }
+        if let Some(log_start) = results.iter().rev().find_map(|result| result.log_start()) {
+            self.trimmed(log_start);
+        }
+        Ok(())
+    }
+}

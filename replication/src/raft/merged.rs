@@ -1,0 +1,76 @@
+//! Requests that do not list every entry.
+//!
+//! On the leader, openraft looks only at the first and the last entry that the log reader returns. The reader uses
+//! that to omit entries, and marks the ends of the omitted range with `Payload::Skipped`:
+//!
+//! | entries from the reader | meaning | what is sent |
+//! | --- | --- | --- |
+//! | `Skipped`, `Skipped` | a guess that the follower has all entries up to the second one | no entries, and that one as the previous log ID |
+//! | …, a merged batch, `Skipped`, … | entries that compaction has emptied | the merged batch; or some of its entries one by one, if the follower needs that |
+
+use log_store::LogId;
+use openraft::raft::AppendEntriesRequest;
+
+use super::entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// How many of a merged batch's entries one request lists one by one.
+const EXPANDED_ENTRIES: u32 = 1024;
+
+pub(super) fn skipped(log_id: LogId) -> RaftEntry {
+    RaftEntry { log_id: to_raft(log_id), payload: Payload::Skipped }
+}
+
+/// Removes the placeholders from a request.
+pub(super) fn remove_skipped(request: &mut Request) {
+    let is_skipped = |entry: &RaftEntry| matches!(entry.payload, Payload::Skipped);
+    if let [first, .., last] = &request.entries[..]
+        && is_skipped(first)
+    {
+        request.prev_log_id = Some(last.log_id);
+    }
+    request.entries.retain(|entry| !is_skipped(entry));
+}
+
+/// The number of Raft entries that an element of a request stands for.
+fn count(entry: &RaftEntry) -> u32 {
+    match &entry.payload {
+        Payload::Copy { batch, .. } => batch.header().entries(),
+        _ => 1,
+    }
+}
+
+/// The last entry that an element of a request stands for.
+pub(super) fn last_of(entry: &RaftEntry) -> LogId {
+    let first = from_raft(&entry.log_id);
+    LogId { index: first.index.saturating_add(u64::from(count(entry) - 1)), ..first }
+}
+
+/// The last entry of a request, or its previous log ID if it has no entries.
+pub(crate) fn last_entry(request: &Request) -> Option<LogId> {
+    request.entries.last().map(last_of).or(request.prev_log_id.as_ref().map(from_raft))
+}
+
+pub(crate) fn has_merged(request: &Request) -> bool {
+    request.entries.iter().any(|entry| count(entry) > 1)
+}
+
+/// Lists the entries of merged batches one by one, as openraft needs them on a follower. Drops the end of the request
+/// if it would get too long.
+pub(crate) fn expand(request: &mut Request) {
+    let mut left = EXPANDED_ENTRIES;
+    for entry in std::mem::take(&mut request.entries) {
+        let (Payload::Copy { batch, appended_ms }, entries @ 2..) = (&entry.payload, count(&entry)) else {
+            request.entries.push(entry);
+            continue;
+        };
+        let (first, header, appended_ms) = (from_raft(&entry.log_id), batch.header(), *appended_ms);
+        request.entries.extend((0..entries.min(left)).map(|at| RaftEntry {
+            log_id: to_raft(LogId { index: first.index + u64::from(at), ..first }),
+            payload: Payload::Copy { batch: header.part(at, 1), appended_ms },
+        }));
+        let Some(rest) = left.checked_sub(entries) else { return };
+        left = rest;
+    }
+}

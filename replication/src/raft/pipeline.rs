@@ -1,0 +1,292 @@
+//! A leader's stream of AppendEntries requests to one follower. Several requests can be in flight, so that the round
+//! trip time does not limit a partition's throughput.
+//!
+//! A request without entries only updates the commit index. It is delayed, and dropped if entries follow in that time.
+//!
+//! openraft takes a response as the acknowledgement of all requests that end at or before the follower's log end, and
+//! confirms its leadership as of the time when it created the last of them. That is too late for an empty request
+//! which was created while the previous one was in flight. With requests in flight, the next one is therefore taken
+//! from openraft only if the log has new entries.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture};
+use log_store::LogId;
+use openraft::{
+    AnyError,
+    errors::{RPCError, Unreachable},
+    raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
+    type_config::alias::LogIdOf,
+};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::{
+    entry::{TypeConfig, to_raft},
+    merged::{expand, has_merged, last_entry, remove_skipped},
+    throttle::Backlog,
+    transport::{AppendReply, Channel, Peer, RpcFuture},
+    window::Pipelined,
+};
+use crate::{Partition, metadata::METADATA_TOPIC_ID, partition::hibernation::StayAwake};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// Maximum number of requests in flight to one follower.
+const MAX_IN_FLIGHT: usize = 8;
+/// How long a commit index update is delayed if consumers read from the follower. They see the last records of a burst
+/// this much later.
+const COMMIT_DELAY_WITH_READERS: Duration = Duration::from_millis(2);
+/// How long it is delayed otherwise. With many partitions, prompt updates would double the number of requests.
+const COMMIT_DELAY: Duration = Duration::from_millis(250);
+
+/// A request that has been taken from openraft.
+struct Next {
+    request: Request,
+    /// The last entry that openraft expects the request to carry.
+    last: Option<LogId>,
+    bytes: u64,
+    /// If the follower is far behind, the bytes that count against the throttle.
+    throttled: Option<u64>,
+    /// Whether no other request may be in flight together with this one.
+    is_exclusive: bool,
+}
+
+struct InFlight<'a> {
+    reply: RpcFuture<'a, AppendReply>,
+    result: Option<Result<AppendReply, Unreachable<TypeConfig>>>,
+    prev: Option<LogIdOf<TypeConfig>>,
+    /// The last entry that was sent.
+    last: Option<LogId>,
+    /// Whether fewer entries were sent than openraft expects.
+    is_shortened: bool,
+    is_exclusive: bool,
+    /// Set if the request was sent while others were in flight.
+    pipelined: Option<Pipelined>,
+}
+
+pub(super) struct Pipeline<'a, S> {
+    peer: &'a Peer,
+    input: Option<S>,
+    next: Option<Next>,
+    in_flight: VecDeque<InFlight<'a>>,
+    /// Whether nothing has been sent yet. openraft starts a new stream for each heartbeat, and for each probe of the
+    /// follower's log end.
+    is_first: bool,
+    has_readers: bool,
+    backlog: Backlog,
+    /// Fires when `next` must be sent although it has no entries.
+    commit_timer: Option<Pin<Box<Sleep>>>,
+    /// Held until a delayed commit index update has been delivered.
+    awake: Option<StayAwake>,
+    /// The last step after a conflict, before it is reported.
+    reporting: Option<BoxFuture<'a, Item>>,
+}
+
+fn unreachable(reason: String) -> Unreachable<TypeConfig> {
+    Unreachable::new(&AnyError::error(reason))
+}
+
+impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
+    pub(super) fn new(peer: &'a Peer, input: S) -> Self {
+        Self {
+            peer,
+            input: Some(input),
+            next: None,
+            in_flight: VecDeque::new(),
+            is_first: true,
+            has_readers: false,
+            backlog: Backlog::default(),
+            commit_timer: None,
+            awake: None,
+            reporting: None,
+        }
+    }
+
+    /// Ends the stream. openraft then starts a new one after the last acknowledged entry.
+    fn end(&mut self) {
+        (self.input, self.next) = (None, None);
+        self.in_flight.clear();
+    }
+
+    /// Whether another request may be taken from openraft.
+    fn has_room(&self, own: &Partition, context: &Context<'_>) -> bool {
+        self.in_flight.back().is_none_or(|last| {
+            self.in_flight.len() < MAX_IN_FLIGHT
+                && !last.is_exclusive
+                && own.has_entries_after(last.last.map(|it| it.index), context.waker())
+                && own.lane().window().has_room()
+        })
+    }
+
+    /// Takes requests from openraft until one has entries.
+    fn poll_input(&mut self, own: &Arc<Partition>, context: &mut Context<'_>) {
+        while self.next.as_ref().is_none_or(|next| next.request.entries.is_empty())
+            && self.has_room(own, context)
+            && let Some(input) = &mut self.input
+            && let Poll::Ready(request) = input.poll_next_unpin(context)
+        {
+            let Some(request) = request else {
+                self.input = None;
+                return;
+            };
+            if request.entries.is_empty() && !self.in_flight.is_empty() {
+                // The new entries could not be read. See the module's comment for why no response may be used now.
+                return self.end();
+            }
+            if request.entries.is_empty() && self.next.is_none() && !self.is_first {
+                self.awake.get_or_insert_with(|| own.stay_awake());
+                self.start_commit_timer();
+            }
+            self.next = Some(self.prepare(own, request));
+            if self.is_first {
+                return;
+            }
+        }
+    }
+
+    fn start_commit_timer(&mut self) {
+        let delay = if self.has_readers { COMMIT_DELAY_WITH_READERS } else { COMMIT_DELAY };
+        let deadline = Instant::now() + delay;
+        match &mut self.commit_timer {
+            Some(timer) => timer.as_mut().reset(deadline),
+            None => self.commit_timer = Some(Box::pin(sleep_until(deadline))),
+        }
+    }
+
+    fn prepare(&mut self, own: &Partition, mut request: Request) -> Next {
+        remove_skipped(&mut request);
+        let (last, is_merged) = (last_entry(&request), has_merged(&request));
+        if is_merged && !self.peer.transport.accepts_merged(self.peer.target) {
+            expand(&mut request);
+        }
+        let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
+        // A new leader cannot serve until it has found the follower's log end, so probes bypass the throttle.
+        let throttled = match bytes > 0 && !self.is_first {
+            true => self.backlog.charge(own, request.prev_log_id.map_or(0, |it| it.index), bytes),
+            false => None,
+        };
+        Next {
+            request,
+            last,
+            bytes,
+            throttled,
+            is_exclusive: self.is_first || is_merged || throttled.is_some(),
+        }
+    }
+
+    /// Takes the next request, if it should be sent now.
+    fn take_due(&mut self, context: &mut Context<'_>) -> Option<Next> {
+        let next = self.next.as_ref().filter(|next| !next.is_exclusive || self.in_flight.is_empty())?;
+        // Nodes serve clients from their local metadata replica, so metadata commits are sent without delay.
+        let is_delayed = next.request.entries.is_empty()
+            && !self.is_first
+            && self.input.is_some()
+            && self.peer.target.topic != METADATA_TOPIC_ID
+            && self.commit_timer.as_mut().is_some_and(|timer| timer.poll_unpin(context).is_pending());
+        self.next.take_if(|_| !is_delayed)
+    }
+
+    fn send(&mut self, own: &Arc<Partition>, next: Next) {
+        let Next { request, last: expected, bytes, throttled, is_exclusive } = next;
+        let (peer, is_first) = (self.peer, std::mem::take(&mut self.is_first));
+        let (prev, last) = (request.prev_log_id, last_entry(&request));
+        let channel = match is_first && request.entries.is_empty() {
+            true => Channel::Priority,
+            false => own.lane().channel(),
+        };
+        // Never fail a stream's first request because of the purge. After errors, openraft waits up to a second between
+        // attempts, until a request succeeds. Retention may run twice during one wait and leave the follower behind the
+        // retained log again. The follower would then get one snapshot after another, and never any entries.
+        let reply = if peer.pause().is_some() {
+            std::future::ready(Err(unreachable("moves are paused".to_owned()))).boxed()
+        } else if !is_first && own.is_purge_blocked_by(prev.map_or(0, |it| it.index)) {
+            let error = unreachable(format!("replica {} is behind the retained log", peer.target.replica));
+            std::future::ready(Err(error)).boxed()
+        } else if let Some(throttled) = throttled {
+            async move {
+                let is_urgent = || peer.own.upgrade().is_none_or(|own| own.waits_for(peer.target.replica));
+                peer.throttle.take(throttled, is_urgent).await;
+                peer.transport.append(peer.target, request, channel).await
+            }
+            .boxed()
+        } else {
+            peer.transport.append(peer.target, request, channel)
+        };
+        let pipelined = (!self.in_flight.is_empty()).then(|| own.lane().window().take(bytes));
+        let is_shortened = last != expected;
+        self.in_flight.push_back(InFlight {
+            reply,
+            result: None,
+            prev,
+            last,
+            is_shortened,
+            is_exclusive,
+            pipelined,
+        });
+    }
+
+    /// Handles the oldest request's response, if it has arrived. Returns what to report to openraft.
+    fn take_response(&mut self) -> Option<Item> {
+        let result = self.in_flight.front_mut()?.result.take()?;
+        let InFlight { prev, last, is_shortened, pipelined, .. } = self.in_flight.pop_front()?;
+        let response = result.map(|reply| {
+            self.has_readers = reply.has_readers;
+            reply.response
+        });
+        let is_conflict = matches!(response, Ok(AppendEntriesResponse::Conflict));
+        if is_shortened || !matches!(response, Ok(AppendEntriesResponse::Success)) {
+            self.end();
+        }
+        let item =
+            response.map(|it| it.into_stream_result(prev, last.map(to_raft))).map_err(RPCError::Unreachable);
+        if !is_conflict {
+            return Some(item);
+        }
+        // A pipelined request may have overtaken the previous one, so its conflict proves nothing. It is sent again.
+        if pipelined.is_none() {
+            let peer = self.peer;
+            self.reporting = Some(peer.allow_log_revert().map(|()| item).boxed());
+        }
+        None
+    }
+}
+
+impl<S: Stream<Item = Request> + Unpin> Stream for Pipeline<'_, S> {
+    type Item = Item;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Item>> {
+        let this = self.get_mut();
+        let Some(own) = this.peer.own.upgrade() else { return Poll::Ready(None) };
+        let mut polled = 0;
+        loop {
+            for request in this.in_flight.range_mut(polled..).filter(|it| it.result.is_none()) {
+                if let Poll::Ready(result) = request.reply.poll_unpin(context) {
+                    request.result = Some(result);
+                }
+            }
+            if let Some(item) = this.take_response() {
+                return Poll::Ready(Some(item));
+            }
+            if let Some(reporting) = &mut this.reporting {
+                let item = std::task::ready!(reporting.poll_unpin(context));
+                this.reporting = None;
+                return Poll::Ready(Some(item));
+            }
+            this.poll_input(&own, context);
+            polled = this.in_flight.len();
+            this.awake.take_if(|_| polled == 0 && this.next.is_none());
+            match this.take_due(context) {
+                Some(next) => this.send(&own, next),
+                None if this.input.is_none() && this.in_flight.is_empty() => return Poll::Ready(None),
+                None => return Poll::Pending,
+            }
+        }
+    }
+}
