@@ -481,3 +481,24 @@ fn no_batch_overtakes_one_that_waits_for_its_coordinator() {
     assert_eq!(producer.end(&mut wire, 3, true), 0);
     assert_eq!(settled(&mut wire, orders.1), ["first", "second", "third"]);
 }
+
+/// A sole replica elects itself before it replays its log. That log starts with a membership that does not include it.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_sole_replica_restarts_after_a_reassignment() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    let id = create_on(&cluster, "moved", &[0]);
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    for _ in 0..1000 {
+        assert_eq!(produce(&mut wire, 9, "moved", id, 0, batch(&["x"])).error_code, 0);
+    }
+    let reassign = ["cluster", "reassign", "moved", "0:3", "-B", &cluster.brokers()].map(str::to_owned);
+    assert!(Command::new(program()).args(reassign).output().expect("the command").status.success());
+    eventually("the reassignment completes", || {
+        describe(&mut wire, "moved").partitions.iter().any(|it| it.replica_nodes == [3] && it.leader_id == 3)
+    });
+    cluster.end(2, StopMode::Killed);
+    cluster.start_all(&mut one_coordinator);
+    let mut wire = Wire::open(&cluster.bootstrap[2]);
+    assert_eq!(produce(&mut wire, 9, "moved", id, 0, batch(&["x"])).base_offset, 1001);
+}

@@ -298,7 +298,8 @@ impl Partition {
         let now_ms = self.now_ms();
         let mut joined = Vec::new();
         let mut serves = false;
-        let mut removed = false;
+        let mut has_new_members = false;
+        let removed;
         {
             let mut marks = lock(&self.marks);
             let mut producers = None;
@@ -321,8 +322,7 @@ impl Partition {
                         // Unsent batches may be cached for a follower that this membership change removed, so evict
                         // those batches.
                         self.forget_unsent(log_id.index);
-                        removed =
-                            marks.leading.is_some() && !membership.voter_ids().any(|it| it == self.replica.0);
+                        has_new_members = true;
                         marks.alone = membership.voter_ids().all(|voter| voter == self.replica.0);
                         marks.membership = StoredMembership::new(Some(to_raft(log_id)), membership);
                         Applied::Nothing
@@ -352,7 +352,14 @@ impl Partition {
             if let Some(applied) = marks.applied {
                 self.log().applied(applied);
             }
-            serves &= matches!(marks.role, Role::Waiting);
+            // Only the membership as of the leader's own term counts. A leader that replays its log can pass through
+            // older ones, in which it was not a voter yet.
+            let is_waiting = matches!(marks.role, Role::Waiting);
+            removed = serves && (has_new_members || is_waiting) && {
+                let mut voters = marks.membership.voter_ids().peekable();
+                voters.peek().is_some() && !voters.any(|it| it == self.replica.0)
+            };
+            serves &= is_waiting;
         }
         self.set_commits(Commits::Timely);
         if removed {
