@@ -131,7 +131,8 @@ impl Membership {
             (cannot_lead || is_on_probation).then_some(DECLINES_LEADERSHIP),
             (is_on_probation && !cannot_lead).then_some(ONLY_ON_PROBATION),
             is_full.then_some(DISK_IS_FULL),
-            progress.is_disk_slow().then_some(DISK_IS_SLOW),
+            // A slow thread has the same consequence: peers must not count on this node to take over.
+            (progress.is_disk_slow() || progress.has_slow_thread()).then_some(DISK_IS_SLOW),
         ];
         let has = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
         let flags = flags.into_iter().chain(FAULTS.map(|(fault, flag)| has(fault).then_some(flag)));

@@ -53,6 +53,7 @@ pub(crate) struct NodeProgress {
     has_withdrawn: AtomicBool,
     /// Whether the node has withdrawn because of a blocked thread.
     is_blocked: AtomicBool,
+    has_slow_thread: AtomicBool,
     /// The number of consecutive watchdog checks at which this node could not reach a majority, or was itself
     /// unreachable.
     cut_off_checks: AtomicU32,
@@ -79,8 +80,17 @@ impl NodeProgress {
         self.has_withdrawn.load(Ordering::Relaxed) || self.is_blocked.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_blocked(&self, is_blocked: bool) {
-        self.is_blocked.store(is_blocked, Ordering::Relaxed);
+    /// Whether a thread has made no progress for one check interval.
+    pub(super) fn has_slow_thread(&self) -> bool {
+        self.has_slow_thread.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_threads(&self, is_slow: bool, withdraws: bool) {
+        if withdraws {
+            self.begin_probation();
+        }
+        self.has_slow_thread.store(is_slow, Ordering::Relaxed);
+        self.is_blocked.store(withdraws, Ordering::Relaxed);
     }
 
     /// Whether no other node has reached this one for a while.

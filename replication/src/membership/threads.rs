@@ -4,33 +4,59 @@
 
 use std::{sync::Weak, time::Duration};
 
+use tokio::{runtime::Handle, task::JoinHandle};
+
 use super::Membership;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A thread is blocked if it has not run a new task after this many checks. Checks are counted instead of time, so
-/// that a pause of the whole process blames no thread.
+/// A thread is blocked if it has made no progress at this many checks. Checks are counted instead of time, so that a
+/// pause of the whole process blames no thread.
 const BLOCKED_CHECKS: u32 = 4;
+
+/// Watches one runtime's thread.
+struct Probe {
+    runtime: Handle,
+    /// An empty task. On a busy runtime it can wait behind thousands of others.
+    task: JoinHandle<()>,
+    /// The runtime's busy time, which it publishes after every few dozen polls.
+    busy: Duration,
+    checks_without_progress: u32,
+}
+
+impl Probe {
+    fn new(runtime: &Handle) -> Self {
+        let task = runtime.spawn(async {});
+        Self { runtime: runtime.clone(), task, busy: Duration::ZERO, checks_without_progress: 0 }
+    }
+
+    /// Returns the number of consecutive checks without progress.
+    fn check(&mut self) -> u32 {
+        let busy = self.runtime.metrics().worker_total_busy_duration(0);
+        let has_polled = std::mem::replace(&mut self.busy, busy) != busy;
+        let is_finished = self.task.is_finished();
+        if is_finished {
+            self.task = self.runtime.spawn(async {});
+        }
+        self.checks_without_progress =
+            if has_polled || is_finished { 0 } else { self.checks_without_progress + 1 };
+        self.checks_without_progress
+    }
+}
 
 /// Runs the checks until the node is dropped.
 pub(crate) async fn watch_threads(membership: Weak<Membership>) {
-    let Some(runtimes) = membership.upgrade().map(|it| {
+    let Some(mut probes) = membership.upgrade().map(|it| {
         let runtimes = it.context.options.runtimes.iter().chain([it.context.replicas.control_runtime()]);
-        runtimes.cloned().collect::<Vec<_>>()
+        runtimes.map(Probe::new).collect::<Vec<_>>()
     }) else {
         return;
     };
-    let mut probes: Vec<_> = runtimes.iter().map(|runtime| (runtime.spawn(async {}), 0)).collect();
-    let mut was_blocked = false;
+    let (mut was_blocked, mut withdraws) = (false, false);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(membership) = membership.upgrade() else { return };
-        for (runtime, (probe, checks)) in runtimes.iter().zip(&mut probes) {
-            match probe.is_finished() {
-                true => (*probe, *checks) = (runtime.spawn(async {}), 0),
-                false => *checks += 1,
-            }
-        }
-        let is_blocked = probes.iter().any(|(_, checks)| *checks >= BLOCKED_CHECKS);
+        let checks = probes.iter_mut().map(Probe::check).max().unwrap_or(0);
+        let is_blocked = checks >= BLOCKED_CHECKS;
         match (std::mem::replace(&mut was_blocked, is_blocked), is_blocked) {
             (false, true) => {
                 tracing::warn!("a thread has been blocked for {:?}", CHECK_INTERVAL * BLOCKED_CHECKS)
@@ -39,7 +65,8 @@ pub(crate) async fn watch_threads(membership: Weak<Membership>) {
             _ => {}
         }
         // If the other nodes are in trouble too, withdrawing would only stop the partitions that still work.
-        let progress = membership.context.replicas.progress();
-        progress.set_blocked(is_blocked && (progress.has_withdrawn() || membership.other_disks_work()));
+        withdraws =
+            is_blocked && (withdraws && membership.live_peers().len() >= 2 || membership.other_disks_work());
+        membership.context.replicas.progress().set_threads(checks > 0, withdraws);
     }
 }

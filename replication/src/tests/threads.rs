@@ -70,6 +70,13 @@ impl Cluster {
         replicas.max_by_key(|(epoch, ..)| *epoch).map(|(_, at, replica)| (at, replica))
     }
 
+    async fn assert_none_withdraws(&self) {
+        for _ in 0..40 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(!self.nodes.iter().any(|node| node.has_withdrawn()));
+        }
+    }
+
     async fn stop(self) {
         join_all(self.nodes.iter().map(|node| node.shutdown())).await;
         self.runtimes.into_iter().for_each(Runtime::shutdown_background);
@@ -125,5 +132,31 @@ async fn a_node_with_a_blocked_worker_is_replaced() {
     eventually("the withdrawal", || cluster.nodes[at].has_withdrawn().then_some(())).await;
     drop(unblock);
     eventually("the node's return", || (!cluster.nodes[at].has_withdrawn()).then_some(())).await;
+    assert!(cluster.nodes[at].context.replicas.progress().is_on_probation());
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn no_node_withdraws_if_each_has_a_blocked_worker() {
+    let cluster = Cluster::start(1).await;
+    let block = |node: &Arc<Node>| {
+        let (unblock, blocked) = mpsc::channel::<()>();
+        node.workers()[0].spawn(async move { blocked.recv() });
+        unblock
+    };
+    let unblock: Vec<_> = cluster.nodes.iter().map(block).collect();
+    cluster.assert_none_withdraws().await;
+    drop(unblock);
+    cluster.stop().await;
+}
+
+/// The worker has a backlog of five seconds.
+#[tokio::test]
+async fn a_busy_worker_is_not_blocked() {
+    let cluster = Cluster::start(1).await;
+    for _ in 0..5000 {
+        cluster.nodes[0].workers()[0].spawn(async { std::thread::sleep(Duration::from_millis(1)) });
+    }
+    cluster.assert_none_withdraws().await;
     cluster.stop().await;
 }
