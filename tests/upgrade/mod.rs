@@ -393,6 +393,13 @@ fn format_9_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-9");
 }
 
+/// The metadata log has records for single partitions, and two write-ahead logs have merged batches that were copied
+/// from a compacted log.
+#[test]
+fn format_11_of_a_cluster_opens_intact() {
+    assert_cluster_opens_intact("format-11");
+}
+
 /// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their
 /// contents.
 fn assert_cluster_opens_intact(format: &str) {
