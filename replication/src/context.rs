@@ -89,10 +89,15 @@ impl NodeContext {
     }
 
     /// The largest number of replicas that a node can hold. A node that has not reported its limit is assumed to have
-    /// the same as this one.
+    /// the same operating system limits as this one.
     pub(crate) fn replica_limit(&self, node: i32) -> u64 {
         let reported = self.peer_transport.as_ref().and_then(|it| it.registry.replica_limit(node));
-        reported.filter(|_| node != self.node_id()).unwrap_or(self.options.replica_limit)
+        match reported.filter(|_| node != self.node_id()) {
+            Some(Some(limit)) => limit,
+            // Older versions keep every partition's active segment open.
+            Some(None) => self.options.replica_limit.min(self.options.written_segments as u64),
+            None => self.options.replica_limit,
+        }
     }
 
     /// Whether this node is the controller.

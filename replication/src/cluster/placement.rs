@@ -220,6 +220,8 @@ impl Placement {
         let all_grow = self.context.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
         let plan = |image: &MetadataImage, survey: &Survey, meter: &Meter| {
             let mut plan = Plan::new(image, presence.clone(), survey);
+            plan.limits =
+                image.brokers.keys().map(|node| (*node, self.context.replica_limit(*node))).collect();
             let reason = plan.plan_moves(|topic| all_grow || meter.is_internal(topic), meter);
             (plan, reason)
         };

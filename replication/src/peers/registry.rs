@@ -452,9 +452,9 @@ impl PeerRegistry {
         self.address_of_node(node)
     }
 
-    /// The replica limit that a node reported in its last handshake.
-    pub(crate) fn replica_limit(&self, node: i32) -> Option<u64> {
-        *lock(&self.places).replica_limits.get(&node)?
+    /// The replica limit that a node reported in its last handshake; `Some(None)` if its version reports none.
+    pub(crate) fn replica_limit(&self, node: i32) -> Option<Option<u64>> {
+        lock(&self.places).replica_limits.get(&node).copied()
     }
 
     /// Whether the node of a replica runs a version that accepts merged batches.

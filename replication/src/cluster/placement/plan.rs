@@ -43,6 +43,8 @@ pub(crate) struct Plan {
     topic_load: HashMap<(Uuid, i32), usize>,
     /// Nodes whose disks are too full for more replicas.
     pub(super) full: BTreeSet<i32>,
+    /// The largest number of replicas that each node can hold, if known.
+    pub(super) limits: BTreeMap<i32, u64>,
     /// Replicas that take a while to copy.
     large: BTreeSet<ReplicaId>,
     /// The number of large replicas being copied to each node.
@@ -67,6 +69,7 @@ impl Plan {
             load,
             full: full.map(|(node, _)| *node).collect(),
             large: large.map(|(replica, _)| *replica).collect(),
+            limits: BTreeMap::new(),
             incoming: BTreeMap::new(),
             next: image.next_replica(),
             remaining_moves: MAX_CONCURRENT_MOVES,
@@ -249,12 +252,18 @@ impl Plan {
         rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
     }
 
+    /// Whether a node has the disk space and the descriptors for another replica.
+    fn has_room(&self, node: i32) -> bool {
+        let load = self.load.get(&node).map_or(0, |load| *load as u64);
+        !self.full.contains(&node) && self.limits.get(&node).is_none_or(|limit| load < *limit)
+    }
+
     /// Picks the node for a partition's new replica. `placed` lists the nodes that have a replica now. `leaver` is the
     /// node being replaced, if any. Prefers a node in a rack that the partition does not use. Ties go to the node with
     /// the fewest replicas of this topic, then to the node with the fewest replicas overall.
     fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
-        let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
+        let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node));
         let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
         free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), of_topic(**node), **load))
             .map(|(node, _)| *node)

@@ -345,6 +345,22 @@ fn a_reassignment_writes_only_what_changed() {
 }
 
 #[test]
+fn the_balancer_respects_the_limit_of_a_new_node() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
+        let partitions = vec![vec![1, 2, 3]; 8];
+        let topic =
+            NewTopic { name: "wide".to_owned(), partitions, configs: Configs::new(), is_pinned: false };
+        cluster.elected().await.create_topics(vec![topic], false).await.remove(0).unwrap();
+        cluster.members.push(Member { replica_limit: 2, ..Member::new(4) });
+        cluster.heal().await;
+        sleep_ms(60_000).await;
+        assert_eq!(cluster.elected().await.metadata().replica_count(4), 2);
+        cluster.end().await;
+    });
+}
+
+#[test]
 fn a_reassignment_respects_the_limit_of_its_target() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(1, 3, Mutation::None).await;

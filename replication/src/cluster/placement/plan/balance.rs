@@ -290,7 +290,7 @@ impl Plan {
             let stay = without(nodes, Some(*from));
             let takes = |to: &&i32| {
                 !nodes.contains(to)
-                    && !self.full.contains(to)
+                    && self.has_room(**to)
                     && (!self.shares_rack(**to, &stay) || self.shares_rack(*from, &stay))
             };
             ways.extend(self.load.keys().filter(takes).map(|to| (*from, *to)));
