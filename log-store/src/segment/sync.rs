@@ -20,12 +20,14 @@ impl Segment {
     /// # Errors
     /// I/O errors are fatal (durability rule 6).
     pub fn sync(&self) -> Result<(), LogStoreError> {
+        // Take the file first. Once the segment counts as clean, a file that nothing uses may be closed.
+        let opened = self.opened();
         // Clear the flag before syncing, so that a concurrent write marks the segment dirty again.
         self.dirty.store(false, Ordering::SeqCst);
         let dir_dirty = self.dir_dirty.swap(false, Ordering::SeqCst);
         // Sync even if the segment is being deleted: its batches must survive until the deletion's WAL record is
         // durable.
-        match self.opened() {
+        match opened {
             Ok(open) => self.sync_bytes(&open)?,
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(error),
