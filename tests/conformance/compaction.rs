@@ -345,7 +345,7 @@ fn a_compacted_log_is_copied_by_its_size() {
     assert_eq!(alter(&mut wire, TOPIC, "state", &COMPACTED.map(|(name, value)| (name, SET, Some(value)))), 0);
     cluster.end(2, StopMode::Killed);
     let mut newest = BTreeMap::new();
-    for offset in 0..1000 {
+    for offset in 1..1000 {
         let key = if offset % 250 == 3 { format!("kept {offset}") } else { "replaced".to_owned() };
         let value = Some(offset.to_string());
         produce(

@@ -31,6 +31,8 @@ const ENTRY_BYTES: usize = 512;
 /// memory is freed. The last threshold is twice the longest delivery timeout that clients use by default.
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// An idle node runs only one in this many checks, because each visits all replicas.
+const IDLE_CHECK_PERIOD: u32 = 30;
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
 
@@ -150,13 +152,25 @@ fn expire_marker_only(broker: &Broker) {
 /// Periodically checks each `Pool` of replicas. If a pool holds more than half its limit of producer entries, idle
 /// producers are expired before `producer.id.expiration.ms`.
 pub(crate) async fn watch(broker: Weak<Broker>) {
+    // The number of consecutive checks with no write and no pool above half its limit.
+    let (mut quiet_checks, mut written) = (0_u32, None);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
+        let is_idle = written.replace(broker.node.flusher_stats()) == written;
+        quiet_checks = if is_idle { quiet_checks.wrapping_add(1) } else { 0 };
+        // Entries are added when a write is applied, which can be a little later than the write.
+        if quiet_checks > 2 && !quiet_checks.is_multiple_of(IDLE_CHECK_PERIOD) {
+            continue;
+        }
         expire_marker_only(&broker);
         let now_ms = broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
-        let expired: usize = pools(&broker)
+        let pools = pools(&broker);
+        if pools.iter().any(|pool| pool.entries() > pool.limit / 2) {
+            quiet_checks = 0;
+        }
+        let expired: usize = pools
             .into_iter()
             .map(|pool| expire_idle(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
             .sum();

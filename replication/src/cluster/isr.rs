@@ -16,7 +16,9 @@ const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of ISR checks between full membership checks. A full check compares every Raft group's membership with
 /// its replica assignment, even if no reassignment is in progress.
-const MEMBERSHIP_CHECK_PERIOD: u64 = 20;
+const MEMBERSHIP_CHECK_PERIOD: usize = 20;
+/// With many leaders the period is longer, so that full checks visit this many per ISR check on average.
+const MEMBERSHIP_CHECKS_PER_ROUND: usize = 50;
 
 /// Tracks the followers of the partitions that this node leads.
 pub(crate) struct IsrTracker {
@@ -67,7 +69,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     // counters have not changed since, no log has grown.
     let mut idle_stats = None;
     let mut starts = None;
-    for round in 0_u64.. {
+    let mut next_full_check = 0;
+    for round in 0_usize.. {
         tokio::time::sleep(ISR_CHECK_INTERVAL).await;
         let Some(isr) = isr.upgrade() else { return };
         let image = isr.context.metadata();
@@ -80,7 +83,11 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
         }
         let now =
             Some((image.next_offset, isr.context.replicas.changes().version(), isr.membership.live_peers()));
-        if seen != now || round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD) {
+        let is_full_check = round >= next_full_check;
+        if is_full_check {
+            next_full_check = round + MEMBERSHIP_CHECK_PERIOD.max(led.len() / MEMBERSHIP_CHECKS_PER_ROUND);
+        }
+        if seen != now || is_full_check {
             seen = now;
             caught_up_groups.clear();
             idle_stats = None;
@@ -114,7 +121,7 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
             // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
             // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
-            let is_compared = moves || !has_one && round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD);
+            let is_compared = moves || !has_one && is_full_check;
             if has_one && !moves || partition.offsets().is_err() {
                 continue;
             }
