@@ -32,6 +32,9 @@ const MAX_SAMPLE_EVENTS: usize = 50;
 const STARTUP_STEPS: u64 = 5;
 /// After a longer interval, the process may have been paused, so that missing heartbeats say nothing about the others.
 const MAX_INTERVAL: Duration = Duration::from_millis(STEP_MS as u64 + 300);
+/// How long to wait for a heartbeat before a broker is reported as down. After a short pause of this process, the
+/// sampler can run before the heartbeat thread.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(broker: Weak<Broker>) {
     let Some(mut sampler) = broker.upgrade().map(|it| Sampler::new(&it)) else { return };
@@ -114,6 +117,9 @@ impl Sampler {
             *count = now.saturating_sub(*before).try_into().unwrap_or(u32::MAX);
         }
         self.latency = latency;
+        if self.brokers.iter().any(|(id, (was_up, _))| *was_up == Some(true) && !broker.node.is_alive(*id)) {
+            sleep(HEARTBEAT_WAIT).await;
+        }
         let mut events = self.cluster_events(broker);
         if self.id.sequence >= self.lag_due {
             events.extend(self.rebalances(broker));
