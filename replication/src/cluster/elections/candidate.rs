@@ -36,6 +36,8 @@ use crate::{
 /// How long a candidate waits for its vote to be persisted. After that the disk counts as stalled, and local replicas
 /// stop campaigning.
 const VOTE_PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The candidate's vote, a voter's vote, the winner's committed vote and its first entry are synced one after another.
+const SYNCS_PER_ELECTION: u32 = 4;
 
 /// Whether a replica is campaigning in an election. The replica's Raft vote cannot show this, because the vote changes
 /// only after it has been persisted.
@@ -80,10 +82,23 @@ impl Partition {
         }
         let (before, begun) = (self.vote(), Instant::now());
         self.start_election().await;
-        let _ = tokio::time::timeout(LEADERLESS_TIMEOUT, self.serving()).await;
-        // Campaigning again before the vote is persisted would only waste terms.
-        while self.vote() == before && begun.elapsed() < VOTE_PERSIST_TIMEOUT {
-            tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+        let wait = async {
+            // Campaigning again before the vote is persisted would only waste terms.
+            while self.vote() == before && begun.elapsed() < VOTE_PERSIST_TIMEOUT {
+                tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+            }
+            // The other syncs of the election may be as slow as that one. Keep denying pre-votes meanwhile.
+            let expected = (begun.elapsed() * SYNCS_PER_ELECTION).min(VOTE_PERSIST_TIMEOUT);
+            let is_candidate = || self.vote().is_some_and(|it| it.node == self.replica().0);
+            tokio::time::sleep_until(begun + LEADERLESS_TIMEOUT).await;
+            while is_candidate() && begun.elapsed() < expected {
+                tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.serving() => {}
+            () = wait => {}
         }
         true
     }
