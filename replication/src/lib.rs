@@ -66,6 +66,11 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 
+/// A hash map whose order is the same in every run, so that a simulation can be repeated. Only for keys that clients
+/// cannot choose.
+type SeedlessMap<K, V> =
+    std::collections::HashMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;
+
 #[doc(hidden)]
 pub use peers::fuzz::peer_frames as fuzz_peer_frames;
 

@@ -95,7 +95,7 @@ pub(crate) struct Replicas {
     /// The replicas that recovery found on disk. They wait here until the first metadata image shows which of them are
     /// still assigned to this node.
     found: Mutex<Found>,
-    partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
+    partitions: RwLock<crate::SeedlessMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
     /// For each replica, the last entry that was known to be committed before the node restarted. This entry is usually

@@ -41,7 +41,7 @@ mod simulated;
 mod zeroing;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashSet,
     fmt,
     path::PathBuf,
     sync::{
@@ -120,7 +120,7 @@ pub(crate) struct Flusher {
     /// Notified when a WAL file is created or a checkpoint makes old ones reusable.
     space_available: Condvar,
     lanes: Mutex<Vec<Arc<Lane>>>,
-    partitions: RwLock<HashMap<ReplicaId, Arc<Partition>>>,
+    partitions: RwLock<crate::SeedlessMap<ReplicaId, Arc<Partition>>>,
     files: Arc<Files>,
     space: Arc<Space>,
     monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
