@@ -345,8 +345,8 @@ fn a_compacted_log_is_copied_by_its_size() {
     assert_eq!(alter(&mut wire, TOPIC, "state", &COMPACTED.map(|(name, value)| (name, SET, Some(value)))), 0);
     cluster.end(2, StopMode::Killed);
     let mut newest = BTreeMap::new();
-    for offset in 1..1000 {
-        let key = if offset % 250 == 3 { format!("kept {offset}") } else { "replaced".to_owned() };
+    for offset in 1..5000 {
+        let key = if offset % 1250 == 3 { format!("kept {offset}") } else { "replaced".to_owned() };
         let value = Some(offset.to_string());
         produce(
             &mut wire,
@@ -368,15 +368,16 @@ fn a_compacted_log_is_copied_by_its_size() {
         segments.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
     };
     let end_at = |cluster: &Cluster, node: usize| {
-        let request = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 999, 0) };
+        let request = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 4999, 0) };
         read_with(&mut Wire::open(&cluster.bootstrap[node]), &request).0
     };
     for _ in 0..2 {
         cluster.start_all(&mut one_coordinator);
         eventually("the replica has caught up", || {
-            end_at(&cluster, 2) == [("replaced".to_owned(), "999".to_owned())]
+            end_at(&cluster, 2) == [("replaced".to_owned(), "4999".to_owned())]
         });
-        assert!(size(3) < 20_000, "{} bytes for a log of {}; the history has 61,000", size(3), size(1));
+        // While the follower's Raft task is in use, a request lists up to 1,024 emptied entries one by one.
+        assert!(size(3) < 150_000, "{} bytes for a log of {}; the history has 305,000", size(3), size(1));
         cluster.end(2, StopMode::Killed);
     }
     cluster.start_all(&mut one_coordinator);
