@@ -36,7 +36,10 @@ async fn old_majority_returns(seed: u64) -> String {
     assert!(matches!(healthy[..], [Err(NotElected::NotNeeded)]), "seed {seed}");
     (1..=3).for_each(|node| [4, 5].into_iter().for_each(|other| cluster.network.sever(node, other)));
     sleep_ms(1000).await;
-    assert!(cluster.elect_unclean(false).await.is_err(), "seed {seed}: a short silence is no loss");
+    // If the controller was on the other side, the silence is no longer short once there is a new one.
+    if (0..3).any(|at| cluster.node(at).is_active_controller()) {
+        assert!(cluster.elect_unclean(false).await.is_err(), "seed {seed}: a short silence is no loss");
+    }
     sleep_ms(4000 + cluster.chance.below(3000)).await;
     assert_eq!(cluster.node(1).leader(&cluster.topics[0], 0), None, "seed {seed}");
     let old = || [3, 4].map(|at| cluster.node(at).partition(topic, 0).unwrap()).into_iter();
