@@ -311,6 +311,7 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         thread::sleep(Duration::from_millis(200));
     }
     cluster.end(0, StopMode::Stopped);
+    cluster.program = earlier.clone();
     let rejected = Command::new(earlier)
         .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--data-dir"])
         .arg(cluster.folder.path().join("1"))
@@ -318,6 +319,7 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         .output()
         .expect("the older version");
     assert_eq!(rejected.status.code(), Some(1), "{rejected:?}");
+    cluster.program = program();
     cluster.start_all(&mut Vec::new);
     assert!(raise().status.success(), "raising the feature level is idempotent");
 }
