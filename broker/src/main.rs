@@ -1,5 +1,10 @@
 //! The `alluvium` program.
 
+/// Replication allocates many small, short-lived objects and frees them on other threads. mimalloc does that faster than
+/// the C library. A program that embeds the broker chooses its own allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     alluvium::main()
 }

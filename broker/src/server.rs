@@ -1,13 +1,13 @@
 //! Starting, running and stopping a broker.
 //!
 //! ```text
-//! thread "main"      runtime for accepting clients, the control loops and the metadata Raft group
-//! threads "worker-N" runtimes for client connections, partitions and their replication (`node.threads`)
-//! thread "heartbeat" runtime for heartbeats and votes between nodes, in a cluster
-//! thread "admin"     runtime for metrics, signals, clock correction and housekeeping
-//! thread "http"      runtime for the HTTP API, if enabled
-//! thread "sign-in"   runtime for TLS and SASL handshakes, if a listener uses them
-//! other threads      the flusher in `replication`; Tokio's blocking pool for disk reads
+//! thread "main"            runtime for accepting clients, the control loops and the metadata Raft group
+//! threads "worker-N"       runtimes for client connections, partitions and their replication (`node.threads`)
+//! thread "heartbeat"       runtime for heartbeats and votes between nodes, in a cluster
+//! thread "admin"           runtime for metrics, signals, clock correction and housekeeping
+//! thread "http"            runtime for the HTTP API, if enabled
+//! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
+//! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
 //! Startup order: raise the OS limits, bind the listeners (so that a port conflict is reported before a long
 //! recovery), serve the admin port, recover the node, accept clients, print the ready line. Shutdown order:
@@ -17,6 +17,7 @@
 pub(crate) mod fault_switch;
 mod guards;
 mod log_lines;
+mod memory;
 mod repeats;
 mod sockets;
 mod threads;
@@ -167,7 +168,7 @@ pub(crate) fn run_on_until(
             .context("could not disable core dumps")?;
     }
     let auth_thread = is_guarded
-        .then(|| RuntimeThread::start("sign-in", PASSWORD_NICE))
+        .then(|| RuntimeThread::start("authentication", PASSWORD_NICE))
         .transpose()
         .context("could not start the authentication thread")?;
     let limits = Limits::raise();
@@ -348,6 +349,11 @@ async fn serve(
     let wiped = Arc::downgrade(&node);
     let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
+    let others = http_thread.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
+    let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
+    admin_thread
+        .runtime
+        .spawn(memory::release_periodically(runtimes.chain([runtime::Handle::current()]).collect()));
     // `/livez` reports on the runtimes that tick.
     for runtime in node.workers().iter().chain([&runtime::Handle::current()]) {
         runtime.spawn(admin.clone().tick());

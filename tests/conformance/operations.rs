@@ -27,6 +27,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get, try_http_get},
+    wait::eventually,
     wire::Wire,
 };
 
@@ -391,10 +392,14 @@ fn stopped_in_a_slow_sync() -> bool {
     let (mut wire, mut other) = (Wire::open(&broker.bootstrap), Wire::open(&broker.bootstrap));
     let id = create(&mut wire, "slow", 1, &[]);
     begin_slow_sync(&mut other, "slow", id);
+    let started = || {
+        let metrics = http_get(&broker.admin, "/metrics");
+        let name = r#"alluvium_request_seconds_count{api="Produce",phase="queue"}"#;
+        metrics.lines().find(|line| line.starts_with(name)).expect("the metric").to_owned()
+    };
+    let before = started();
     let correlation = wire.send(&produce_to("slow", id, 0, batch(&["last"])), 9);
-    // Complete a round trip on another connection, so that the broker has read the produce request before it is
-    // terminated.
-    other.call(&fetch_from(id, 0, 0, 0), 13);
+    eventually("the broker has started the request", || started() != before);
     broker.terminate();
     broker.wait_for_log("stopping: finishing requests");
     let expected = [
@@ -490,4 +495,26 @@ fn default_replication_factor_is_kept_or_rejected() {
     create(&mut wire, "numbered", 1, &[]);
     let offsets = wire.call(&named(&["__consumer_offsets"]), 12).topics.remove(0);
     assert_eq!((offsets.error_code, offsets.partitions.len()), (0, 50));
+}
+
+#[test]
+fn an_idle_broker_returns_the_memory_of_a_burst() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let broker = Broker::on(data.path(), &[]);
+    let mut wires: Vec<_> = (0..32).map(|_| Wire::open(&broker.bootstrap)).collect();
+    let id = create(&mut wires[0], "burst", 32, &[]);
+    let (before, large) = (broker.anonymous_bytes(), batch(&[&"x".repeat(900_000)]));
+    let mut sent = Vec::new();
+    for (partition, wire) in (0..).zip(&mut wires) {
+        sent.push([(); 3].map(|()| wire.send(&produce_to("burst", id, partition, large.clone()), 9)));
+    }
+    for (wire, correlations) in wires.iter_mut().zip(sent) {
+        for correlation in correlations {
+            assert_eq!(
+                wire.receive::<ProduceRequest>(9, correlation).responses[0].partitions[0].error_code,
+                0
+            );
+        }
+    }
+    eventually("the memory is released", || broker.anonymous_bytes() < before + (16 << 20));
 }

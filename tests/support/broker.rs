@@ -302,11 +302,20 @@ impl Broker {
 
     /// Peak resident memory in bytes. The result never decreases, although the kernel's VmHWM can drop by a few pages.
     pub(crate) fn peak_resident_bytes(&self) -> u64 {
+        let peak = self.memory_status("VmHWM:");
+        self.peak.fetch_max(peak, Ordering::Relaxed).max(peak)
+    }
+
+    /// Resident memory in bytes, without mapped files.
+    pub(crate) fn anonymous_bytes(&self) -> u64 {
+        self.memory_status("RssAnon:")
+    }
+
+    fn memory_status(&self, field: &str) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("its status");
-        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("the VmHWM line");
-        let kib: u64 = line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number");
-        self.peak.fetch_max(kib * 1024, Ordering::Relaxed).max(kib * 1024)
+        let line = status.lines().find(|line| line.starts_with(field)).expect("the field");
+        line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a number") * 1024
     }
 
     /// The CPU time that the broker has used so far.

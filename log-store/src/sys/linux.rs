@@ -164,7 +164,7 @@ pub(super) fn use_huge_pages(pages: &MmapMut) {
     _ = pages.advise(memmap2::Advice::HugePage);
 }
 
-/// Makes the allocator retain some free memory. Otherwise glibc returns each request's buffers to the OS, and the next
+/// Makes the C library's allocator retain some free memory. Otherwise glibc returns each request's buffers to the OS, and the next
 /// request faults them in again.
 pub fn keep_free_memory() {
     #[cfg(target_env = "gnu")]
@@ -175,7 +175,7 @@ pub fn keep_free_memory() {
     }
 }
 
-/// Gives the free pages of the heap back to the system. By itself glibc returns only those at the heap's end.
+/// Gives the free pages of the C library's heap back to the system. By itself glibc returns only those at the heap's end.
 pub fn return_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: the call takes no pointers and is thread-safe.

@@ -21,7 +21,7 @@ use crate::{
 pub struct Authenticator {
     pub tls: Option<Arc<Tls>>,
     pub sasl: Option<Sasl>,
-    /// The runtime of the authentication thread (named "sign-in").
+    /// The runtime of the authentication thread.
     pub runtime: Handle,
 }
 
