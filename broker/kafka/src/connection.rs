@@ -398,11 +398,28 @@ impl Connection {
 
     /// Reads the available bytes. Returns true if they filled the buffer, so more may be waiting.
     fn read(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
+        // TLS returns one record per read, and librdkafka sends a record per message. So update these once.
+        let before = self.received;
+        let is_full = self.fill_buffer(stream, context);
+        if self.received > before {
+            self.last_active = Instant::now();
+            self.broker.metrics.bytes_received.inc_by(self.received - before);
+        }
+        is_full
+    }
+
+    fn fill_buffer(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
+        let before = self.received;
         loop {
             self.reserve_frame_capacity();
             let spare = self.incoming.capacity() - self.incoming.len();
             let read = match pin!(stream.read_buf(&mut self.incoming)).poll(context) {
-                Poll::Pending => return Ok(false),
+                Poll::Pending => {
+                    if (1..self.read_bytes as u64 / 8).contains(&(self.received - before)) {
+                        self.read_bytes = (self.read_bytes / 2).max(*READ_BYTES.start());
+                    }
+                    return Ok(false);
+                }
                 Poll::Ready(read) => read?,
             };
             if read == 0 {
@@ -412,16 +429,11 @@ impl Connection {
                 return Ok(false);
             }
             self.received += read as u64;
-            self.last_active = Instant::now();
-            self.broker.metrics.bytes_received.inc_by(read as u64);
             if read == spare {
                 self.read_bytes = (self.read_bytes * 2).min(*READ_BYTES.end());
                 return Ok(true);
             }
-            if read < self.read_bytes / 8 {
-                self.read_bytes = (self.read_bytes / 2).max(*READ_BYTES.start());
-            }
-            // A short read drained the socket. Loop once more to register for read readiness.
+            // Read until the socket is drained, which also registers for read readiness.
         }
     }
 
