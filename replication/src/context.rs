@@ -15,7 +15,7 @@ use crate::{
     NodeOptions, Partition,
     metadata::{BrokerInfo, MetadataImage, TopicInfo, store::MetadataStore},
     partition::replicas::Replicas,
-    peers::PeerTransport,
+    peers::{PeerTransport, registry::PeerVersion},
     storage::{
         flusher::Flusher,
         space::{DiskSpace, Space},
@@ -91,11 +91,12 @@ impl NodeContext {
     /// The largest number of replicas that a node can hold. A node that has not reported its limit is assumed to have
     /// the same operating system limits as this one.
     pub(crate) fn replica_limit(&self, node: i32) -> u64 {
-        let reported = self.peer_transport.as_ref().and_then(|it| it.registry.replica_limit(node));
+        let reported = self.peer_transport.as_ref().and_then(|it| it.registry.version_of(node));
         match reported.filter(|_| node != self.node_id()) {
-            Some(Some(limit)) => limit,
-            // Older versions keep every partition's active segment open.
-            Some(None) => self.options.replica_limit.min(self.options.written_segments as u64),
+            Some(PeerVersion::Current { replica_limit }) => replica_limit,
+            Some(PeerVersion::SingleThreaded) => {
+                self.options.replica_limit.min(self.options.written_segments as u64)
+            }
             None => self.options.replica_limit,
         }
     }

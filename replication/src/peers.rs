@@ -24,7 +24,7 @@ pub(crate) mod lost_writes;
 mod movable;
 pub(crate) mod net;
 pub(crate) mod probe;
-mod registry;
+pub(crate) mod registry;
 mod relay;
 mod resolver;
 mod server;

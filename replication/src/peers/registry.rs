@@ -29,6 +29,16 @@ use crate::{
     recover::UNKNOWN_DIRECTORIES,
 };
 
+/// What a peer's handshake shows about its version.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PeerVersion {
+    /// It reports no replica limit, keeps every active segment open, and takes a merged batch for a single entry.
+    SingleThreaded,
+    Current {
+        replica_limit: u64,
+    },
+}
+
 /// How long this node keeps reporting a split brain after its last contact with the other side of the split.
 const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
 
@@ -61,8 +71,7 @@ struct PeerAddresses {
     found_cluster: bool,
     /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
-    /// Each node's `Hello::replica_limit`.
-    replica_limits: HashMap<i32, Option<u64>>,
+    versions: HashMap<i32, PeerVersion>,
     /// See [`PeerRegistry::block_former_addresses`].
     blocked: HashSet<Arc<str>>,
 }
@@ -368,7 +377,8 @@ impl PeerRegistry {
         self.lost_writes.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
-        places.replica_limits.insert(other.node, other.replica_limit);
+        let current = |replica_limit| PeerVersion::Current { replica_limit };
+        places.versions.insert(other.node, other.replica_limit.map_or(PeerVersion::SingleThreaded, current));
         if places.blocked.contains(address) {
             places.blocked.clear();
         }
@@ -452,9 +462,14 @@ impl PeerRegistry {
         self.address_of_node(node)
     }
 
-    /// The replica limit that a node reported in its last handshake; `Some(None)` if its version reports none.
-    pub(crate) fn replica_limit(&self, node: i32) -> Option<Option<u64>> {
-        lock(&self.places).replica_limits.get(&node).copied()
+    /// What a node's last handshake showed about its version; `None` before the first handshake.
+    pub(crate) fn version_of(&self, node: i32) -> Option<PeerVersion> {
+        lock(&self.places).versions.get(&node).copied()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn pretend_version(&self, node: i32, version: PeerVersion) {
+        lock(&self.places).versions.insert(node, version);
     }
 
     /// Whether the node of a replica runs a version that accepts merged batches.
@@ -462,7 +477,7 @@ impl PeerRegistry {
         let image = self.image.load();
         let node =
             image.topics_by_id.get(&target.topic).and_then(|it| it.node_of(target.partition, target.replica));
-        node.and_then(|node| self.replica_limit(node)).is_some()
+        matches!(node.and_then(|node| self.version_of(node)), Some(PeerVersion::Current { .. }))
     }
 
     pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {
