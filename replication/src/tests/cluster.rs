@@ -812,8 +812,14 @@ fn more_seeds_lose_nothing() {
     // - Learners started elections.
     // - A follower never learned the commit index.
     // - A stale report of a Raft group's voters completed a different reassignment.
-    let seeds = (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
+    let seeds = (40..100).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
     simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn still_more_seeds_lose_nothing() {
+    simulate_all(100..200, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
 /// Runs the simulation for each seed, on all CPU cores. `test` is the test name to print for reproducing a failure.

@@ -156,5 +156,11 @@ fn more_seeds_keep_serving() {
     // - 202: a node failed to start after contacting a decommissioned node that was still running
     // - 911: two replicas with identical logs split the vote
     // - 3110: a new controller could not commit its first entry and did not step down
-    simulate_all((5..60).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
+    simulate_all((5..30).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn still_more_seeds_keep_serving() {
+    simulate_all(30..60, "a_healthy_majority_keeps_serving", history);
 }
