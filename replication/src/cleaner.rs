@@ -28,7 +28,11 @@ use log_store::{
 };
 
 use crate::{
-    Partition, ReplicationError, context::NodeContext, lock, membership::Membership, partition::Health,
+    Partition, ReplicationError,
+    context::{NodeContext, selection::Subset},
+    lock,
+    membership::Membership,
+    partition::Health,
 };
 
 /// Compaction statistics since startup.
@@ -161,6 +165,8 @@ pub(crate) struct Cleaner {
     removed: AtomicU64,
     /// The replicas whose last compaction failed, with the time of the failure.
     failed: Mutex<HashMap<ReplicaId, Duration>>,
+    /// The replicas of compacted topics.
+    compacted: Mutex<Subset>,
 }
 
 impl Cleaner {
@@ -172,6 +178,9 @@ impl Cleaner {
             read: Default::default(),
             removed: Default::default(),
             failed: Default::default(),
+            compacted: Mutex::new(Subset::new(|_, partition| {
+                partition.open_log().is_some_and(|log| log.config().cleanup_policy.compact)
+            })),
         })
     }
 
@@ -182,7 +191,7 @@ impl Cleaner {
         let mut lacks_checkpoint = false;
         let (mut failed, now) = (lock(&self.failed), (self.context.options.monotonic)());
         failed.retain(|replica, _| self.context.replicas.by_replica(*replica).is_some());
-        let mut partitions = self.context.replicas.partitions();
+        let mut partitions = lock(&self.compacted).members(&self.context);
         partitions.retain(|it| failed.get(&it.replica()).is_none_or(|at| now >= *at + FAILURE_BACKOFF));
         drop(failed);
         let dirty = partitions.into_iter().filter_map(|partition| {

@@ -1,6 +1,7 @@
 //! The state that a node's components share: options, storage, local replicas, metadata and peer connections. `events` keeps
-//! the recent leader changes and replica moves.
+//! the recent leader changes and replica moves, and `selection` picks the replicas that a control loop must visit.
 pub(crate) mod events;
+pub(crate) mod selection;
 
 use std::{
     sync::{Arc, Weak},

@@ -29,13 +29,19 @@ use std::{
 };
 
 use self::{heartbeat::PeerStatus, liveness::Liveness};
-use crate::{context::NodeContext, partition::changes::ChangeLog, peers::PeerTransport};
+use crate::{
+    context::{NodeContext, selection::Subset},
+    partition::{Health, changes::ChangeLog},
+    peers::PeerTransport,
+};
 
 /// This node's view of which nodes are alive and which replicas lead.
 pub(crate) struct Membership {
     context: Arc<NodeContext>,
     /// `None` on a standalone node.
     cluster: Option<ClusterView>,
+    /// The local replicas that are corrupt or stopped.
+    unhealthy: Mutex<Subset>,
 }
 
 impl Membership {
@@ -43,6 +49,7 @@ impl Membership {
         Arc::new(Self {
             context: Arc::clone(context),
             cluster: context.peer_transport.clone().map(ClusterView::new),
+            unhealthy: Mutex::new(Subset::new(|_, partition| partition.health() != Health::Healthy)),
         })
     }
 

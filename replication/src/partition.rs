@@ -65,7 +65,7 @@ use uuid::Uuid;
 use self::{
     aborted::ClosedSegments,
     append::Submit,
-    changes::ChangeLog,
+    changes::Changes,
     completion::{Appended, Ticket},
     hibernation::Hibernation,
     producers::Producers,
@@ -241,8 +241,8 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) max_batch_bytes: usize,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
     pub(crate) restart_requests: mpsc::UnboundedSender<ReplicaId>,
-    /// The node's log of leadership and ISR changes, from which peers refresh their view.
-    pub(crate) changes: Arc<ChangeLog>,
+    /// The node's logs of changed replicas.
+    pub(crate) changes: Arc<Changes>,
 }
 
 /// A local replica of a partition.
@@ -291,8 +291,8 @@ pub struct Partition {
     /// Files that failed to read, with their errors.
     unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
     repeated_reads: Mutex<corruption::RepeatedReads>,
-    /// The node's log of leadership and ISR changes, from which peers refresh their view.
-    changes: Arc<ChangeLog>,
+    /// The node's logs of changed replicas.
+    changes: Arc<Changes>,
     /// On the leader: the ISR as a bitmask, in replica assignment order.
     in_sync: AtomicU32,
     /// On the leader: the commit status, a `Commits` value stored as `u8`.
@@ -663,6 +663,7 @@ impl Partition {
         if let Some(log) = &*self.log.load() {
             log.set_config(config);
         }
+        self.note_local_change();
     }
 
     /// Enforces time and size retention by advancing the log start offset. Returns what was removed.

@@ -376,8 +376,7 @@ fn a_compacted_log_is_copied_by_its_size() {
         eventually("the replica has caught up", || {
             end_at(&cluster, 2) == [("replaced".to_owned(), "4999".to_owned())]
         });
-        // While the follower's Raft task is in use, a request lists up to 1,024 emptied entries one by one.
-        assert!(size(3) < 150_000, "{} bytes for a log of {}; the history has 305,000", size(3), size(1));
+        assert!(size(3) < 2 * size(1), "{} bytes for a log of {}; the history has 305,000", size(3), size(1));
         cluster.end(2, StopMode::Killed);
     }
     cluster.start_all(&mut one_coordinator);

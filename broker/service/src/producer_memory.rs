@@ -31,8 +31,6 @@ const ENTRY_BYTES: usize = 512;
 /// memory is freed. The last threshold is twice the longest delivery timeout that clients use by default.
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// An idle node runs only one in this many checks, because each visits all replicas.
-const IDLE_CHECK_PERIOD: u32 = 30;
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
 
@@ -158,9 +156,10 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let is_idle = written.replace(broker.node.flusher_stats()) == written;
-        quiet_checks = if is_idle { quiet_checks.wrapping_add(1) } else { 0 };
-        // Entries are added when a write is applied, which can be a little later than the write.
-        if quiet_checks > 2 && !quiet_checks.is_multiple_of(IDLE_CHECK_PERIOD) {
+        quiet_checks = if is_idle { quiet_checks.saturating_add(1) } else { 0 };
+        // A check visits all replicas, so skip it on an idle node. Entries are added when a write is applied, which can
+        // be a little later than the write.
+        if quiet_checks > 2 {
             continue;
         }
         expire_marker_only(&broker);

@@ -30,7 +30,7 @@ use std::{
 };
 
 use bytes::{BufMut, BytesMut};
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream};
 use log_store::{ReplicaId, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -39,7 +39,7 @@ pub(crate) use self::{balance::balance_leaders, candidate::Candidacy, takeover::
 use super::placement::NodeState;
 use crate::{
     Partition,
-    context::NodeContext,
+    context::{NodeContext, selection::PartitionKey},
     lock,
     membership::Membership,
     metadata::{MetadataImage, TopicInfo, controller::Controller},
@@ -66,8 +66,13 @@ const UNREACHABLE_RANK: usize = 40;
 const MAX_CONCURRENT_ELECTIONS: usize = 256;
 /// Timeout for a leadership transfer. After it, the target is asked to start an election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a shutdown waits for leadership transfers.
+/// How long a shutdown waits for leadership transfers: this time, plus `SHUTDOWN_TIME_PER_LEADER` for each of them, up
+/// to `MAX_SHUTDOWN_TRANSFER_TIMEOUT`.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIME_PER_LEADER: Duration = Duration::from_millis(3);
+const MAX_SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(25);
+/// Maximum concurrent leadership transfers during a shutdown. Thousands at once would all time out.
+const MAX_SHUTDOWN_TRANSFERS: usize = 64;
 /// How long a stopping node stays up after transferring leadership, so that it can point clients to the new leaders.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(300);
 
@@ -94,6 +99,7 @@ enum ElectionReason {
 /// A replica's election timer.
 #[derive(Clone, Copy)]
 struct ElectionTimer {
+    partition: PartitionKey,
     since: Instant,
     need: ElectionReason,
     /// The replica's vote at the last check.
@@ -214,7 +220,9 @@ impl Elections {
             Some((partition, to))
         });
         let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.context.metadata), to));
-        let moves: Vec<_> = moves.chain(metadata).collect();
+        let mut moves: Vec<_> = metadata.into_iter().chain(moves).collect();
+        // The partitions that are in use go first, in case the time runs out.
+        moves.sort_by_cached_key(|(partition, _)| partition.is_hibernating());
         if moves.is_empty() {
             return;
         }
@@ -222,13 +230,20 @@ impl Elections {
             "transferring leadership: this node is shutting down",
             names(moves.iter().map(|(partition, _)| partition)),
         );
-        let moved = join_all(moves.into_iter().map(async |(partition, to)| {
-            self.transfer_leadership(Arc::clone(&partition), to).await;
-            while partition.leader().is_none() {
-                tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+        let limit = SHUTDOWN_TRANSFER_TIMEOUT + SHUTDOWN_TIME_PER_LEADER * moves.len() as u32;
+        let moved = async {
+            let transfer =
+                |(partition, to): &(Arc<Partition>, _)| self.transfer_leadership(Arc::clone(partition), *to);
+            stream::iter(0..moves.len())
+                .for_each_concurrent(MAX_SHUTDOWN_TRANSFERS, |at| transfer(&moves[at]))
+                .await;
+            for (partition, _) in &moves {
+                while partition.leader().is_none() {
+                    tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+                }
             }
-        }));
-        let _ = tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, moved).await;
+        };
+        let _ = tokio::time::timeout(limit.min(MAX_SHUTDOWN_TRANSFER_TIMEOUT), moved).await;
         tokio::time::sleep(SHUTDOWN_LINGER).await;
     }
 
@@ -447,14 +462,23 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS;
         tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
-        let partitions = scan.next(&elections, needs.keys().copied());
+        // A queued replica is checked when its turn comes, or if it changes before that.
+        let queued = lock(&queue.waiting).clone();
+        let pending = needs.iter().filter(|(replica, _)| !queued.contains(replica));
+        let partitions = scan.next(&elections, pending.map(|(_, timer)| timer.partition));
         if needs.is_empty() && partitions.is_empty() {
             continue;
         }
         let image = elections.context.metadata();
         let mut start_election = Vec::new();
         let before = std::mem::take(&mut needs);
+        let later = Instant::now() + LEADERLESS_TIMEOUT;
+        let still_queued = before.iter().filter(|(replica, _)| queued.contains(replica));
+        needs.extend(
+            still_queued.map(|(replica, timer)| (*replica, ElectionTimer { since: later, ..*timer })),
+        );
         for partition in partitions {
+            needs.remove(&partition.replica());
             // Fast path: most Raft groups have a leader, so skip those before looking up voters. The lookups would
             // otherwise take most of the scan's time.
             let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());
@@ -484,7 +508,14 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
             let Some(place) = elections.election_rank(&nodes) else {
                 needs.insert(
                     partition.replica(),
-                    ElectionTimer { since: Instant::now(), need, vote, step, terms: 0 },
+                    ElectionTimer {
+                        partition: partition.key(),
+                        since: Instant::now(),
+                        need,
+                        vote,
+                        step,
+                        terms: 0,
+                    },
                 );
                 continue;
             };
@@ -503,7 +534,10 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
                 .extend((should_campaign && !is_queued).then(|| (Arc::clone(&partition), vote, nodes)));
             // Delay the next attempt, in case this election has no winner.
             let since = if should_campaign { Instant::now() + LEADERLESS_TIMEOUT } else { since };
-            needs.insert(partition.replica(), ElectionTimer { since, need, vote, step, terms });
+            needs.insert(
+                partition.replica(),
+                ElectionTimer { partition: partition.key(), since, need, vote, step, terms },
+            );
         }
         elections.membership.set_leaderless(needs.keys().copied());
         if start_election.is_empty() {

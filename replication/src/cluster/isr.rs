@@ -1,6 +1,6 @@
 //! Maintains the in-sync replicas (ISR) of the partitions that this node leads, and advances their reassignments.
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -9,7 +9,15 @@ use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
 use super::reconfiguration::Reconfiguration;
-use crate::{Partition, context::NodeContext, membership::Membership, metadata::TopicInfo};
+use crate::{
+    FlusherStats, Partition,
+    context::{
+        NodeContext,
+        selection::{Cursor, PartitionKey, SharedPartitions, Subset},
+    },
+    membership::Membership,
+    metadata::{MetadataImage, TopicInfo},
+};
 
 /// How often a leader recomputes the ISR.
 const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -17,8 +25,8 @@ const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of ISR checks between full membership checks. A full check compares every Raft group's membership with
 /// its replica assignment, even if no reassignment is in progress.
 const MEMBERSHIP_CHECK_PERIOD: usize = 20;
-/// With many leaders the period is longer, so that full checks visit this many per ISR check on average.
-const MEMBERSHIP_CHECKS_PER_ROUND: usize = 50;
+/// With many replicas the period is longer, so that full checks visit this many per ISR check on average.
+const MEMBERSHIP_CHECKS_PER_ROUND: usize = 150;
 
 /// Tracks the followers of the partitions that this node leads.
 pub(crate) struct IsrTracker {
@@ -54,141 +62,198 @@ impl IsrTracker {
     }
 }
 
+/// What the checks remember about a partition that this node leads.
+struct Led {
+    replica: ReplicaId,
+    /// The commit index, and when it was first seen.
+    committed: Option<(u64, Instant)>,
+    /// The end of the log, if all live replicas were caught up at the last check and nothing has changed since.
+    caught_up: Option<Option<LogId>>,
+    /// Whether a live replica lacked entries at the last check.
+    is_lagging: bool,
+}
+
+/// Chooses the partitions to check, so that the work grows with what has changed.
+struct Scan {
+    led: HashMap<PartitionKey, Led>,
+    /// The partitions that were not caught up at the last check.
+    pending: BTreeSet<PartitionKey>,
+    changes: Cursor,
+    awake: Subset,
+    shared: SharedPartitions,
+    live_peers: BTreeSet<i32>,
+    peer_starts: Option<u64>,
+    /// The flusher's counters at the last check. If they have not changed since, no log has grown.
+    written: Option<FlusherStats>,
+}
+
+impl Scan {
+    fn new() -> Self {
+        Self {
+            led: HashMap::new(),
+            pending: BTreeSet::new(),
+            changes: Cursor::default(),
+            awake: Subset::awake(),
+            shared: SharedPartitions::default(),
+            live_peers: BTreeSet::new(),
+            peer_starts: None,
+            written: None,
+        }
+    }
+
+    /// The local replicas to check now.
+    fn next(&mut self, isr: &IsrTracker, is_full_check: bool) -> Vec<Arc<Partition>> {
+        let context = &*isr.context;
+        let starts = isr.membership.peer_starts();
+        let has_peer_started = std::mem::replace(&mut self.peer_starts, starts) != starts;
+        if has_peer_started {
+            // A follower persists its commit index only in checkpoints, so it may restart with an older one. Make
+            // `resend_commit_index` send the current index again.
+            let committed = self.led.values_mut().filter_map(|led| led.committed.as_mut());
+            committed.for_each(|(_, since)| *since = Instant::now());
+        }
+        let before =
+            std::mem::replace(&mut self.live_peers, isr.membership.live_peers().into_iter().collect());
+        let has_written = self.written.replace(context.flusher.stats()) != self.written;
+        let pending = std::mem::take(&mut self.pending);
+        let Some(mut keys) = self.changes.changed(context).filter(|_| !is_full_check && !has_peer_started)
+        else {
+            self.led.retain(|(topic, index), _| context.replicas.partition(*topic, *index).is_some());
+            self.led.values_mut().for_each(|led| led.caught_up = None);
+            return context.replicas.partitions();
+        };
+        keys.extend(self.shared.with(context, &(&before ^ &self.live_peers)));
+        for key in &keys {
+            self.led.entry(*key).and_modify(|led| led.caught_up = None);
+        }
+        keys.extend(pending);
+        if has_written {
+            let awake = self.awake.members(context).into_iter().map(|partition| partition.key());
+            keys.extend(awake.filter(|key| self.led.contains_key(key)));
+        }
+        context.replicas.select(keys)
+    }
+}
+
+impl IsrTracker {
+    /// Updates a partition's ISR, and advances its reassignment.
+    fn check(&self, partition: &Arc<Partition>, topic: &TopicInfo, led: &mut Led, round: &mut Round<'_>) {
+        let (end, moves) = (partition.log().last_log_id(), topic.is_moving(partition.index()));
+        if led.caught_up == Some(end) {
+            return;
+        }
+        led.caught_up = None;
+        let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
+        let Some((progress, upto)) = partition.progress() else { return };
+        let expected = led.committed.map(|(upto, _)| upto);
+        let mut since = led.committed.filter(|(before, _)| *before == upto).map(|(_, since)| since);
+        let has_all = |(replica, index): &(ReplicaId, u64)| {
+            end.is_some_and(|end| end.index == upto && upto == *index)
+                || topic.node_of(partition.index(), *replica).is_some_and(|it| !self.membership.is_alive(it))
+        };
+        let all_have_all = progress.iter().all(has_all);
+        if std::mem::replace(&mut led.is_lagging, !all_have_all) && all_have_all {
+            // A follower that has just caught up may have got its entries without the commit index.
+            since = None;
+        }
+        led.committed = Some((upto, since.unwrap_or_else(Instant::now)));
+        if let Some(since) = since
+            && !self.resend_commit_index(partition, topic, since)
+            && !moves
+            && all_have_all
+        {
+            led.caught_up = Some(end);
+        }
+        // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
+        // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
+        let is_compared = moves || !has_one && round.is_full_check;
+        // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
+        // still completed.
+        if is_compared && !(round.image.moves_are_paused() && partition.voter_sets().len() == 1) {
+            let wanted = topic.wanted(partition.index());
+            let voters =
+                self.reconfiguration.reconfigure_partition(partition, wanted, expected.unwrap_or(u64::MAX));
+            round.reassigned.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(partition), voters)));
+        }
+        partition.forget_unsent(expected.unwrap_or(0));
+        let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
+        let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index)) else {
+            return;
+        };
+        let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
+            let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
+            // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
+            // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
+            // reassignment completes.
+            let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
+            **replica == partition.replica()
+                || has >= expected.unwrap_or(unknown) && self.membership.is_alive(**it)
+        });
+        let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
+        if !moves && in_sync != partition.in_sync() {
+            round.isr_changes.add(partition, nodes, in_sync);
+        }
+        partition.set_in_sync(in_sync);
+    }
+}
+
+/// The input and the results of one round of checks.
+struct Round<'a> {
+    image: &'a MetadataImage,
+    is_full_check: bool,
+    /// The partitions whose reassignment is complete, with their voters.
+    reassigned: Vec<(Arc<Partition>, BTreeSet<u64>)>,
+    isr_changes: IsrChanges,
+}
+
 /// Drives Raft membership changes and updates the ISR of each partition that this node leads. A replica is in sync if
 /// its node is alive and it has everything that was committed at the previous check.
 pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
-    // Each Raft group's commit index, and when that index was first seen.
-    let mut committed: HashMap<ReplicaId, (u64, Instant)> = HashMap::new();
-    // Raft groups whose live replicas were all caught up at the last check, with their last log ID at that time.
-    let mut caught_up_groups: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
-    // Raft groups in which a live replica lacked entries at the last check.
-    let mut lagging: HashSet<ReplicaId> = HashSet::new();
-    let mut seen = None;
-    let mut led = Vec::new();
-    // The flusher's counters at the last check. `None` unless all Raft groups were caught up at that check. If the
-    // counters have not changed since, no log has grown.
-    let mut idle_stats = None;
-    let mut starts = None;
+    let mut scan = Scan::new();
+    let mut metadata_committed = None;
     let mut next_full_check = 0;
-    for round in 0_usize.. {
+    for number in 0_usize.. {
         tokio::time::sleep(ISR_CHECK_INTERVAL).await;
         let Some(isr) = isr.upgrade() else { return };
-        let image = isr.context.metadata();
-        let started = isr.membership.peer_starts();
-        if std::mem::replace(&mut starts, started) != started {
-            // A peer has started since the last check. A follower persists its commit index only in checkpoints, so it
-            // may restart with an older one. Make `resend_commit_index` send the current index again.
-            committed.values_mut().for_each(|(_, since)| *since = Instant::now());
-            seen = None;
-        }
-        let now =
-            Some((image.next_offset, isr.context.replicas.changes().version(), isr.membership.live_peers()));
-        let is_full_check = round >= next_full_check;
+        let is_full_check = number >= next_full_check;
         if is_full_check {
-            next_full_check = round + MEMBERSHIP_CHECK_PERIOD.max(led.len() / MEMBERSHIP_CHECKS_PER_ROUND);
+            next_full_check = number
+                + MEMBERSHIP_CHECK_PERIOD.max(isr.context.replicas.count() / MEMBERSHIP_CHECKS_PER_ROUND);
         }
-        if seen != now || is_full_check {
-            seen = now;
-            caught_up_groups.clear();
-            idle_stats = None;
-            let all = isr.context.replicas.partitions();
-            led = all.iter().filter(|partition| partition.offsets().is_ok()).map(Arc::downgrade).collect();
-            committed.retain(|replica, _| {
-                isr.context.replicas.by_replica(*replica).is_some_and(|it| it.offsets().is_ok())
-            });
-            lagging.retain(|replica| committed.contains_key(replica));
+        let partitions = scan.next(&isr, is_full_check);
+        let image = isr.context.metadata();
+        let progress = isr.context.metadata.progress().filter(|_| isr.context.is_metadata_leader());
+        let expected = std::mem::replace(&mut metadata_committed, progress.map(|(_, upto)| upto));
+        if metadata_committed.is_some() {
+            isr.reconfiguration.reconfigure_metadata(&image, expected.unwrap_or(u64::MAX));
+            isr.context.metadata.forget_unsent(expected.unwrap_or(u64::MAX));
         }
-        if isr.context.is_metadata_leader()
-            && let Some((_, upto)) = isr.context.metadata.progress()
-        {
-            let expected = committed.get(&isr.context.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
-            isr.reconfiguration.reconfigure_metadata(&image, expected);
-            isr.context.metadata.forget_unsent(expected);
-            committed.insert(isr.context.metadata.replica(), (upto, Instant::now()));
-        }
-        let written = Some(isr.context.flusher.stats());
-        if std::mem::replace(&mut idle_stats, written) == written {
-            continue;
-        }
-        let (mut settled, mut isr_changes) = (Vec::new(), IsrChanges::default());
-        for partition in led.iter().filter_map(Weak::upgrade) {
-            let end = partition.log().last_log_id();
-            if caught_up_groups.get(&partition.replica()) == Some(&end) {
-                continue;
-            }
-            let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
-            let moves = topic.is_moving(partition.index());
-            let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
-            // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
-            // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
-            let is_compared = moves || !has_one && is_full_check;
-            if has_one && !moves || partition.offsets().is_err() {
-                continue;
-            }
-            idle_stats = None;
-            let Some((progress, upto)) = partition.progress() else { continue };
-            let last = committed.get(&partition.replica()).copied();
-            let expected = last.map(|(upto, _)| upto);
-            let mut since = last.filter(|(before, _)| *before == upto).map(|(_, since)| since);
-            let has_all = |(replica, index): &(ReplicaId, u64)| {
-                end.is_some_and(|end| end.index == upto && upto == *index)
-                    || topic
-                        .node_of(partition.index(), *replica)
-                        .is_some_and(|it| !isr.membership.is_alive(it))
+        let mut round = Round {
+            image: &image,
+            is_full_check,
+            reassigned: Vec::new(),
+            isr_changes: IsrChanges::default(),
+        };
+        for partition in partitions {
+            let (key, replica) = (partition.key(), partition.replica());
+            let before = scan.led.remove(&key).filter(|led| led.replica == replica);
+            let topic = image.topics_by_id.get(&key.0).filter(|_| partition.offsets().is_ok());
+            let is_sole = |topic: &&Arc<TopicInfo>| {
+                partition.is_alone() && topic.replicas_of(key.1).len() == 1 && !topic.is_moving(key.1)
             };
-            let all_have_all = progress.iter().all(has_all);
-            if !all_have_all {
-                lagging.insert(partition.replica());
-            } else if lagging.remove(&partition.replica()) {
-                // A follower that has just caught up may have got its entries without the commit index.
-                since = None;
-            }
-            committed.insert(partition.replica(), (upto, since.unwrap_or_else(Instant::now)));
-            if let Some(since) = since
-                && !isr.resend_commit_index(&partition, topic, since)
-                && !moves
-                && all_have_all
-            {
-                caught_up_groups.insert(partition.replica(), end);
-            }
-            // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
-            // still completed.
-            if is_compared && !(image.moves_are_paused() && partition.voter_sets().len() == 1) {
-                let wanted = topic.wanted(partition.index());
-                let voters = isr.reconfiguration.reconfigure_partition(
-                    &partition,
-                    wanted,
-                    expected.unwrap_or(u64::MAX),
-                );
-                settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));
-            }
-            partition.forget_unsent(expected.unwrap_or(0));
-            let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
-            let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index))
-            else {
-                continue;
-            };
-            let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
-                let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-                // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
-                // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
-                // reassignment completes.
-                let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
-                **replica == partition.replica()
-                    || has >= expected.unwrap_or(unknown) && isr.membership.is_alive(**it)
-            });
-            let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
-            if !moves && in_sync != partition.in_sync() {
-                isr_changes.add(&partition, nodes, in_sync);
-            }
-            partition.set_in_sync(in_sync);
+            let Some(topic) = topic.filter(|topic| !is_sole(topic)) else { continue };
+            let mut led =
+                before.unwrap_or(Led { replica, committed: None, caught_up: None, is_lagging: false });
+            isr.check(&partition, topic, &mut led, &mut round);
+            scan.pending.extend(led.caught_up.is_none().then_some(key));
+            scan.led.insert(key, led);
         }
+        let Round { reassigned, isr_changes, .. } = round;
         isr_changes.log();
-        if !settled.is_empty() {
-            let isr = Arc::clone(&isr);
-            tokio::spawn(
-                async move { isr.reconfiguration.report_reassigned(settled, image.next_offset).await },
-            );
+        if !reassigned.is_empty() {
+            tokio::spawn(async move {
+                isr.reconfiguration.report_reassigned(reassigned, image.next_offset).await
+            });
         }
     }
 }

@@ -7,7 +7,10 @@ use std::{
 use log_store::ReplicaId;
 use tokio::sync::mpsc;
 
-use crate::{FetchWaiter, ReplicationError, context::NodeContext};
+use crate::{
+    FetchWaiter, ReplicationError,
+    context::{NodeContext, selection::Subset},
+};
 
 /// When at least this many replicas hibernate (stop their idle Raft tasks) at once, free memory is returned to the OS.
 const RELEASE_MEMORY_THRESHOLD: usize = 100;
@@ -52,10 +55,13 @@ pub(crate) async fn hibernate_replicas(context: Weak<NodeContext>) {
     let Some(interval) = context.upgrade().map(|context| context.options.tuning.hibernate_after) else {
         return;
     };
+    let mut awake = Subset::awake();
     loop {
         tokio::time::sleep(interval).await;
-        let Some(replicas) = context.upgrade().map(|context| Arc::clone(&context.replicas)) else { return };
-        if replicas.hibernate_idle().await >= RELEASE_MEMORY_THRESHOLD {
+        let Some(context) = context.upgrade() else { return };
+        let (replicas, awake) = (Arc::clone(&context.replicas), awake.members(&context));
+        drop(context);
+        if replicas.hibernate_idle(awake).await >= RELEASE_MEMORY_THRESHOLD {
             tokio::task::spawn_blocking(log_store::sys::return_free_memory);
         }
     }

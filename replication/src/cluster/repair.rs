@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::{elections::Elections, placement::Plan};
 use crate::{
     NodeFault, Partition, ReplicationError,
-    context::NodeContext,
+    context::{NodeContext, selection::Subset},
     lock,
     membership::{Membership, replica_stats::Survey},
     metadata::{MetadataImage, TopicInfo, controller::Controller, controller_client::ControllerClient},
@@ -157,7 +157,7 @@ impl Repair {
     /// Transfers leadership away from corrupt local replicas. Returns all corrupt local replicas.
     async fn demote_corrupt(&self) -> Vec<Arc<Partition>> {
         let image = self.context.metadata();
-        let mut corrupt = self.context.replicas.partitions();
+        let mut corrupt = self.membership.unhealthy_replicas();
         corrupt.retain(|partition| partition.health() == Health::Corrupt);
         let led = corrupt.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
@@ -241,6 +241,7 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
     else {
         return;
     };
+    let mut awake = Subset::awake();
     loop {
         let due = Instant::now() + REPAIR_CHECK_INTERVAL;
         // React to corruption immediately: consumers are blocked until leadership moves.
@@ -250,7 +251,7 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
         }
         let Some(repair) = repair.upgrade() else { return };
         // An idle partition gets no requests that would reveal a crash of its Raft task, so poll for crashed tasks.
-        for partition in repair.context.replicas.partitions().iter().chain([&repair.context.metadata]) {
+        for partition in awake.members(&repair.context).iter().chain([&repair.context.metadata]) {
             partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
         }
         repair.request_repairs().await;

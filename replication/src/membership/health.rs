@@ -6,6 +6,7 @@ use log_store::{ReplicaId, unclaimed::unclaimed};
 
 use super::Membership;
 use crate::{
+    Partition, lock,
     metadata::TopicInfo,
     partition::{Health, replicas::log_config},
 };
@@ -149,11 +150,13 @@ impl Membership {
     }
 
     pub(crate) fn has_offline_replicas(&self) -> bool {
-        self.context
-            .replicas
-            .partitions()
-            .iter()
-            .chain([&self.context.metadata])
-            .any(|it| it.health() != Health::Healthy)
+        self.context.metadata.health() != Health::Healthy || !self.unhealthy_replicas().is_empty()
+    }
+
+    /// The local replicas that are corrupt or stopped.
+    pub(crate) fn unhealthy_replicas(&self) -> Vec<Arc<Partition>> {
+        let mut replicas = lock(&self.unhealthy).members(&self.context);
+        replicas.retain(|it| it.health() != Health::Healthy);
+        replicas
     }
 }

@@ -14,7 +14,7 @@
 //! that a process pause is not mistaken for a disk stall.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -27,7 +27,9 @@ use tokio::time::Instant;
 
 use super::Membership;
 use crate::{
-    NodeFault, Partition, lock,
+    NodeFault, Partition,
+    context::selection::Subset,
+    lock,
     metadata::NO_REPLICA,
     partition::{Commits, Health},
 };
@@ -173,16 +175,24 @@ impl Membership {
     }
 
     /// Updates the `Commits` status (timely, late or stuck) of each partition that this node leads. Returns the
-    /// partitions that have uncommitted entries.
-    fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
+    /// partitions that have uncommitted entries. Only an `awake` replica can have any.
+    fn check_commits(
+        &self,
+        awake: Vec<Arc<Partition>>,
+        before: BTreeMap<ReplicaId, Uncommitted>,
+    ) -> BTreeMap<ReplicaId, Uncommitted> {
         let progress = self.context.replicas.progress();
         let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
         if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.has_remote_leader()) {
             progress.begin_probation();
             progress.was_replaced.store(true, Ordering::Relaxed);
         }
-        let (mut now, mut stuck) = (HashMap::new(), Vec::new());
-        for partition in self.context.replicas.partitions() {
+        let (mut now, mut stuck) = (BTreeMap::new(), Vec::new());
+        // A replica that has lost its Raft task since the last check is no longer late.
+        let stopped =
+            before.values().filter_map(|it| it.partition.upgrade()).filter(|it| !it.has_raft_task());
+        stopped.for_each(|partition| partition.set_commits(Commits::Timely));
+        for partition in awake {
             // Skip leaders that are not serving yet: they are not advertised to peers anyway.
             let Some(applied) = partition.awaits_commit_after().filter(|_| !partition.is_waiting()) else {
                 partition.set_commits(Commits::Timely);
@@ -263,7 +273,8 @@ impl Membership {
 pub(crate) async fn watch_progress(membership: Weak<Membership>) {
     // The WAL's state at the last check: (number of completed group commits, whether writes were queued).
     let mut last = (0, false);
-    let mut uncommitted = HashMap::new();
+    let mut uncommitted = BTreeMap::new();
+    let mut awake = Subset::awake();
     // Tracks the controller's progress while it has uncommitted entries, as (last applied entry, number of checks
     // without progress).
     let mut undecided = (None, 0);
@@ -281,7 +292,7 @@ pub(crate) async fn watch_progress(membership: Weak<Membership>) {
                 || now.1
                 || !uncommitted.is_empty()
             {
-                uncommitted = membership.check_commits(uncommitted);
+                uncommitted = membership.check_commits(awake.members(&membership.context), uncommitted);
             }
             let (progress, is_unreachable) =
                 (membership.context.replicas.progress(), membership.is_unreachable());

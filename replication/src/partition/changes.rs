@@ -1,5 +1,4 @@
-//! A bounded log of the replicas whose leadership or ISR has changed. It lets peers and control loops do work only for
-//! what changed.
+//! Bounded logs of the replicas that have changed. They let peers and control loops do work only for what changed.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -23,6 +22,15 @@ pub(crate) struct Changed {
     pub(crate) replica: ReplicaId,
     pub(crate) topic: Uuid,
     pub(crate) partition: i32,
+}
+
+/// The changes of a node's own replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// Changes of leadership, ISR and health, from which peers refresh their view.
+    pub(crate) announced: ChangeLog,
+    /// The same, and also votes, topic changes, and starts and stops of Raft tasks.
+    pub(crate) local: ChangeLog,
 }
 
 #[derive(Debug, Default)]

@@ -35,18 +35,18 @@ impl Partition {
         setup: RaftSetup,
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, ReplicationError> {
         for _ in 0..SETTLE_CHECKS {
-            if !self.is_continued_by(&request) || self.is_settled() {
+            if !self.is_continued_by(&request) || self.is_settled() && self.hibernation.is_unused() {
                 break;
             }
             tokio::time::sleep(SETTLE_INTERVAL).await;
         }
         let mut next = self.hibernation.next.lock().await;
         let is_ready = || self.is_continued_by(&request) && self.is_settled();
-        if next.is_none() && is_ready() {
-            let raft_handle = lock(&self.raft_handle).take_if(|_| self.hibernation.is_unused());
-            if let Some(raft_handle) = raft_handle {
-                *next = self.shut_down(raft_handle).await.then_some(setup);
-            }
+        if next.is_none()
+            && is_ready()
+            && let Some(raft_handle) = self.detach_if(|| self.hibernation.is_unused())
+        {
+            *next = self.shut_down(raft_handle).await.then_some(setup);
         }
         // Check again, because the Raft task may have voted before it stopped.
         let (true, Some(last)) = (next.is_some() && is_ready(), last_entry(&request)) else {

@@ -193,14 +193,12 @@ impl Partition {
     }
 
     pub(crate) fn is_hibernating(&self) -> bool {
-        self.raft_handle().is_none() && self.is_online()
+        !self.has_raft_task() && self.is_online()
     }
 
     /// Whether this replica is not hibernating and has been idle since the previous call of this method.
     pub(crate) fn was_idle(&self) -> bool {
-        self.hibernation.is_idle.swap(true, SeqCst)
-            && self.raft_handle().is_some()
-            && self.has_nothing_to_do()
+        self.hibernation.is_idle.swap(true, SeqCst) && self.has_raft_task() && self.has_nothing_to_do()
     }
 
     /// Whether this is a follower or a serving leader whose whole log is durable and applied.
@@ -254,9 +252,8 @@ impl Partition {
             }
             Submit::Hibernating(_) => return None,
         };
-        let is_idle =
-            |_: &mut RaftHandle| self.hibernation.is_unused() && self.hibernation.is_idle.load(SeqCst);
-        let raft_handle = lock(&self.raft_handle).take_if(is_idle)?;
+        let raft_handle =
+            self.detach_if(|| self.hibernation.is_unused() && self.hibernation.is_idle.load(SeqCst))?;
         if leads {
             *submit = Submit::Hibernating(Vec::new());
         }
@@ -281,8 +278,7 @@ impl Partition {
     pub(crate) async fn stop_raft_task(&self) {
         let mut next = self.hibernation.next.lock().await;
         *next = None;
-        let raft_handle = lock(&self.raft_handle).take();
-        if let Some(raft_handle) = raft_handle {
+        if let Some(raft_handle) = self.detach_if(|| true) {
             // The Raft task may have exited already.
             let _ = raft_handle.shutdown().await;
         }

@@ -28,7 +28,9 @@ use super::{
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError, lock,
+    ReplicationError,
+    context::selection::PartitionKey,
+    lock,
     raft::{
         entry::{Applied, Payload, to_raft},
         invariants::{Invariants, Violation},
@@ -44,6 +46,10 @@ use crate::{
 impl Partition {
     pub(crate) fn replica(&self) -> ReplicaId {
         self.replica
+    }
+
+    pub(crate) fn key(&self) -> PartitionKey {
+        (self.topic_id, self.index)
     }
 
     /// The log.
@@ -84,9 +90,21 @@ impl Partition {
         lock(&self.raft_handle).clone()
     }
 
+    pub(crate) fn has_raft_task(&self) -> bool {
+        lock(&self.raft_handle).is_some()
+    }
+
     /// Sets the Raft handle.
     pub(crate) fn attach(&self, raft_handle: RaftHandle) {
         *lock(&self.raft_handle) = Some(raft_handle);
+        self.note_local_change();
+    }
+
+    /// Takes the Raft handle if `condition` holds while it is locked.
+    pub(super) fn detach_if(&self, condition: impl FnOnce() -> bool) -> Option<RaftHandle> {
+        let raft_handle = lock(&self.raft_handle).take_if(|_| condition())?;
+        self.note_local_change();
+        Some(raft_handle)
     }
 
     /// Whether this replica is the only voter of its group.
@@ -165,6 +183,8 @@ impl Partition {
         if vote.committed && vote.node == self.replica.0 && !marks.role.is_final() {
             marks.leading = Some(vote.term);
         }
+        drop(marks);
+        self.note_local_change();
     }
 
     /// Called after a batch has been appended in memory, and checks invariants. `ticket` is the handle that reports the
@@ -396,7 +416,17 @@ impl Partition {
 
     /// Tells peers and control loops to look at this replica again. Call this after the change.
     pub(crate) fn note_change(&self) {
-        self.changes.note(Changed { replica: self.replica, topic: self.topic_id, partition: self.index });
+        self.changes.announced.note(self.as_changed());
+        self.note_local_change();
+    }
+
+    /// Like [`Partition::note_change`], for a change that does not concern peers.
+    pub(super) fn note_local_change(&self) {
+        self.changes.local.note(self.as_changed());
+    }
+
+    fn as_changed(&self) -> Changed {
+        Changed { replica: self.replica, topic: self.topic_id, partition: self.index }
     }
 
     fn apply_batch<'a>(
@@ -570,7 +600,8 @@ impl Partition {
                 _ => true,
             };
             let unreadable = Unreadable { reason: reason.clone(), is_lost };
-            if lock(&self.unreadable).insert(path.clone(), unreadable).is_none() {
+            let before = lock(&self.unreadable).insert(path.clone(), unreadable);
+            if before.is_none_or(|before| is_lost && !before.is_lost) {
                 self.note_change();
                 self.files.corruption.notify_one();
                 tracing::error!(

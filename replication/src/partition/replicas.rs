@@ -45,9 +45,14 @@ use self::{
     raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
     removal::Leaving,
 };
-use super::{PartitionSetup, changes::ChangeLog};
+use super::{
+    PartitionSetup,
+    changes::{ChangeLog, Changes},
+};
 use crate::{
-    NodeOptions, Partition, ReplicationError, lock,
+    NodeOptions, Partition, ReplicationError,
+    context::selection::PartitionKey,
+    lock,
     membership::progress::NodeProgress,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     peers::lost_writes::LastCommits,
@@ -84,8 +89,7 @@ pub(crate) struct Replicas {
     throttle: Arc<Throttle>,
     /// Requests the restart of a replica that was stopped, for example by a full disk.
     restart_requests: mpsc::UnboundedSender<ReplicaId>,
-    /// Leadership and ISR changes. Heartbeats carry its version, so that peers know when to refresh their view.
-    changes: Arc<ChangeLog>,
+    changes: Arc<Changes>,
     /// Every replica with a lower ID that is assigned to this node has been created, unless that failed.
     reconciled_replica_ids: AtomicU64,
     /// The metadata image that the replicas were last reconciled with.
@@ -95,7 +99,7 @@ pub(crate) struct Replicas {
     /// The replicas that recovery found on disk. They wait here until the first metadata image shows which of them are
     /// still assigned to this node.
     found: Mutex<Found>,
-    partitions: RwLock<crate::SeedlessMap<(Uuid, i32), Arc<Partition>>>,
+    partitions: RwLock<crate::SeedlessMap<PartitionKey, Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
     /// For each replica, the last entry that was known to be committed before the node restarted. This entry is usually
@@ -209,7 +213,10 @@ impl Replicas {
             restart_requests,
             // Peers refetch this node's list of led partitions when this counter changes. If a value repeated after a
             // restart, they could keep a stale list. So derive the initial value from the clock.
-            changes: Arc::new(ChangeLog::starting_at((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
+            changes: Arc::new(Changes {
+                announced: ChangeLog::starting_at((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS)),
+                local: ChangeLog::default(),
+            }),
             image: Mutex::default(),
             failed_topics: Mutex::default(),
             found: Mutex::default(),
@@ -256,11 +263,29 @@ impl Replicas {
 
     /// The log of leadership and ISR changes. This node sends its version in heartbeats.
     pub(crate) fn changes(&self) -> &ChangeLog {
-        &self.changes
+        &self.changes.announced
+    }
+
+    /// See [`Changes::local`].
+    pub(crate) fn local_changes(&self) -> &ChangeLog {
+        &self.changes.local
+    }
+
+    /// Those of the given partitions that have a replica on this node.
+    pub(crate) fn select(&self, keys: impl IntoIterator<Item = PartitionKey>) -> Vec<Arc<Partition>> {
+        let partitions = read(&self.partitions);
+        let selected = keys.into_iter().filter_map(|key| partitions.get(&key).cloned());
+        test_hook! {
+            let selected = selected.inspect(|_| crate::tests::cluster::scale::count_selected());
+        }
+        selected.collect()
     }
 
     /// All partitions with a replica on this node.
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
+        test_hook! {
+            crate::tests::cluster::scale::count_full_scan();
+        }
         read(&self.partitions).values().cloned().collect()
     }
 
@@ -600,9 +625,9 @@ impl Replicas {
         RaftSetup { timers: self.timers_of(partition), peers }
     }
 
-    /// Hibernates the replicas that have been idle since the last call. Returns their number.
-    pub(crate) async fn hibernate_idle(&self) -> usize {
-        let mut idle = self.partitions();
+    /// Hibernates those of the `awake` replicas that have been idle since the last call. Returns their number.
+    pub(crate) async fn hibernate_idle(&self, awake: Vec<Arc<Partition>>) -> usize {
+        let mut idle = awake;
         // A group that relies on openraft's timers must keep running.
         idle.retain(|it| it.was_idle() && (self.is_watched(it.replica()) || it.is_alone()));
         let mut count = 0;
@@ -710,7 +735,7 @@ impl Replicas {
     }
 
     fn insert(&self, partition: Arc<Partition>) {
-        write(&self.partitions).insert((partition.topic_id(), partition.index()), Arc::clone(&partition));
+        write(&self.partitions).insert(partition.key(), Arc::clone(&partition));
         // A sole voter may have become leader before it was added to `partitions`. It would then be missing from the
         // peers' copies of this node's leader list, so tell the peers again.
         partition.note_change();

@@ -11,7 +11,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{Elections, MAX_CONCURRENT_ELECTIONS, names};
-use crate::{Partition, cluster::placement::NodeState};
+use crate::{Partition, cluster::placement::NodeState, context::selection::Subset, metadata::TopicInfo};
 
 /// How often to check for leaders that are not the preferred replica.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -94,6 +94,11 @@ impl Elections {
 /// node has a full disk, is unreachable or is in maintenance. Runs until the node is dropped.
 pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
+    let mut not_preferred = Subset::new(|image, partition| {
+        let preferred = |topic: &Arc<TopicInfo>| topic.replicas_of(partition.index()).first().copied();
+        partition.offsets().is_ok()
+            && image.topics_by_id.get(&partition.topic_id()).and_then(preferred) != Some(partition.replica())
+    });
     loop {
         tokio::time::sleep(if is_urgent { URGENT_INTERVAL } else { BUSY_INTERVAL }).await;
         let Some(elections) = elections.upgrade() else { return };
@@ -117,7 +122,11 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
         let image = elections.context.metadata();
         let serves = image.node_state(elections.context.node_id()) == NodeState::Serves
             && !elections.membership.is_leaving();
-        let candidates = elections.context.replicas.partitions().into_iter().filter_map(|partition| {
+        let partitions = match serves && !is_full {
+            true => not_preferred.members(&elections.context),
+            false => elections.context.replicas.partitions(),
+        };
+        let candidates = partitions.into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             let first = *topic.replicas_of(partition.index()).first()?;
             partition.offsets().ok()?;

@@ -3,8 +3,8 @@
 //! | what happened | replicas to check |
 //! | --- | --- |
 //! | a local replica changed, or a peer reported a change of its leaders | those partitions |
-//! | a node went down or came back, or its heartbeat flags changed | all |
-//! | anything, and `FULL_SCAN_INTERVAL` has passed | all, because a vote or a reassignment is not recorded as a change |
+//! | a node went down or came back, or a peer gained or lost its link to a node | the partitions with a replica on that node |
+//! | any of these, a while ago | all, as a safeguard |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,20 +12,29 @@ use std::{
     time::Duration,
 };
 
-use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::Elections;
-use crate::Partition;
+use crate::{
+    Partition,
+    context::selection::{Cursor, PartitionKey, SharedPartitions},
+};
 
-const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay of a full scan: this minimum, or longer on a node with many replicas.
+const FULL_SCAN_DELAY: Duration = Duration::from_secs(2);
+const FULL_SCAN_DELAY_PER_REPLICA: Duration = Duration::from_millis(1);
+
+/// The nodes that each live peer can reach, and its heartbeat flags.
+type Views = BTreeMap<i32, Vec<i32>>;
 
 /// What the last check has seen.
 #[derive(Default)]
 pub(super) struct Scan {
-    views: Option<BTreeMap<i32, Vec<i32>>>,
-    /// The versions of the logs of local and of reported changes.
-    versions: (u64, u64),
+    views: Views,
+    local: Cursor,
+    /// The version of the log of reported changes.
+    reported: u64,
+    shared: SharedPartitions,
     full_scan_at: Option<Instant>,
 }
 
@@ -34,26 +43,61 @@ impl Scan {
     pub(super) fn next(
         &mut self,
         elections: &Elections,
-        pending: impl Iterator<Item = ReplicaId>,
+        pending: impl Iterator<Item = PartitionKey>,
     ) -> Vec<Arc<Partition>> {
-        let (replicas, membership) = (&elections.context.replicas, &elections.membership);
-        let (local_version, local) = replicas.changes().since(self.versions.0);
-        let (reported_version, reported) = membership.reported_since(self.versions.1);
-        self.versions = (local_version, reported_version);
-        let views = Some(membership.views());
-        let is_due = std::mem::replace(&mut self.views, views.clone()) != views
-            || self.full_scan_at.is_some_and(|at| at <= Instant::now());
-        let (false, Some(local), Some(reported)) = (is_due, local, reported) else {
+        let (context, membership) = (&*elections.context, &elections.membership);
+        let local = self.local.changed(context);
+        let (version, reported) = membership.reported_since(self.reported);
+        self.reported = version;
+        let before = std::mem::replace(&mut self.views, membership.views());
+        let is_due = self.full_scan_at.is_some_and(|at| at <= Instant::now());
+        let (false, Some(mut keys), Some(reported)) = (is_due, local, reported) else {
             self.full_scan_at = None;
-            return replicas.partitions();
+            return context.replicas.partitions();
         };
-        let mut changed: BTreeSet<_> =
-            local.iter().chain(&reported).map(|it| (it.topic, it.partition)).collect();
-        if !changed.is_empty() {
-            self.full_scan_at.get_or_insert_with(|| Instant::now() + FULL_SCAN_INTERVAL);
+        keys.extend(reported.iter().map(|it| (it.topic, it.partition)));
+        keys.extend(self.shared.with(context, &changed_nodes(&before, &self.views, context.node_id())));
+        if !keys.is_empty() || before != self.views {
+            let delay = FULL_SCAN_DELAY.max(FULL_SCAN_DELAY_PER_REPLICA * context.replicas.count() as u32);
+            self.full_scan_at.get_or_insert_with(|| Instant::now() + delay);
         }
-        changed
-            .extend(pending.filter_map(|it| replicas.by_replica(it)).map(|it| (it.topic_id(), it.index())));
-        changed.into_iter().filter_map(|(topic, index)| replicas.partition(topic, index)).collect()
+        keys.extend(pending);
+        context.replicas.select(keys)
+    }
+}
+
+/// The nodes whose partitions are affected by a change of the views. A link matters only to the partitions that have a
+/// replica at both of its ends, so one end is enough.
+fn changed_nodes(before: &Views, now: &Views, own: i32) -> BTreeSet<i32> {
+    let mut changed = BTreeSet::new();
+    for peer in before.keys().chain(now.keys()).filter(|peer| before.get(peer) != now.get(peer)) {
+        let (Some(before), Some(now)) = (before.get(peer), now.get(peer)) else {
+            changed.insert(*peer);
+            continue;
+        };
+        let nodes = before.iter().chain(now).filter(|node| **node >= 0);
+        let flipped = nodes.filter(|node| before.contains(node) != now.contains(node));
+        changed.extend(flipped.map(|node| if *node == own { *peer } else { *node }));
+    }
+    changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_of_the_views_affects_only_the_nodes_concerned() {
+        let views =
+            |all: &[(i32, &[i32])]| all.iter().map(|(peer, it)| (*peer, it.to_vec())).collect::<Views>();
+        let whole = views(&[(2, &[1, 3, 4]), (3, &[1, 2, 4]), (4, &[1, 2, 3])]);
+        let changed = |now: &[(i32, &[i32])]| Vec::from_iter(changed_nodes(&whole, &views(now), 1));
+        assert_eq!(changed(&[(2, &[1, 3]), (3, &[1, 2, 4])]), [4], "node 4 is down");
+        assert_eq!(
+            changed(&[(2, &[3, 4]), (3, &[1, 2, 4]), (4, &[1, 2, 3])]),
+            [2],
+            "2 cannot reach this node"
+        );
+        assert_eq!(changed(&[(2, &[1, 3, 4, -1]), (3, &[1, 2, 4]), (4, &[1, 2, 3])]), [0; 0], "a flag");
     }
 }

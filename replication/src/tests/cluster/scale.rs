@@ -16,7 +16,11 @@ use crate::{
         features::{ASSIGNMENTS, FeatureChange},
     },
     node::start::Opened,
-    raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
+    peers::registry::PeerVersion,
+    raft::{
+        entry::{Payload, RaftEntry, to_raft, vote_to_raft},
+        transport::{Target, Transport},
+    },
     tests::{Clock, batch, options_on, sequenced},
 };
 
@@ -25,6 +29,19 @@ thread_local!(static LEADER_BYTES: Cell<usize> = const { Cell::new(0) });
 /// Counts the bytes with which the simulated nodes tell each other their leaders.
 pub(crate) fn count_leader_bytes(bytes: usize) {
     LEADER_BYTES.set(LEADER_BYTES.get() + bytes);
+}
+
+thread_local!(static FULL_SCANS: Cell<usize> = const { Cell::new(0) });
+thread_local!(static SELECTED: Cell<usize> = const { Cell::new(0) });
+
+/// Counts how often a simulated node visits all of its replicas.
+pub(crate) fn count_full_scan() {
+    FULL_SCANS.set(FULL_SCANS.get() + 1);
+}
+
+/// Counts the other visits of replicas by control loops.
+pub(crate) fn count_selected() {
+    SELECTED.set(SELECTED.get() + 1);
 }
 
 impl Cluster {
@@ -281,7 +298,7 @@ fn merged_entries_are_copied_as_one_batch() {
     });
 }
 
-/// When one node fails, the others exchange bytes for the leaders and ISRs that changed, however many partitions the
+/// When one node fails, the others exchange bytes and do work for the leaders and ISRs that changed, however many partitions the
 /// failure leaves alone. `ALLUVIUM_NODES` sets the size of the cluster.
 #[test]
 fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
@@ -295,17 +312,22 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
         let bystanders = (1..nodes).flat_map(|node| vec![vec![node]; 40]).collect();
         cluster.create_topic("bystanders", bystanders).await;
         let affected = cluster.create_topic("affected", vec![vec![nodes, 1, 2]; 4]).await;
-        sleep_ms(3000).await;
-        LEADER_BYTES.set(0);
+        sleep_ms(6000).await;
+        [&LEADER_BYTES, &FULL_SCANS, &SELECTED].into_iter().for_each(|count| count.set(0));
         cluster.crash_node(nodes as usize - 1, CrashKind::Killed).await;
         sleep_ms(3000).await;
         for at in 0..nodes as usize - 1 {
             let leaders = affected.indexes().map(|index| cluster.node(at).leader(&affected, index).unwrap());
             assert!(leaders.into_iter().all(|it| it.node <= 2 && it.in_sync == [1, 2]), "node {}", at + 1);
         }
-        let per_node = LEADER_BYTES.get() / (nodes as usize - 1);
-        println!("{nodes} nodes, 4 leaders moved: each node received {per_node} bytes about leaders");
-        assert!(per_node < 40 * 16, "{per_node} bytes is more than one node's whole list");
+        let (bytes, scans) = (LEADER_BYTES.get() / (nodes as usize - 1), FULL_SCANS.get());
+        let visits = SELECTED.get() / 2;
+        println!(
+            "{nodes} nodes, 4 leaders moved: {bytes} bytes per node, {visits} visits per replica's node, {scans} full scans"
+        );
+        assert!(bytes < 40 * 16, "{bytes} bytes is more than one node's whole list");
+        assert!(visits < 4 * 50, "{visits} visits");
+        assert!(scans <= 2 * (nodes as usize - 1), "{scans} full scans are more than the periodic ones");
         cluster.end().await;
     });
 }
@@ -380,6 +402,40 @@ fn a_reassignment_respects_the_limit_of_its_target() {
         );
         assert_eq!((node.metadata().replica_count(4), node.metadata().replica_count(1)), (1, 2));
         drop(node);
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_node_of_the_single_threaded_version_gets_fewer_replicas_and_no_merged_batches() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        let (context, topic) = (Arc::clone(&cluster.node(0).context), &cluster.topics[0]);
+        let transport = context.peer_transport.clone().unwrap();
+        let target = Target { topic: topic.id, partition: 0, replica: topic.replica(0, 2).unwrap() };
+        assert_eq!((context.replica_limit(2), transport.accepts_merged(target)), (u64::MAX, true));
+        transport.registry.pretend_version(2, PeerVersion::SingleThreaded);
+        let open_segments = context.options.written_segments as u64;
+        assert_eq!((context.replica_limit(2), transport.accepts_merged(target)), (open_segments, false));
+        drop((context, transport));
+        cluster.end().await;
+    });
+}
+
+/// More leaders than are transferred at once, and all of them hibernate.
+#[test]
+fn a_controlled_shutdown_transfers_all_leaders() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        let topic = cluster.create_topic("wide", vec![vec![1, 2, 3]; 150]).await;
+        sleep_ms(6000).await;
+        let led_by = |node| {
+            topic.indexes().filter(|it| cluster.node(1).leader(&topic, *it).unwrap().node == node).count()
+        };
+        assert_eq!(led_by(1), 150);
+        cluster.node(0).prepare_shutdown().await;
+        assert_eq!(led_by(2) + led_by(3), 150);
         cluster.end().await;
     });
 }

@@ -1,0 +1,100 @@
+//! Selects local replicas for the control loops, so that their work grows with what has changed and not with what exists.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::NodeContext;
+use crate::{Partition, metadata::MetadataImage};
+
+/// A [`Subset`] is rebuilt this often, as a safeguard against a change that was not recorded.
+const REBUILD_INTERVAL: Duration = Duration::from_secs(600);
+
+/// A partition, as (topic ID, index).
+pub(crate) type PartitionKey = (Uuid, i32);
+
+/// A reader's position in the log of local changes.
+#[derive(Default)]
+pub(crate) struct Cursor(Option<u64>);
+
+impl Cursor {
+    /// The partitions whose local replica has changed since the last call. `None` if any may have changed.
+    ///
+    /// Get the metadata image after this call. An older image may lack the change.
+    pub(crate) fn changed(&mut self, context: &NodeContext) -> Option<BTreeSet<PartitionKey>> {
+        let log = context.replicas.local_changes();
+        let (version, changed) = self.0.map_or_else(|| (log.version(), None), |seen| log.since(seen));
+        self.0 = Some(version);
+        Some(changed?.into_iter().map(|it| (it.topic, it.partition)).collect())
+    }
+}
+
+/// The local replicas that met a condition when they last changed. The condition must not become true without a
+/// recorded change. It may become false without one, so callers check again.
+pub(crate) struct Subset {
+    condition: fn(&MetadataImage, &Partition) -> bool,
+    cursor: Cursor,
+    rebuilt: Instant,
+    members: BTreeMap<PartitionKey, Weak<Partition>>,
+}
+
+impl Subset {
+    pub(crate) fn new(condition: fn(&MetadataImage, &Partition) -> bool) -> Self {
+        Self { condition, cursor: Cursor::default(), rebuilt: Instant::now(), members: BTreeMap::new() }
+    }
+
+    /// The replicas whose Raft task is running.
+    pub(crate) fn awake() -> Self {
+        Self::new(|_, partition| partition.has_raft_task())
+    }
+
+    pub(crate) fn members(&mut self, context: &NodeContext) -> Vec<Arc<Partition>> {
+        let changed = match self.cursor.changed(context).filter(|_| self.rebuilt.elapsed() < REBUILD_INTERVAL)
+        {
+            Some(keys) => {
+                keys.iter().for_each(|key| drop(self.members.remove(key)));
+                context.replicas.select(keys)
+            }
+            None => {
+                self.rebuilt = Instant::now();
+                self.members.clear();
+                context.replicas.partitions()
+            }
+        };
+        let image = context.metadata();
+        let added = changed.iter().filter(|partition| (self.condition)(&image, partition));
+        self.members.extend(added.map(|partition| (partition.key(), Arc::downgrade(partition))));
+        self.members.values().filter_map(Weak::upgrade).collect()
+    }
+}
+
+/// For each other node, the partitions that have a replica both there and on this node.
+#[derive(Default)]
+pub(crate) struct SharedPartitions {
+    /// The end of the metadata log from which `by_node` was built.
+    offset: Option<i64>,
+    by_node: HashMap<i32, Vec<PartitionKey>>,
+}
+
+impl SharedPartitions {
+    /// The partitions that this node shares with any of `nodes`.
+    pub(crate) fn with(&mut self, context: &NodeContext, nodes: &BTreeSet<i32>) -> Vec<PartitionKey> {
+        let (image, own) = (context.metadata(), context.node_id());
+        if !nodes.is_empty() && self.offset.replace(image.next_offset) != Some(image.next_offset) {
+            self.by_node.clear();
+            for topic in image.topics.values() {
+                for (index, placed) in (0..).zip(&topic.partitions).filter(|(_, it)| it.contains(&own)) {
+                    for node in placed.iter().filter(|node| **node != own) {
+                        self.by_node.entry(*node).or_default().push((topic.id, index));
+                    }
+                }
+            }
+        }
+        nodes.iter().filter_map(|node| self.by_node.get(node)).flatten().copied().collect()
+    }
+}
