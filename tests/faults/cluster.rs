@@ -225,6 +225,8 @@ fn an_isolated_leader_acknowledges_nothing() {
         peer::fetch(&mut connection, "orders", 0, read.high_watermark, 100).expect("a response").error_code,
         6
     );
+    let later = peer::fetch(&mut connection, "orders", 0, read.high_watermark + 10, 0).expect("a response");
+    assert_eq!(later.error_code, 6, "a new leader may have this offset, so it is not out of range");
     let metadata = connection.call(&MetadataRequest::default().with_topics(None), 9).expect("a response");
     assert_eq!(metadata.brokers.len(), 3, "{metadata:?}");
     eventually("a client that keeps retrying is disconnected", || {

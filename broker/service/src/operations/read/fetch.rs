@@ -13,6 +13,7 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
+use futures_util::future::join_all;
 use log_store::{LogSlice, log::Waiting};
 use replication::{
     FetchWaiter, Isolation, Partition,
@@ -151,6 +152,9 @@ pub async fn fetch(
     if let Some(bucket) = bucket {
         bucket.take_within(pass.bytes as f64, Duration::ZERO).map_err(Throttled)?;
     }
+    let past_end =
+        reads.list.iter().zip(&mut pass.results).filter(|(read, it)| read.is_past_end(reads.has_rack, it));
+    join_all(past_end.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
     for (read, result) in reads.list.iter().zip(&mut pass.results) {
         read.finish(broker, options.leader_hints, result);
     }
@@ -361,6 +365,28 @@ impl Read {
         result.aborted_transactions = outcome.aborted;
         (result.records, result.record_count) = (outcome.slices, outcome.records);
         Ok((result, outcome.is_cut_short))
+    }
+
+    /// Whether the result tells the client that the leader's log lacks its position.
+    fn is_past_end(&self, has_rack: bool, result: &FetchedPartition) -> bool {
+        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
+        let is_past_leaders_end = |partition: &Arc<Partition>| match partition.offsets() {
+            Ok(offsets) => self.wanted.offset >= offsets.log_start,
+            Err(_) => !has_rack,
+        };
+        result.diverging_epoch.is_some()
+            || result.error == Some(ErrorCode::OffsetOutOfRange)
+                && self.partition.as_ref().is_ok_and(is_past_leaders_end)
+    }
+
+    /// Lets such a result stand only if this replica still leads. A deposed leader's log ends too early, and the
+    /// client would reset its position and skip or repeat records.
+    async fn confirm_end(&self, result: &mut FetchedPartition) {
+        let Ok(partition) = &self.partition else { return };
+        if let Err(error) = partition.confirm_leadership().await {
+            let (partition, error) = (result.partition, Some(error.code()));
+            *result = FetchedPartition { partition, error, ..FetchedPartition::default() };
+        }
     }
 
     /// Completes a result that will be returned to the client, and counts it in the topic metrics.
