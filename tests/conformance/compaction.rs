@@ -376,7 +376,9 @@ fn a_compacted_log_is_copied_by_its_size() {
         eventually("the replica has caught up", || {
             end_at(&cluster, 2) == [("replaced".to_owned(), "4999".to_owned())]
         });
-        assert!(size(3) < 2 * size(1), "{} bytes for a log of {}; the history has 305,000", size(3), size(1));
+        // A probe for the follower's log end lists up to 16 KiB of emptied entries one by one, and a repeated request
+        // up to 1,024 of them. Neither grows with the history.
+        assert!(size(3) < 150_000, "{} bytes for a log of {}; the history has 305,000", size(3), size(1));
         cluster.end(2, StopMode::Killed);
     }
     cluster.start_all(&mut one_coordinator);
