@@ -17,6 +17,7 @@
 pub(crate) mod fault_switch;
 mod guards;
 mod log_lines;
+#[cfg(target_os = "linux")]
 mod memory;
 mod repeats;
 mod sockets;
@@ -349,11 +350,13 @@ async fn serve(
     let wiped = Arc::downgrade(&node);
     let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
-    let others = http_thread.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
-    let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
-    admin_thread
-        .runtime
-        .spawn(memory::release_periodically(runtimes.chain([runtime::Handle::current()]).collect()));
+    #[cfg(target_os = "linux")]
+    {
+        let others = http_thread.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
+        let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
+        let runtimes = runtimes.chain([runtime::Handle::current()]).collect();
+        admin_thread.runtime.spawn(memory::release_periodically(runtimes));
+    }
     // `/livez` reports on the runtimes that tick.
     for runtime in node.workers().iter().chain([&runtime::Handle::current()]) {
         runtime.spawn(admin.clone().tick());
