@@ -161,7 +161,8 @@ fn history_and_events_outlive_the_node_that_measured_them() {
         total(&history, &history["topics"][0]["records_in"])
     };
     eventually("two nodes have all nodes' samples", || {
-        is_near(produced(&second), 6000.0) && produced(&first) == produced(&second)
+        // Each node adds the rates in the order in which they arrive, so the sums can be rounded differently.
+        is_near(produced(&second), 6000.0) && (produced(&first) - produced(&second)).abs() < 0.5
     });
     let status = get(&second, "stats/cluster");
     assert_eq!([&status["brokers"][0]["url"], &status["healthy"]], [&json!(first), &json!(true)]);
@@ -177,7 +178,7 @@ fn history_and_events_outlive_the_node_that_measured_them() {
 
     run(&cluster.brokers(), "consume alone -g g -o start -n 1", "");
     ok(&second, "POST /v1/groups/g/seek", json!({"topic": "alone", "to": "start"}));
-    let before = produced(&second);
+    let before = produced(&second) - 0.5;
     cluster.end(0, StopMode::Killed);
     eventually("the outage is described", || {
         let it = get(&second, "stats/cluster");
