@@ -202,49 +202,62 @@ impl Elections {
             return;
         }
         self.membership.begin_leaving();
-        let image = self.context.metadata();
-        let led = self
-            .context
-            .replicas
-            .partitions()
-            .into_iter()
-            .filter(|it| !it.is_alone() && it.offsets().is_ok());
-        let moves = led.filter_map(|partition| {
-            let topic = image.topics_by_id.get(&partition.topic_id())?;
-            // Prefer a successor that is known to be able to reach this node. Right after startup, no heartbeat has
-            // confirmed that for any peer. Rather than wait, fall back to an in-sync replica without that confirmation.
-            let to = self
-                .any_successors(&partition, topic)
-                .chain(self.willing_successors(&partition, topic))
-                .next()?;
-            Some((partition, to))
-        });
-        let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.context.metadata), to));
-        let mut moves: Vec<_> = metadata.into_iter().chain(moves).collect();
-        // The partitions that are in use go first, in case the time runs out.
-        moves.sort_by_cached_key(|(partition, _)| partition.is_hibernating());
+        let moves = self.shutdown_moves();
         if moves.is_empty() {
             return;
         }
-        self.context.note(
-            "transferring leadership: this node is shutting down",
-            names(moves.iter().map(|(partition, _)| partition)),
-        );
+        self.context.note("transferring leadership: this node is shutting down", names(&moves));
         let limit = SHUTDOWN_TRANSFER_TIMEOUT + SHUTDOWN_TIME_PER_LEADER * moves.len() as u32;
         let moved = async {
-            let transfer =
-                |(partition, to): &(Arc<Partition>, _)| self.transfer_leadership(Arc::clone(partition), *to);
-            stream::iter(0..moves.len())
-                .for_each_concurrent(MAX_SHUTDOWN_TRANSFERS, |at| transfer(&moves[at]))
-                .await;
-            for (partition, _) in &moves {
+            self.transfer_all(moves).await;
+            // If a successor failed, this node leads again, and may also have taken over from that successor.
+            self.transfer_all(self.shutdown_moves()).await;
+        };
+        let _ = tokio::time::timeout(limit.min(MAX_SHUTDOWN_TRANSFER_TIMEOUT), moved).await;
+        tokio::time::sleep(SHUTDOWN_LINGER).await;
+    }
+
+    /// The Raft groups whose leadership can be transferred. Those in use come first, in case the time runs out.
+    fn shutdown_moves(&self) -> Vec<Arc<Partition>> {
+        let shared = self.context.replicas.partitions().into_iter().filter(|it| !it.is_alone());
+        let mut moves: Vec<_> = std::iter::once(Arc::clone(&self.context.metadata))
+            .chain(shared)
+            .filter(|partition| self.shutdown_successor(partition).is_some())
+            .collect();
+        moves.sort_by_cached_key(|partition| partition.is_hibernating());
+        moves
+    }
+
+    /// Transfers the leadership of `moves`, and waits briefly for the new leaders.
+    async fn transfer_all(&self, moves: Vec<Arc<Partition>>) {
+        // Each successor is chosen when its transfer starts, because peers may fail or stop in the meantime.
+        let transfer = |partition: Arc<Partition>| async move {
+            if let Some(to) = self.shutdown_successor(&partition) {
+                self.transfer_leadership(partition, to).await;
+            }
+        };
+        stream::iter(moves.clone()).for_each_concurrent(MAX_SHUTDOWN_TRANSFERS, transfer).await;
+        let elected = async {
+            for partition in &moves {
                 while partition.leader().is_none() {
                     tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
                 }
             }
         };
-        let _ = tokio::time::timeout(limit.min(MAX_SHUTDOWN_TRANSFER_TIMEOUT), moved).await;
-        tokio::time::sleep(SHUTDOWN_LINGER).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, elected).await;
+    }
+
+    /// The replica that takes over a Raft group in a controlled shutdown, if this node leads the group.
+    fn shutdown_successor(&self, partition: &Partition) -> Option<(i32, ReplicaId)> {
+        if partition.replica() == self.context.metadata.replica() {
+            return self.metadata_successor();
+        }
+        partition.offsets().ok()?;
+        let image = self.context.metadata();
+        let topic = image.topics_by_id.get(&partition.topic_id())?;
+        // Prefer a successor that is known to be able to reach this node. Right after startup, no heartbeat has
+        // confirmed that for any peer. Rather than wait, fall back to an in-sync replica without that confirmation.
+        self.any_successors(partition, topic).chain(self.willing_successors(partition, topic)).next()
     }
 
     /// The eligible leadership transfer targets as (node, replica), in assignment order.

@@ -439,3 +439,20 @@ fn a_controlled_shutdown_transfers_all_leaders() {
         cluster.end().await;
     });
 }
+
+#[test]
+fn a_controlled_shutdown_avoids_a_successor_that_fails_meanwhile() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        let topic = cluster.create_topic("wide", vec![vec![1, 2, 3]; 400]).await;
+        sleep_ms(6000).await;
+        for other in [1, 3] {
+            cluster.network.sever(2, other);
+        }
+        cluster.node(0).prepare_shutdown().await;
+        let moved = topic.indexes().filter(|it| cluster.node(2).leader(&topic, *it).unwrap().node == 3);
+        assert_eq!(moved.count(), 400);
+        cluster.end().await;
+    });
+}
