@@ -64,6 +64,7 @@ use crate::{
     partition::replicas::Replicas,
     raft::{
         entry::TypeConfig,
+        merged::has_merged,
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
@@ -478,6 +479,11 @@ impl Transport for PeerTransport {
         request: AppendEntriesRequest<TypeConfig>,
         channel: Channel,
     ) -> RpcFuture<'_, AppendReply> {
+        // The peer may have been downgraded while the request waited for the throttle.
+        if has_merged(&request) && !self.accepts_merged(peer) {
+            let error = AnyError::error(format!("replica {} no longer accepts merged batches", peer.replica));
+            return std::future::ready(Err(Unreachable::new(&error))).boxed();
+        }
         let timeout = if channel == Channel::Priority { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
         self.request_replica(peer, APPEND, body, (channel, timeout), codec::get_appended)
