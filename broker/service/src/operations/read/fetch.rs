@@ -88,6 +88,9 @@ pub struct FetchedPartition {
     pub records: Vec<LogSlice>,
     /// The approximate number of records, for statistics.
     pub record_count: u64,
+    /// If the result says that the leader's log lacks the client's position: the leader epoch of the read, until a
+    /// quorum has confirmed it.
+    pub unconfirmed_epoch: Option<i32>,
 }
 
 impl Default for FetchedPartition {
@@ -104,6 +107,7 @@ impl Default for FetchedPartition {
             aborted_transactions: None,
             records: Vec::new(),
             record_count: 0,
+            unconfirmed_epoch: None,
         }
     }
 }
@@ -152,8 +156,7 @@ pub async fn fetch(
     if let Some(bucket) = bucket {
         bucket.take_within(pass.bytes as f64, Duration::ZERO).map_err(Throttled)?;
     }
-    let past_end =
-        reads.list.iter().zip(&mut pass.results).filter(|(read, it)| read.is_past_end(reads.has_rack, it));
+    let past_end = reads.list.iter().zip(&mut pass.results).filter(|(_, it)| it.unconfirmed_epoch.is_some());
     join_all(past_end.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
     for (read, result) in reads.list.iter().zip(&mut pass.results) {
         read.finish(broker, options.leader_hints, result);
@@ -343,12 +346,19 @@ impl Read {
             result.preferred_replica = Some(preferred_replica);
             return Ok((result, false));
         }
+        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
+        let out_of_range = || FetchedPartition {
+            error: Some(ErrorCode::OffsetOutOfRange),
+            unconfirmed_epoch: (!follows && wanted.offset >= offsets.log_start).then_some(offsets.epoch),
+            ..FetchedPartition::default()
+        };
         if wanted.last_fetched_epoch >= 0 && !follows {
             let known =
                 partition.end_offset_for_epoch(wanted.last_fetched_epoch).map_err(|error| error.code())?;
-            let (epoch, end_offset) = known.ok_or(ErrorCode::OffsetOutOfRange)?;
+            let Some((epoch, end_offset)) = known else { return Ok((out_of_range(), false)) };
             if epoch < wanted.last_fetched_epoch || end_offset < wanted.offset {
                 result.diverging_epoch = Some((epoch, end_offset));
+                result.unconfirmed_epoch = Some(offsets.epoch);
                 return Ok((result, false));
             }
         }
@@ -357,7 +367,10 @@ impl Read {
             true => partition.read_as_follower(offset, byte_limit, at_least_one, isolation, waiting),
             false => partition.read(offset, byte_limit, at_least_one, isolation, waiting),
         };
-        let outcome = outcome.map_err(|error| error.code())?;
+        let outcome = match outcome.map_err(|error| error.code()) {
+            Err(ErrorCode::OffsetOutOfRange) => return Ok((out_of_range(), false)),
+            outcome => outcome?,
+        };
         *would_wait |= outcome.would_wait;
         result.high_watermark = outcome.offsets.high_watermark;
         result.last_stable_offset = outcome.offsets.last_stable;
@@ -367,26 +380,21 @@ impl Read {
         Ok((result, outcome.is_cut_short))
     }
 
-    /// Whether the result tells the client that the leader's log lacks its position.
-    fn is_past_end(&self, has_rack: bool, result: &FetchedPartition) -> bool {
-        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
-        let is_past_leaders_end = |partition: &Arc<Partition>| match partition.offsets() {
-            Ok(offsets) => self.wanted.offset >= offsets.log_start,
-            Err(_) => !has_rack,
-        };
-        result.diverging_epoch.is_some()
-            || result.error == Some(ErrorCode::OffsetOutOfRange)
-                && self.partition.as_ref().is_ok_and(is_past_leaders_end)
-    }
-
-    /// Lets such a result stand only if this replica still leads. A deposed leader's log ends too early, and the
-    /// client would reset its position and skip or repeat records.
+    /// Lets a result with an `unconfirmed_epoch` stand only if this replica still leads in that epoch. A deposed
+    /// leader's log ends too early, and the client would reset its position and skip or repeat records.
     async fn confirm_end(&self, result: &mut FetchedPartition) {
         let Ok(partition) = &self.partition else { return };
-        if let Err(error) = partition.confirm_leadership().await {
-            let (partition, error) = (result.partition, Some(error.code()));
-            *result = FetchedPartition { partition, error, ..FetchedPartition::default() };
-        }
+        let confirmed = partition.confirm_leadership().await.and_then(|()| partition.offsets());
+        let error = match confirmed {
+            Ok(offsets) if Some(offsets.epoch) == result.unconfirmed_epoch.take() => return,
+            Ok(_) => ErrorCode::NotLeaderOrFollower,
+            Err(error) => error.code(),
+        };
+        *result = FetchedPartition {
+            partition: result.partition,
+            error: Some(error),
+            ..FetchedPartition::default()
+        };
     }
 
     /// Completes a result that will be returned to the client, and counts it in the topic metrics.
