@@ -19,7 +19,7 @@ pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
     setting::{SettingKind, TopicSetting},
-    table::{QUEUE_SETTINGS, TOPIC_SETTINGS},
+    table::{JOB_SETTINGS, QUEUE_SETTINGS, TOPIC_SETTINGS},
 };
 use crate::batch::compression::Codec;
 
@@ -88,7 +88,20 @@ pub struct LogConfig {
     pub max_compaction_lag_ms: i64,
     /// `delete.retention.ms`: how long compaction retains tombstones.
     pub delete_retention_ms: i64,
+    /// `key.index.enable`, which `jobs.enable` implies.
+    pub has_key_index: bool,
+    /// `jobs.enable`.
+    pub has_jobs: bool,
+    /// `dedupe.window.ms`: how long a topic with a key index remembers record IDs.
+    pub dedupe_window_ms: i64,
+    /// `retention.wait.for.groups`. A job topic also waits for its own group.
+    pub awaited_groups: Vec<String>,
 }
+
+/// The largest segment of a topic with a key index. A new leader reads the active segment before it accepts appends.
+const INDEXED_SEGMENT_BYTES: u64 = 64 << 20;
+/// The most offsets in such a segment, unless one batch has more. The leader keeps the active segment's keys in memory.
+pub(crate) const INDEXED_SEGMENT_OFFSETS: i64 = 1 << 17;
 
 impl Default for LogConfig {
     fn default() -> Self {
@@ -115,6 +128,10 @@ impl Default for LogConfig {
             min_compaction_lag_ms: 0,
             max_compaction_lag_ms: i64::MAX,
             delete_retention_ms: 24 * 60 * 60 * 1000,
+            has_key_index: false,
+            has_jobs: false,
+            dedupe_window_ms: 5 * 60 * 1000,
+            awaited_groups: Vec::new(),
         }
     }
 }
@@ -135,7 +152,21 @@ impl LogConfig {
         for (name, value) in settings.iter().chain(internal) {
             config.set(TopicSetting::find(name)?, value);
         }
+        if config.has_jobs {
+            config.has_key_index = true;
+            config.cleanup_policy.compact = false;
+        }
+        if config.has_key_index {
+            config.segment_bytes = config.segment_bytes.min(INDEXED_SEGMENT_BYTES);
+            // Compaction would remove the record IDs that must still be recognized.
+            config.min_compaction_lag_ms = config.min_compaction_lag_ms.max(config.dedupe_window_ms);
+        }
         Ok(config)
+    }
+
+    /// Whether retention must keep the records that a group has not finished.
+    pub fn waits_for_groups(&self) -> bool {
+        self.has_jobs || !self.awaited_groups.is_empty()
     }
 
     /// Builds the default topic configuration from the broker's settings.
@@ -179,6 +210,12 @@ impl LogConfig {
             "compression.gzip.level" => self.compression_gzip_level = number(value),
             "compression.lz4.level" => self.compression_lz4_level = number(value),
             "compression.zstd.level" => self.compression_zstd_level = number(value),
+            "dedupe.window.ms" => self.dedupe_window_ms = number(value),
+            "jobs.enable" => self.has_jobs = value == "true",
+            "key.index.enable" => self.has_key_index = value == "true",
+            "retention.wait.for.groups" => {
+                self.awaited_groups = list(value).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+            }
             "delete.retention.ms" => self.delete_retention_ms = number(value),
             "index.interval.bytes" => self.index_interval_bytes = number(value),
             "internal.segment.bytes" | "segment.bytes" => self.segment_bytes = number(value),

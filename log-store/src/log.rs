@@ -261,6 +261,8 @@ impl State {
         let limit = config.segment_bytes.min(i32::MAX as u64);
         stats.bytes + header.size() as u64 > limit
             || last_offset - slot.base_offset() > i64::from(i32::MAX)
+            || config.has_key_index
+                && last_offset - slot.base_offset() >= crate::config::INDEXED_SEGMENT_OFFSETS
             || full
             || age > longest_ms.saturating_sub(jitter)
     }
@@ -444,6 +446,16 @@ impl Log {
             active: number + 1 == count,
         };
         state.segments.iter().enumerate().map(summary).collect()
+    }
+
+    /// The path of the `.keys` file of the segment at `base_offset`. The broker writes and validates that file, and
+    /// the log deletes it together with the segment.
+    pub fn key_file(&self, base_offset: i64) -> std::path::PathBuf {
+        self.dir.join(format!("{base_offset:020}.keys"))
+    }
+
+    pub fn disk(&self) -> &dyn crate::disk::Disk {
+        &**self.pool.disk()
     }
 
     /// Closes all files of a log that is being removed. Deleting the files then frees their disk space, even if other

@@ -18,7 +18,8 @@ const PARTITION_METADATA: &str = "partition.metadata";
 pub const SAVED_PRODUCERS: &str = "producers.raft";
 
 /// The extensions of a segment's files.
-pub(crate) const EXTENSIONS: [&str; 6] = ["log", "index", "timeindex", "txnindex", "snapshot", "raft"];
+pub(crate) const EXTENSIONS: [&str; 7] =
+    ["log", "index", "timeindex", "txnindex", "snapshot", "raft", "keys"];
 
 /// Splits a segment file name into base offset and extension.
 pub(crate) fn parse_name(name: &str) -> Option<(i64, &str)> {
@@ -43,8 +44,8 @@ pub(crate) fn is_partition_name(name: &str) -> bool {
 
 /// Whether this is the name of a file that Alluvium may have created in a partition's directory.
 pub(crate) fn is_partition_file(name: &str) -> bool {
-    const SUFFIXES: [&str; 8] =
-        [".log", ".index", ".timeindex", ".txnindex", ".snapshot", ".raft", ".tmp", ".deleted"];
+    const SUFFIXES: [&str; 9] =
+        [".log", ".index", ".timeindex", ".txnindex", ".snapshot", ".raft", ".keys", ".tmp", ".deleted"];
     ["partition.metadata", "leader-epoch-checkpoint", CLEANED].contains(&name)
         || SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }

@@ -11,7 +11,7 @@
 use crate::{config::LogConfig, segment::SegmentSummary};
 
 /// The log start offset after retention: the end offset of the last segment that `config` allows to be deleted. `None`
-/// if everything is kept. Nothing at or above `high_watermark` is removed.
+/// if everything is kept. Nothing at or above `high_watermark` is removed, nor anything within `dedupe.window.ms`.
 ///
 /// Time-based retention may also remove the active segment, which the caller closes first. Size-based retention keeps
 /// the active segment, and always leaves at least `retention.bytes`.
@@ -32,7 +32,10 @@ pub fn retention_start(
                 && config
                     .retention_bytes
                     .is_some_and(|retained| remaining.saturating_sub(segment.size) >= retained);
+            let is_deduplicating = config.has_key_index
+                && now_ms.saturating_sub(segment.last_append_ms) <= config.dedupe_window_ms;
             let is_deletable = segment.first_index.is_some()
+                && !is_deduplicating
                 && segment.end_offset <= high_watermark
                 && (is_surplus || is_expired(segment, config, now_ms));
             remaining = remaining.saturating_sub(segment.size);
@@ -115,6 +118,13 @@ mod tests {
             assert_eq!(start(&ages, &config(None, Some(bytes))), expected, "{bytes} bytes");
         }
         assert_eq!(start(&[(30, 30), (1, 1), (1, 1)], &config(Some(24), Some(100))), Some(20));
+    }
+
+    #[test]
+    fn an_indexed_topic_keeps_its_deduplication_window() {
+        let indexed =
+            LogConfig { has_key_index: true, dedupe_window_ms: 2 * HOUR, ..config(Some(0), Some(0)) };
+        assert_eq!(start(&[(3, 3), (1, 1), (1, 1)], &indexed), Some(10));
     }
 
     #[test]

@@ -29,6 +29,25 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 pub use self::platform::*;
 
+/// Makes the child process of `command` inherit `source` as descriptor `number`. On Linux, the child is also killed if
+/// the thread that starts it dies.
+pub fn supervise_child(command: &mut std::process::Command, source: std::os::fd::OwnedFd, number: i32) {
+    use std::os::{fd::AsRawFd, unix::process::CommandExt};
+    let prepare = move || {
+        // SAFETY: these calls take no pointers. `dup2` does not clear FD_CLOEXEC if both descriptors are the same.
+        let has_failed = unsafe {
+            libc::dup2(source.as_raw_fd(), number) < 0 || libc::fcntl(number, libc::F_SETFD, 0) < 0
+        };
+        #[cfg(target_os = "linux")]
+        // SAFETY: the call takes no pointers.
+        let has_failed =
+            has_failed || unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong) } < 0;
+        if has_failed { Err(io::Error::last_os_error()) } else { Ok(()) }
+    };
+    // SAFETY: between fork and exec, `prepare` makes only async-signal-safe calls, and does not allocate.
+    unsafe { command.pre_exec(prepare) };
+}
+
 /// Owns a memory map for `Bytes::from_owner`.
 struct MappedRange(Mmap);
 

@@ -298,3 +298,35 @@ pub const QUEUE_SETTINGS: &[TopicSetting] = &[
         "Whether share groups may write dead-letter records to this topic.",
     ),
 ];
+
+/// Topic settings for the key index, jobs and named queues. They do not exist in Kafka 4.3.
+pub const JOB_SETTINGS: &[TopicSetting] = &[
+    setting(
+        "dedupe.window.ms",
+        long(60_000),
+        "300000",
+        &[],
+        "How long a topic with a key index remembers the alluvium-id header of each record, in milliseconds.",
+    ),
+    setting(
+        "jobs.enable",
+        SettingKind::Boolean,
+        "false",
+        &[],
+        "Whether the topic holds jobs and their events. Implies key.index.enable. Can only be set at creation.",
+    ),
+    setting(
+        "key.index.enable",
+        SettingKind::Boolean,
+        "false",
+        &[],
+        "Whether records can be read by key and appended conditionally. Can only be set at creation.",
+    ),
+    setting(
+        "retention.wait.for.groups",
+        SettingKind::Text,
+        "",
+        &[],
+        "Comma-separated share groups or consumer groups. Retention deletes no record that one of them has not finished.",
+    ),
+];
