@@ -70,6 +70,13 @@ pub enum ReplicationError {
         /// The maximum batch size.
         limit: usize,
     },
+    /// The broker checked the batch against the partition's contents, and did not append it.
+    #[error("{reason}")]
+    Precondition {
+        /// The Kafka error code for the producer.
+        code: i16,
+        reason: String,
+    },
     /// The cluster rejected this node.
     #[error("{0}")]
     Rejected(String),

@@ -92,6 +92,7 @@ pub use membership::heartbeat::Leader;
 pub use node::Node;
 pub use options::{ClusterOptions, NodeOptions, Tuning};
 pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
+pub use partition::key_files::SealedSegment;
 pub use partition::producers::VerificationGuard;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::net::{PeerEncryption, Stream};

@@ -16,9 +16,10 @@
 //! the same with ten topics as with ten thousand.
 //!
 //! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
-//! reaches it from any node. [`access`] has users, ACLs and quotas, and [`features`] the feature levels.
+//! reaches it from any node. [`access`] has users, ACLs and quotas, [`catalog`] schedules, and [`features`] the feature levels.
 
 pub mod access;
+pub mod catalog;
 pub(crate) mod controller;
 pub(crate) mod controller_client;
 mod delta;
@@ -336,6 +337,7 @@ pub struct MetadataImage {
     pub access: Arc<Access>,
     /// Config overrides by group ID.
     pub group_configs: imbl::OrdMap<String, Configs>,
+    pub catalog: catalog::Catalog,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
     /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
@@ -431,7 +433,11 @@ impl MetadataImage {
                     self.apply(MetadataRecord::Topic(topic));
                 }
             }
-            MetadataRecord::TopicDeleted { id } => self.remove_topic(id),
+            MetadataRecord::TopicDeleted { id } => {
+                self.remove_topic(id);
+                self.catalog.remove_topic(id);
+            }
+            MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
@@ -548,6 +554,7 @@ impl MetadataImage {
             + self.topics.len()
             + self.access.count()
             + self.group_configs.len()
+            + self.catalog.iter().len()
     }
 
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
@@ -582,6 +589,11 @@ impl MetadataImage {
             configs: configs.clone(),
         }));
         records.extend(self.topics.values().map(|topic| MetadataRecord::Topic((**topic).clone())));
+        records.extend(self.catalog.iter().map(|(topic, name, value)| MetadataRecord::CatalogEntry {
+            topic,
+            name: name.to_owned(),
+            value: Some(value.clone()),
+        }));
         records
     }
 
@@ -685,6 +697,12 @@ mod tests {
                 gone: Gone { node: 3, replica: ReplicaId(4) },
             },
             MetadataRecord::TopicDeleted { id: Uuid::from_u128(5) },
+            MetadataRecord::CatalogEntry { topic: Uuid::max(), name: "n".to_owned(), value: None },
+            MetadataRecord::CatalogEntry {
+                topic: Uuid::max(),
+                name: "n".to_owned(),
+                value: Some("v".into()),
+            },
             MetadataRecord::ProducerIds { next: 4000 },
             MetadataRecord::Replicas { next: 4000 },
             MetadataRecord::BrokerConfigs { broker: None, configs: configs.clone() },
@@ -788,6 +806,7 @@ mod tests {
         Grow(sample::Index, Vec<Vec<i32>>),
         Alter(sample::Index, Configs),
         Brokers(Option<i32>, Configs),
+        Catalog(sample::Index, String, Option<String>),
         ProducerIds,
     }
 
@@ -807,6 +826,7 @@ mod tests {
                 2 => (index(), placements()).prop_map(|(topic, placed)| Change::Grow(topic, placed)),
                 1 => (index(), configs()).prop_map(|(topic, configs)| Change::Alter(topic, configs)),
                 1 => (option::of(1..3), configs()).prop_map(|(broker, configs)| Change::Brokers(broker, configs)),
+                2 => (index(), "[ab]", option::of("[0-9]")).prop_map(|(topic, name, value)| Change::Catalog(topic, name, value)),
                 1 => Just(Change::ProducerIds),
             ],
             0..40,
@@ -838,6 +858,9 @@ mod tests {
             }
             Change::Alter(index, configs) => MetadataRecord::Topic(TopicInfo { configs, ..pick(index)? }),
             Change::Brokers(broker, configs) => MetadataRecord::BrokerConfigs { broker, configs },
+            Change::Catalog(index, name, value) => {
+                MetadataRecord::CatalogEntry { topic: pick(index)?.id, name, value: value.map(Bytes::from) }
+            }
             Change::ProducerIds => {
                 MetadataRecord::ProducerIds { next: image.next_producer_id + PRODUCER_ID_BLOCK }
             }
@@ -873,6 +896,7 @@ mod tests {
                     }
                 }
             }
+            prop_assert!(image.catalog.iter().all(|(topic, ..)| image.topics_by_id.contains_key(&topic)));
             prop_assert_eq!(&replayed(&log), &image);
             prop_assert_eq!(&replayed(&image.to_records()), &image);
             // Compaction appends the whole image to the metadata log, so replaying the old and the appended records
@@ -890,7 +914,7 @@ mod tests {
         /// On arbitrary input the parser neither panics nor allocates for a count that exceeds the input.
         #[test]
         fn parser_handles_arbitrary_bytes(
-            kind in 0..10_u16,
+            kind in prop_oneof![0..10_u16, Just(17)],
             version in 0..4_u16,
             body in vec(prop_oneof![4 => Just(0), 2 => 0..4_u8, 1 => any::<u8>()], 0..200),
         ) {

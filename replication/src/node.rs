@@ -322,6 +322,15 @@ impl Node {
         self.controller.alter_group(group, change).await
     }
 
+    pub async fn set_catalog_entry(
+        &self,
+        topic: Uuid,
+        name: String,
+        value: Option<Bytes>,
+    ) -> Result<(), MetadataError> {
+        self.controller.set_catalog_entry(topic, name, value).await
+    }
+
     pub async fn add_partitions(
         &self,
         topic: Uuid,

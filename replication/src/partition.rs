@@ -20,6 +20,7 @@
 //! | [`completion`], `unsent` | append results; batches cached for followers |
 //! | `producers`, `saved_producers`, `aborted` | idempotence and transactions |
 //! | `changes` | which replicas have changed their leadership or ISR |
+//! | `key_files` | storage for the broker's key index |
 //! | `compacted` | how a follower copies compacted entries |
 //! | `recover`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
 
@@ -30,6 +31,7 @@ mod compacted;
 pub mod completion;
 mod corruption;
 pub(crate) mod hibernation;
+pub(crate) mod key_files;
 pub(crate) mod producers;
 mod recover;
 mod replica;
@@ -304,6 +306,8 @@ pub struct Partition {
     has_diverged: AtomicBool,
     /// When a consumer last read from this replica as a follower, in milliseconds since the epoch.
     follower_read_ms: AtomicI64,
+    /// See [`Partition::keep_from`].
+    unfinished_from: AtomicI64,
 }
 
 /// Whether a leader is committing its entries promptly. Set by the progress watchdog and reset by each commit.
@@ -666,6 +670,23 @@ impl Partition {
         self.note_local_change();
     }
 
+    /// For a topic whose retention waits for groups: lets the next retention check delete records below `offset`.
+    /// Without this call, it deletes nothing.
+    pub fn keep_from(&self, offset: i64) {
+        self.unfinished_from.store(offset, Ordering::Relaxed);
+    }
+
+    /// The total size of the segments that have records at or after `offset`.
+    pub fn size_from(&self, offset: i64) -> u64 {
+        let segments = self.open_log().map(|log| log.segments()).unwrap_or_default();
+        segments.iter().filter(|it| it.end_offset > offset).map(|it| it.size).sum()
+    }
+
+    /// Whether a batch is a producer's retry of one that is committed.
+    pub fn is_duplicate(&self, header: &log_store::BatchHeader) -> bool {
+        header.has_producer() && lock(&self.producers).is_duplicate(header)
+    }
+
     /// Enforces time and size retention by advancing the log start offset. Returns what was removed.
     ///
     /// A segment's age is measured from its largest record timestamp or from its last append, whichever is later. If
@@ -690,7 +711,10 @@ impl Partition {
             offsets => offsets?,
         };
         let segments = self.log().segments();
-        let start = |config: &LogConfig| retention_start(&segments, config, offsets.high_watermark, now_ms);
+        // Each value of `keep_from` counts once, because a group can be rewound.
+        let unfinished = self.unfinished_from.swap(0, Ordering::Relaxed);
+        let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
+        let start = |config: &LogConfig| retention_start(&segments, config, end, now_ms);
         let Some(log_start) = start(config).filter(|start| *start > offsets.log_start) else {
             // Retry removing any segments that are already below the log start offset.
             self.release().await;

@@ -359,7 +359,7 @@ async fn take_over_cluster(
     records.push(MetadataRecord::Replicas { next: next_replica });
     records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
     let change_lock = context.store.change_lock().await;
-    for records in records.chunks(crate::metadata::REWRITE_BATCH) {
+    for records in MetadataRecord::chunks(&records) {
         context.store.commit(&change_lock, records).await?;
     }
     context.replicas.reconcile(&context.metadata()).await.serve().await?;

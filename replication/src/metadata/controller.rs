@@ -14,6 +14,7 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS};
 use uuid::Uuid;
 
 use super::{
@@ -131,7 +132,9 @@ impl Controller {
         {
             return Err(MetadataError::NameCollision(new.name, other.to_string()));
         }
-        self.required_feature_record(&new.configs)?.into_iter().for_each(|record| planned.apply(record));
+        self.required_feature_record(planned, &new.configs)?
+            .into_iter()
+            .for_each(|record| planned.apply(record));
         let topic = TopicInfo {
             name: Arc::from(new.name),
             id: self.new_topic_id(),
@@ -204,7 +207,9 @@ impl Controller {
             let configs = change(&topic.configs)?;
             let Some(changes) = changes(&topic.configs, &configs) else { return Ok(topic) };
             let altered = TopicInfo { configs, ..(*topic).clone() };
-            let mut records = Vec::from_iter(controller.required_feature_record(&altered.configs)?);
+            let mut records = Vec::from_iter(
+                controller.required_feature_record(&controller.context.metadata(), &altered.configs)?,
+            );
             records.push(MetadataRecord::Topic(altered.clone()));
             controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
             tracing::info!(topic = %topic.name, changes, "topic altered");
@@ -254,7 +259,10 @@ impl Controller {
             let before = controller.context.metadata().group_configs.get(&group).cloned().unwrap_or_default();
             let configs = change(&before)?;
             let Some(changes) = changes(&before, &configs) else { return Ok(()) };
-            let mut records = Vec::from_iter(controller.first_use(features::GROUPS)?);
+            let needs_jobs = features::JOB_GROUP_SETTINGS.iter().any(|name| configs.contains_key(*name));
+            let needed = [features::GROUPS].into_iter().chain(needs_jobs.then_some(features::JOBS));
+            let mut records =
+                Vec::from_iter(controller.first_use_of(&controller.context.metadata(), needed)?);
             records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
             controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
             tracing::info!(group, changes, "group settings altered");
@@ -263,13 +271,17 @@ impl Controller {
         .await
     }
 
-    /// The feature record, if any, that must be written before a topic record with these configs. Queue (share group)
+    /// The feature record, if any, that must be written before a topic record with these configs. Queue and job
     /// configs require a feature level. An older version that found such a config would ignore all of the topic's
     /// configs, including retention.
-    fn required_feature_record(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
-        let is_queue =
-            log_store::config::QUEUE_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));
-        if is_queue { self.first_use(features::QUEUES) } else { Ok(None) }
+    fn required_feature_record(
+        &self,
+        image: &MetadataImage,
+        configs: &Configs,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let needed = [(QUEUE_SETTINGS, features::QUEUES), (JOB_SETTINGS, features::JOBS)].into_iter();
+        let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));
+        self.first_use_of(image, needed.map(|(_, feature)| feature))
     }
 
     /// Grows a topic to `total` partitions. `added` lists the replicas (node IDs) of each new partition, and

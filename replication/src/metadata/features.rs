@@ -32,6 +32,11 @@ pub const QUEUES: &str = "share.version";
 /// Enables metadata records that list only the changed partitions of a topic.
 pub const ASSIGNMENTS: &str = "assignment.version";
 
+/// Enables the key index, jobs, the catalog, and the queue settings that came with them.
+pub const JOBS: &str = "jobs.version";
+/// The group settings that need [`JOBS`]. An older version would ignore them.
+pub const JOB_GROUP_SETTINGS: [&str; 3] = ["share.order", "share.record.ttl.ms", "share.max.records"];
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -64,6 +69,11 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: only the changed partitions of a topic are written to the metadata log; set by the first \
                   reassignment in a topic with 1,000 partitions or more",
+    },
+    Feature {
+        name: JOBS,
+        newest: 1,
+        meaning: "1: the key index, jobs, schedules, named queues and long locks; set on first use",
     },
 ];
 
@@ -170,14 +180,24 @@ impl Controller {
         .await
     }
 
-    /// The record that enables a feature at level 1, or `None` if it is already enabled.
+    /// The record that enables features at level 1, or `None` if they are already enabled.
     pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
-        let image = self.context.metadata();
-        if image.features.levels.contains_key(name) {
+        self.first_use_of(&self.context.metadata(), [name])
+    }
+
+    /// Like [`Self::first_use`], for several features and a planned image.
+    pub(crate) fn first_use_of<'a>(
+        &self,
+        image: &MetadataImage,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let missing = names.into_iter().filter(|name| !image.features.levels.contains_key(*name));
+        let raises: Vec<_> =
+            missing.map(|name| FeatureChange { name: name.to_owned(), level: 1, lowers: false }).collect();
+        if raises.is_empty() {
             return Ok(None);
         }
-        let raise = FeatureChange { name: name.to_owned(), level: 1, lowers: false };
-        Ok(self.plan_features(&image, &[raise])?.map(MetadataRecord::Features))
+        Ok(self.plan_features(image, &raises)?.map(MetadataRecord::Features))
     }
 
     /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.

@@ -25,6 +25,7 @@
 //! 15 group configs    0  text group, configs { text, text }
 //! 16 topic changed    0  id 16, partitions { u32 index, replicas { i32 node, u64 replica } }, configs { text, text },
 //!                        the fields after the configs of topic version 3 with what the lists gain, the same with what they lose
+//! 17 catalog entry    0  topic id 16, text name, u8 exists, bytes value
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -44,7 +45,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 16 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 17 also does.
 
 mod access;
 
@@ -54,7 +55,7 @@ use std::{
     sync::Arc,
 };
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
@@ -90,6 +91,8 @@ pub(crate) enum MetadataRecord {
     Access(AccessChange),
     /// The settings of a group.
     GroupConfigs { group: String, configs: Configs },
+    /// Stores an entry of the catalog, or deletes it if `value` is `None`.
+    CatalogEntry { topic: Uuid, name: String, value: Option<Bytes> },
 }
 
 /// The broker ID that encodes cluster-wide configs.
@@ -110,6 +113,20 @@ impl MetadataRecord {
         batch.build()
     }
 
+    /// Splits records into groups that each fit into one batch, even with the smallest write-ahead log files.
+    pub(crate) fn chunks(mut records: &[Self]) -> impl Iterator<Item = &[Self]> {
+        const MAX_BYTES: usize = 256 << 10;
+        std::iter::from_fn(move || {
+            let mut bytes = 0;
+            let fitting = records.iter().take(super::REWRITE_BATCH).take_while(|record| {
+                bytes += record.encode().len();
+                bytes <= MAX_BYTES
+            });
+            let count = fitting.count().max(1);
+            records.split_off(..count)
+        })
+    }
+
     /// The record's type code and format version.
     fn head(&self) -> (u16, u16) {
         match self {
@@ -126,6 +143,7 @@ impl MetadataRecord {
             Self::BrokerGone { .. } => (8, 0),
             Self::Features(_) => (9, 0),
             Self::GroupConfigs { .. } => (15, 0),
+            Self::CatalogEntry { .. } => (17, 0),
             Self::Access(change) => (access::kind(change), 0),
         }
     }
@@ -166,6 +184,12 @@ impl MetadataRecord {
             Self::GroupConfigs { group, configs } => {
                 put_text(&mut out, group);
                 put_configs(&mut out, configs);
+            }
+            Self::CatalogEntry { topic, name, value } => {
+                out.put_slice(topic.as_bytes());
+                put_text(&mut out, name);
+                out.put_u8(value.is_some().into());
+                put_bytes(&mut out, value.as_deref().unwrap_or_default());
             }
             Self::BrokerGone { directory, gone } => {
                 out.put_slice(directory.as_bytes());
@@ -227,6 +251,10 @@ impl MetadataRecord {
             }
             (15, 0) => Self::GroupConfigs { group: get_text(bytes)?, configs: get_configs(bytes)? },
             (16, 0) => Self::TopicChanged(get_delta(bytes)?),
+            (17, 0) => {
+                let (topic, name, exists) = (get_uuid(bytes)?, get_text(bytes)?, bytes.try_get_u8()? != 0);
+                Self::CatalogEntry { topic, name, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
+            }
             (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(

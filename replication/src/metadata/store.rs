@@ -10,7 +10,7 @@ use std::{
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, REWRITE_BATCH, delta, features};
+use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features};
 use crate::{Partition, ReplicationError, lock};
 
 /// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
@@ -144,7 +144,7 @@ impl MetadataStore {
         }
         // Start a new segment, so that the obsolete records can be deleted.
         self.metadata.log().roll();
-        for records in image.to_records().chunks(REWRITE_BATCH) {
+        for records in MetadataRecord::chunks(&image.to_records()) {
             self.metadata.append_in(epoch, MetadataRecord::batch(records, self.metadata.now_ms())).await?;
         }
         self.metadata.trim(image.next_offset).await?;

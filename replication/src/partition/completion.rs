@@ -84,7 +84,7 @@ pub enum Completion {
 }
 
 impl Completion {
-    pub(crate) fn complete(self, result: AppendResult) {
+    pub fn complete(self, result: AppendResult) {
         match self {
             Self::Queue(queue, token) => queue.push(token, result),
             // the waiter may have been dropped

@@ -202,6 +202,11 @@ impl Producers {
         }
     }
 
+    pub(crate) fn is_duplicate(&self, header: &BatchHeader) -> bool {
+        let (epoch, first, last) = (header.producer_epoch, header.base_sequence, header.last_sequence());
+        self.committed.get(header.producer_id).is_some_and(|state| state.find(epoch, first, last).is_some())
+    }
+
     /// Starts a transaction verification. Returns `None` if the transaction is already open in this partition.
     pub(crate) fn start_verification(&mut self, producer: i64, epoch: i16) -> Option<VerificationGuard> {
         let (committed, none) = (self.committed.get(producer), VecDeque::new());

@@ -95,6 +95,7 @@ impl Partition {
             takeover: Default::default(),
             has_diverged: AtomicBool::new(false),
             follower_read_ms: AtomicI64::new(0),
+            unfinished_from: AtomicI64::new(0),
         })
     }
 

@@ -117,7 +117,7 @@ impl Partition {
     ///
     /// # Errors
     /// The records cannot be read.
-    pub(crate) fn read_applied(
+    pub fn read_applied(
         &self,
         offset: i64,
         max_bytes: usize,

@@ -27,6 +27,9 @@ impl HasErrorCode for ReplicationError {
             Self::Storage(_) | Self::DiskFull { .. } => ErrorCode::KafkaStorageError,
             Self::TopicDeleted => ErrorCode::UnknownTopicOrPartition,
             Self::BatchTooLarge { .. } => ErrorCode::MessageTooLarge,
+            Self::Precondition { code, .. } => {
+                ErrorCode::from_number(*code).unwrap_or(ErrorCode::InvalidRecord)
+            }
         }
     }
 }

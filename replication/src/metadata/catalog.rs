@@ -1,0 +1,88 @@
+//! The catalog: small named objects that belong to a topic, such as the schedules of a job queue. The broker defines
+//! their contents. They are deleted together with their topic.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use uuid::Uuid;
+
+use super::{MetadataError, MetadataRecord, controller::Controller, features};
+
+pub const MAX_ENTRY_BYTES: usize = 6 << 10;
+const MAX_ENTRIES_PER_TOPIC: usize = 1000;
+const MAX_ENTRIES: usize = 10_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Catalog(OrdMap<(Uuid, String), Bytes>);
+
+impl Catalog {
+    pub fn get(&self, topic: Uuid, name: &str) -> Option<&Bytes> {
+        self.0.get(&(topic, name.to_owned()))
+    }
+
+    /// All entries, ordered by topic ID and name.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (Uuid, &str, &Bytes)> {
+        self.0.iter().map(|((topic, name), value)| (*topic, name.as_str(), value))
+    }
+
+    pub fn of_topic(&self, topic: Uuid) -> impl Iterator<Item = (&str, &Bytes)> {
+        let entries = self.0.range((topic, String::new())..).take_while(move |((id, _), _)| *id == topic);
+        entries.map(|((_, name), value)| (name.as_str(), value))
+    }
+
+    pub(super) fn apply(&mut self, topic: Uuid, name: String, value: Option<Bytes>) {
+        match value {
+            Some(value) => self.0.insert((topic, name), value),
+            None => self.0.remove(&(topic, name)),
+        };
+    }
+
+    pub(super) fn remove_topic(&mut self, topic: Uuid) {
+        for name in Vec::from_iter(self.of_topic(topic).map(|(name, _)| name.to_owned())) {
+            self.apply(topic, name, None);
+        }
+    }
+
+    fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), MetadataError> {
+        let is_new = self.get(topic, name).is_none();
+        let reason = if name.len() + value.len() > MAX_ENTRY_BYTES {
+            format!("a catalog entry has at most {MAX_ENTRY_BYTES} bytes")
+        } else if is_new && self.of_topic(topic).count() >= MAX_ENTRIES_PER_TOPIC {
+            format!("a topic has at most {MAX_ENTRIES_PER_TOPIC} schedules")
+        } else if is_new && self.0.len() >= MAX_ENTRIES {
+            format!("a cluster has at most {MAX_ENTRIES} schedules")
+        } else {
+            return Ok(());
+        };
+        Err(MetadataError::Limit(reason))
+    }
+}
+
+impl Controller {
+    /// Stores a catalog entry, or deletes it if `value` is `None`.
+    ///
+    /// # Errors
+    /// [`MetadataError::UnknownTopic`], [`MetadataError::Limit`].
+    pub(crate) async fn set_catalog_entry(
+        self: &Arc<Self>,
+        topic: Uuid,
+        name: String,
+        value: Option<Bytes>,
+    ) -> Result<(), MetadataError> {
+        let controller = Arc::clone(self);
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
+            let image = controller.context.metadata();
+            image.topics_by_id.get(&topic).ok_or(MetadataError::UnknownTopic)?;
+            if image.catalog.get(topic, &name) == value.as_ref() {
+                return Ok(());
+            }
+            value.iter().try_for_each(|value| image.catalog.check_limits(topic, &name, value))?;
+            let mut records = Vec::from_iter(controller.first_use(features::JOBS)?);
+            records.push(MetadataRecord::CatalogEntry { topic, name, value });
+            Ok(controller.commit_and_reconcile(&change_lock, &records).await?)
+        })
+        .await
+    }
+}

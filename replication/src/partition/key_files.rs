@@ -1,0 +1,64 @@
+//! Stores the `.keys` files of a replica. The broker builds them from the sealed segments, on leaders and followers. They
+//! are caches: they are not synced, and their reader validates them.
+
+use std::{io, sync::Arc};
+
+use log_store::disk::{Access, DiskFile, write_cache_file};
+
+use super::Partition;
+use crate::{ReplicationError, lock};
+
+/// Identifies the contents of a segment that is committed and no longer appended to. Compaction and truncation change
+/// at least one field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SealedSegment {
+    pub base_offset: i64,
+    pub end_offset: i64,
+    pub size: u64,
+    /// The leader epoch of the last offset.
+    pub epoch: u64,
+}
+
+impl Partition {
+    /// The log start offset, and the sealed segments that have records from there on, oldest first.
+    ///
+    /// # Errors
+    /// The replica has failed, stopped or been deleted.
+    pub fn sealed_segments(&self) -> Result<(i64, Vec<SealedSegment>), ReplicationError> {
+        let applied = self.applied_offsets()?.ok_or(ReplicationError::NotLeader)?;
+        let (segments, terms) = (self.log().segments(), self.log().terms());
+        let sealed = segments.iter().take_while(|it| !it.active && it.end_offset <= applied.end);
+        let sealed = sealed.filter(|it| it.end_offset > applied.start.max(it.base_offset)).map(|it| {
+            let epoch = terms.iter().rfind(|row| row.start_offset < it.end_offset).map_or(0, |row| row.term);
+            SealedSegment { base_offset: it.base_offset, end_offset: it.end_offset, size: it.size, epoch }
+        });
+        Ok((applied.start, sealed.collect()))
+    }
+
+    pub fn has_disk_space(&self) -> bool {
+        self.space.admit().is_ok()
+    }
+
+    /// # Errors
+    /// The file is missing or cannot be opened.
+    pub fn open_key_file(&self, segment: &SealedSegment) -> io::Result<Arc<dyn DiskFile>> {
+        let log = self.open_log().ok_or(io::ErrorKind::NotFound)?;
+        log.disk().open(&log.key_file(segment.base_offset), Access::Read)
+    }
+
+    /// # Errors
+    /// The segment no longer exists, or the file cannot be written.
+    pub fn write_key_file(&self, segment: &SealedSegment, content: &[u8]) -> io::Result<()> {
+        let owns_directory = lock(self.directory_owner());
+        let log = self.open_log().filter(|_| *owns_directory).ok_or(io::ErrorKind::NotFound)?;
+        self.space.admit().map_err(io::Error::other)?;
+        let path = log.key_file(segment.base_offset);
+        write_cache_file(log.disk(), &path, content)?;
+        if log.segments().iter().all(|it| it.base_offset != segment.base_offset) {
+            // Retention or compaction has removed the segment's other files in the meantime.
+            log.disk().remove_file(&path)?;
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(())
+    }
+}
