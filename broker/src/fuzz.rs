@@ -9,6 +9,7 @@ use alluvium_formats::{
 use alluvium_kafka::api;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::sasl::scram;
+use alluvium_service::operations::jobs::schedules::Ticks;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
@@ -21,7 +22,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 4] = [
+pub const TARGETS: [Target; 5] = [
     Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
     Target { name: "peers", parse: replication::fuzz_peer_frames, seeds: &[&[4; 64]] },
     Target {
@@ -29,12 +30,23 @@ pub const TARGETS: [Target; 4] = [
         parse: json_records,
         seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
     },
+    Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily"] },
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
 ];
 
 /// Decodes a request and encodes the matching error response.
 fn kafka_request(frame: &[u8]) {
     drop(api::error_response(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
+}
+
+fn cron_schedule(input: &[u8]) {
+    const NOW_MS: i64 = 1_800_000_000_000;
+    if let Ok(ticks) = Ticks::parse(&String::from_utf8_lossy(input), "America/Sao_Paulo") {
+        assert!(
+            ticks.after(NOW_MS).is_none_or(|it| it > NOW_MS)
+                && ticks.until(NOW_MS).is_none_or(|it| it <= NOW_MS)
+        );
+    }
 }
 
 fn json_records(input: &[u8]) {

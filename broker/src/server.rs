@@ -423,6 +423,7 @@ async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     loop {
         tokio::time::sleep(check_interval.max(MIN_RETENTION_CHECK_INTERVAL)).await;
+        broker.prepare_retention().await;
         node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
     }
 }

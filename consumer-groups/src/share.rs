@@ -7,7 +7,8 @@
 //! `Progress` is the offset up to which the log has been read, plus one bit for each unfinished record
 //! below it, meaning one not yet accepted, dead-lettered or dropped. The bits are grouped in pages, and
 //! empty pages are removed, so a record delayed for a month costs one page however many records overtake
-//! it. Acquisition locks are not persisted: a new leader redelivers all unfinished records.
+//! it. A page also stores the acquisition locks of consumers that have no share session, which a new leader restores. It
+//! redelivers all other unfinished records.
 
 pub mod ledger;
 pub mod queue;
@@ -54,13 +55,52 @@ pub struct Page {
     due_ms: i64,
     /// The records with failed delivery attempts, in offset order.
     tried: Vec<(i64, FailedDeliveries)>,
+    /// Serialized after the enclosing value, where older versions ignore it. See [`ProgressWithLocks`].
+    #[serde(skip)]
+    locks: Vec<StoredLocks>,
+}
+
+/// The locks that one consumer acquired or renewed together, within one page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredLocks {
+    owner: String,
+    until_ms: i64,
+    /// `None` for the group's lock duration.
+    duration_ms: Option<i64>,
+    /// Offsets relative to the page's base offset.
+    offsets: Vec<u16>,
+}
+
+impl Progress {
+    pub fn has_locks(&self) -> bool {
+        self.pages.values().flatten().any(|page| !page.locks.is_empty())
+    }
+}
+
+/// The serialized form of a [`Progress`] that includes its locks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ProgressWithLocks(Progress, Vec<Vec<StoredLocks>>);
+
+impl From<Progress> for ProgressWithLocks {
+    fn from(mut progress: Progress) -> Self {
+        let locks =
+            progress.pages.values_mut().flatten().map(|page| std::mem::take(&mut page.locks)).collect();
+        Self(progress, locks)
+    }
+}
+
+impl From<ProgressWithLocks> for Progress {
+    fn from(ProgressWithLocks(mut progress, locks): ProgressWithLocks) -> Self {
+        progress.pages.values_mut().flatten().zip(locks).for_each(|(page, locks)| page.locks = locks);
+        progress
+    }
 }
 
 /// Tracks the failed attempts to deliver one record, until that record's delivery is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FailedDeliveries {
     count: i16,
-    /// When the record is due for redelivery.
+    /// When the record is due for redelivery, or `TIME_TO_LIVE`.
     due_ms: i64,
     /// The cause of the final failure, if the record is waiting to be dead-lettered.
     cause: Option<Cause>,
@@ -77,7 +117,12 @@ pub enum Cause {
     Expired,
     /// The consumer's session ended.
     Abandoned,
+    /// The record's time to live (TTL) has passed. Stored as `Expired` with the due time `TIME_TO_LIVE`, which older
+    /// versions can read.
+    TimeToLive,
 }
+
+const TIME_TO_LIVE: i64 = -1;
 
 /// The persisted delivery state of a queue, or an incremental update to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -143,10 +143,11 @@ pub(super) async fn admit(
         response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.extend([
             (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
-            (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PATCH, DELETE"),
+            (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PUT, PATCH, DELETE"),
+            (header::ACCESS_CONTROL_EXPOSE_HEADERS, "etag"),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
-                "authorization, content-type, idempotency-key, last-event-id, x-requested-with",
+                "authorization, content-type, idempotency-key, if-match, if-none-match, last-event-id, x-requested-with",
             ),
             (header::ACCESS_CONTROL_MAX_AGE, "600"),
         ]);
@@ -250,8 +251,10 @@ async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceErro
     let name =
         |wanted: &str| names.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value);
     let path = head.uri.path();
-    match (name("topic"), name("group").filter(|_| name("verb").is_some())) {
-        (Some(topic), _) if path.starts_with("/topics/") || path.ends_with("/records") => {
+    let topic = name("topic").filter(|_| path.starts_with("/topics/") || path.ends_with("/records"));
+    let job_queue = name("queue").filter(|_| name("id").is_none());
+    match (topic.or(job_queue), name("group").filter(|_| name("verb").is_some())) {
+        (Some(topic), _) => {
             append::authorize_append(user, topic)
                 .map_err(|error| error.of(format_args!("topic '{topic:.250}'")))?;
             Ok(Content::Records)

@@ -17,12 +17,16 @@ mod failure;
 mod groups;
 mod guard;
 mod history;
+mod jobs;
+mod keys;
+mod named_queues;
 mod parameters;
 mod producing;
 mod queues;
 mod reading;
 mod redrive;
 mod rest_proxy;
+mod schedules;
 mod search;
 mod settings;
 mod stats;
@@ -188,7 +192,7 @@ fn describe_responses(description: &mut OpenApi) {
         .paths
         .paths
         .values_mut()
-        .flat_map(|it| [&mut it.get, &mut it.post, &mut it.patch, &mut it.delete]);
+        .flat_map(|it| [&mut it.get, &mut it.post, &mut it.put, &mut it.patch, &mut it.delete]);
     for (status, response) in operations.flatten().flat_map(|it| &mut it.responses.responses) {
         if let RefOr::T(response) = response {
             let reason = status.parse::<axum::http::StatusCode>().ok().and_then(|it| it.canonical_reason());
@@ -208,7 +212,10 @@ fn router(guard: Arc<Guard>) -> Router {
         reading::routes(),
         groups::routes(),
         queues::routes(),
+        named_queues::routes(),
         redrive::routes(),
+        jobs::routes(),
+        schedules::routes(),
         settings::routes(),
         search::routes(),
         stats::routes(),

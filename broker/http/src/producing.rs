@@ -10,13 +10,14 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        append::{MAX_RECORDS, RecordResults, WithinQuota, append, single_use_producer_id},
+        append::{AppendedRecords, MAX_RECORDS, WithinQuota, append, single_use_producer_id},
         topics::find,
     },
 };
 use axum::{
     Extension, Json,
     http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse, Response},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use super::{
     Failure, User,
     body::{bounded, parse},
     failure::{Cause, status_of},
+    keys::{add_precondition, etag},
 };
 use crate::parameters::{Path, Query};
 use crate::{admin::pages::text, failure::HttpError};
@@ -66,6 +68,14 @@ pub(super) struct Produced {
     /// The first error, if any record has no offset.
     #[serde(flatten)]
     failure: Cause,
+    /// With status 412: the offset of the key's last record (-1 if it has none), or the partition's end offset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    actual: Option<i64>,
+    /// The positions of the records that were not stored, because an earlier record has their ID. Their offsets are
+    /// those of the earlier records.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    duplicates: Vec<usize>,
     /// Warnings about likely mistakes in the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -80,24 +90,37 @@ struct Placed {
 }
 
 impl Produced {
-    pub(super) fn of(results: RecordResults, warnings: Vec<String>) -> (StatusCode, Json<Self>) {
+    pub(super) fn of(appended: AppendedRecords, warnings: Vec<String>) -> (StatusCode, Json<Self>) {
+        let AppendedRecords { results, duplicates, conflict } = appended;
         let error = results.iter().find_map(|(_, result)| result.clone().err());
         let offsets = results
             .into_iter()
             .map(|(partition, offset)| Placed { partition, offset: offset.ok() })
             .collect();
+        let status = match conflict {
+            Some(_) => StatusCode::PRECONDITION_FAILED,
+            None => error.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
+        };
         (
-            error.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
-            Json(Self { offsets, failure: error.into(), warnings }),
+            status,
+            Json(Self {
+                offsets,
+                failure: error.into(),
+                actual: conflict.map(|it| it.actual),
+                duplicates,
+                warnings,
+            }),
         )
     }
 }
 
 /// Append records; responds once a majority of replicas have them on disk
 #[utoipa::path(post, path = "/v1/topics/{topic}/records",
-    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again")),
+    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again"),
+        ("If-Match" = Option<String>, Header, description = "Append only if this is the ETag of the records' key"),
+        ("If-None-Match" = Option<String>, Header, description = "With *, append only if the records' key has no record")),
     request_body(content((NewRecords = "application/json"), (String = "application/x-ndjson"), ("application/octet-stream"))),
-    responses((status = 200, body = Produced), (status = "default", body = Failure)))]
+    responses((status = 200, body = Produced), (status = 412, body = Produced), (status = "default", body = Failure)))]
 async fn produce(
     user: User,
     Path(topic): Path<String>,
@@ -105,7 +128,7 @@ async fn produce(
     Extension(within_quota): Extension<WithinQuota>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<(StatusCode, Json<Produced>), HttpError> {
+) -> Result<Response, HttpError> {
     let kind = text(&headers, header::CONTENT_TYPE)
         .split(';')
         .next()
@@ -160,11 +183,19 @@ async fn produce(
         (record.key, record.partition) =
             (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
     }
-    let producer = producer_id(&user, &headers, &body, key.as_deref(), format);
-    append(&user, within_quota, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
-        .await
-        .map(|results| Produced::of(results, warnings))
-        .map_err(HttpError)
+    let is_conditional = add_precondition(&headers, &mut records)?;
+    // The same records under another condition are another request.
+    let condition = records
+        .first()
+        .filter(|_| is_conditional)
+        .and_then(|it| str::from_utf8(it.headers.last()?.1.as_ref()?).ok());
+    let producer = producer_id(&user, &headers, &body, key.as_deref(), condition.or(format));
+    // A topic that is created here would have no key index.
+    let topic = find(&user, &topic, !records.is_empty() && !is_conditional).await?;
+    let (status, produced) =
+        Produced::of(append(&user, within_quota, &topic, &records, producer).await?, warnings);
+    let last = produced.actual.or_else(|| produced.offsets.iter().map(|it| it.offset).max().flatten());
+    Ok((status, last.filter(|_| is_conditional).map(etag), produced).into_response())
 }
 
 pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {

@@ -2,14 +2,15 @@
 //! and returns a receipt (acknowledgement token) per record. A receipt contains the consumer's ID, so the record can be
 //! acknowledged through any node.
 
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::records::json::parse_value;
 use alluvium_service::{
     error::ServiceError,
-    operations::queues::{self, AckFailure, Receipt, ReceiveOptions},
+    operations::queues::{self, AckFailure, Receipt, ReceiveOptions, Report},
 };
 use axum::{Json, http::StatusCode};
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
@@ -19,7 +20,7 @@ use super::{
     failure::{Cause, HttpError, status_of},
     reading::{Record, limit_of, wait_of},
 };
-use crate::parameters::{Path, Query};
+use crate::parameters::{Path, Query, duration_ms};
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle))
@@ -28,7 +29,10 @@ pub(super) fn routes() -> OpenApiRouter {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 struct ReceiveParams {
-    topic: String,
+    /// The default is the topic that is named like the queue.
+    topic: Option<String>,
+    /// How long the records are locked, from 1 s to 12 h. The default is `share.record.lock.duration.ms`.
+    lock: Option<String>,
     /// Maximum number of records (default 1).
     limit: Option<usize>,
     /// How long to wait for the first record: seconds, or a duration such as `500ms`. At most one minute.
@@ -48,9 +52,14 @@ struct Delivery {
     delivery_count: i16,
     /// Identifies this delivery in `ack`, `release`, `reject` and `renew`. Valid until the record's lock expires.
     receipt: String,
+    /// How long the lock lasts, and how long each `renew` makes it last.
+    lock_ms: i64,
+    /// In a job queue, the job's ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<String>,
 }
 
-/// Receive records and lock them for `share.record.lock.duration.ms`
+/// Receive records and lock them
 #[utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
     responses((status = 200, body = Received), (status = "default", body = Failure)))]
 async fn receive(
@@ -62,9 +71,18 @@ async fn receive(
         max_records: limit_of(query.limit.unwrap_or(1))?,
         max_bytes: BODY_BYTES / 2,
         max_wait: wait_of(query.wait.as_deref())?,
+        lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
     };
-    let received = queues::receive(&user, group, &query.topic, options, || user.may_continue()).await?;
+    let topic = query.topic.unwrap_or_else(|| group.clone());
+    let received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
     let records = received.records.into_iter().map(|it| Delivery {
+        job: it
+            .record
+            .key
+            .as_ref()
+            .filter(|_| received.are_jobs)
+            .map(|id| String::from_utf8_lossy(id).into_owned()),
+        lock_ms: received.lock_ms,
         record: it.record.into(),
         delivery_count: it.delivery_count,
         receipt: it.receipt.to_string(),
@@ -88,11 +106,25 @@ enum Verb {
 struct Receipts {
     #[serde(deserialize_with = "bounded")]
     receipts: Vec<String>,
-    /// For `reject` and `release`: the reason to store in the dead-letter record, up to 1 KiB.
+    /// For `reject` and `release`: the reason to store in the dead-letter record, or as a job's error, up to 1 KiB.
+    #[serde(alias = "error")]
     reason: Option<String>,
     /// For `release`: the delay before redelivery, in seconds or as a duration such as `"1h30m"`.
     #[schema(value_type = Option<String>)]
-    delay: Option<Box<serde_json::value::RawValue>>,
+    delay: Option<Box<RawValue>>,
+    /// For `renew`: the new duration of the lock, from 1 s to 12 h.
+    #[schema(value_type = Option<String>)]
+    lock: Option<Box<RawValue>>,
+    /// For `ack` in a job queue: the result of one job, at most 256 KiB, written like a record's value.
+    #[schema(value_type = Option<Object>)]
+    result: Option<Box<RawValue>>,
+    /// Instead of `result`: one result per receipt.
+    #[serde(default, deserialize_with = "bounded")]
+    #[schema(value_type = Vec<Object>, required = false)]
+    results: Vec<Box<RawValue>>,
+    /// In a job queue: how far the jobs have got, at most 1 KiB.
+    #[schema(value_type = Option<Object>)]
+    progress: Option<Box<RawValue>>,
 }
 
 impl Receipts {
@@ -109,24 +141,45 @@ impl Receipts {
         if self.reason.is_some() && !matches!(ack_type, AckType::Release | AckType::Reject) {
             return Err(ServiceError::invalid("only reject and release take a reason"));
         }
-        let delay_ms = self.delay.as_ref().map(|json| {
-            let text = json.get().trim_matches('"');
-            let seconds = text.parse().ok().filter(|it: &f64| it.is_finite());
-            seconds
-                .map(|it| (it * 1e3) as i64)
-                .or_else(|| parse_duration(text))
-                .filter(|ms| *ms >= 0)
-                .ok_or_else(|| {
-                    ServiceError::invalid(format!(
-                        "the delay '{text:.100}' is neither seconds nor a duration such as 1h30m"
-                    ))
-                })
-        });
+        if self.lock.is_some() && ack_type != AckType::Renew {
+            return Err(ServiceError::invalid("only renew takes a lock"));
+        }
+        self.results.extend(self.result.take());
+        if !self.results.is_empty()
+            && (ack_type != AckType::Accept || self.results.len() != self.receipts.len())
+        {
+            return Err(ServiceError::invalid(
+                "only ack takes results: 'result' for one receipt, or 'results' with one for each",
+            ));
+        }
+        let duration =
+            self.delay.as_ref().map(|it| ("delay", it)).or(self.lock.as_ref().map(|it| ("lock", it)));
         Ok(Settlement {
             ack_type: Some(ack_type),
-            delay_ms: delay_ms.transpose()?,
+            delay_ms: duration.map(|(name, json)| duration_ms(name, json.get())).transpose()?,
             reason: self.reason.take(),
         })
+    }
+
+    fn parse(&self) -> Result<Vec<Receipt>, String> {
+        let value = |field, json: Option<&RawValue>| {
+            json.map(|it| parse_value(field, it)).transpose().map(Option::flatten)
+        };
+        let progress =
+            value("progress", self.progress.as_deref())?.map(|it| String::from_utf8_lossy(&it).into_owned());
+        if progress.as_ref().is_some_and(|it| it.len() * self.receipts.len() > BODY_BYTES) {
+            return Err("the progress is too long for this number of receipts".to_owned());
+        }
+        let receipts = self.receipts.iter().enumerate().map(|(at, text)| {
+            let mut receipt =
+                Receipt::parse(text).ok_or_else(|| format!("receipts[{at}] is not a valid receipt"))?;
+            receipt.report = Report {
+                result: value("result", self.results.get(at).map(|it| &**it))?,
+                progress: progress.clone(),
+            };
+            Ok(receipt)
+        });
+        receipts.collect()
     }
 }
 
@@ -134,6 +187,10 @@ impl Receipts {
 struct Settled {
     /// The receipts that failed. All others succeeded.
     failed: Vec<String>,
+    /// The failed receipts whose jobs were cancelled.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    cancelled: Vec<String>,
     /// The error for the first failed receipt.
     #[serde(flatten)]
     failure: Cause,
@@ -148,15 +205,15 @@ async fn settle(
     Sent(mut sent): Sent<Receipts>,
 ) -> Result<(StatusCode, Json<Settled>), HttpError> {
     let settlement = sent.settlement(&verb)?;
-    let receipts = sent.receipts.iter().enumerate().map(|(at, text)| {
-        Receipt::parse(text)
-            .ok_or_else(|| ServiceError::invalid(format!("receipts[{at}] is not a valid receipt")))
-    });
-    let receipts = receipts.collect::<Result<_, _>>()?;
-    let (status, failed, error) = match queues::acknowledge(&user, &group, receipts, settlement).await {
-        Ok(()) => (StatusCode::OK, Vec::new(), None),
-        Err(AckFailure { failed, error }) => (status_of(error.error), failed, Some(error)),
-    };
+    let receipts = sent.parse().map_err(ServiceError::invalid)?;
+    let (status, failed, cancelled, error) =
+        match queues::acknowledge(&user, &group, receipts, settlement).await {
+            Ok(()) => (StatusCode::OK, Vec::new(), Vec::new(), None),
+            Err(AckFailure { failed, cancelled, error }) => {
+                (status_of(error.error), failed, cancelled, Some(error))
+            }
+        };
+    let cancelled = cancelled.into_iter().map(|at| sent.receipts[at].clone()).collect();
     let failed = failed.into_iter().map(|at| std::mem::take(&mut sent.receipts[at])).collect();
-    Ok((status, Json(Settled { failed, failure: error.into() })))
+    Ok((status, Json(Settled { failed, cancelled, failure: error.into() })))
 }

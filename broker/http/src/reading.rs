@@ -36,8 +36,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, Reply, User,
+    Failure, User,
     body::{BODY_BYTES, estimate_working_memory},
+    keys,
     producing::{Produced, from_json, warnings_of},
 };
 use crate::parameters::{Path, Query};
@@ -86,6 +87,8 @@ struct ReadParams {
     offset: Option<String>,
     /// Read only this partition.
     partition: Option<i32>,
+    /// Read only the records of this key, in a topic with a key index. Not for streams.
+    key: Option<String>,
     /// Only records with this text in their key, value or headers.
     filter: Option<String>,
     /// `read_uncommitted` (the default) or `read_committed`.
@@ -113,6 +116,9 @@ pub(super) fn limit_of(limit: usize) -> Result<usize, ServiceError> {
 
 impl ReadParams {
     async fn cursor(self, user: &User, topic: &str, default_offset: &str) -> Result<Cursor, ServiceError> {
+        if self.key.is_some() {
+            return Err(ServiceError::invalid("a stream cannot be limited to a key"));
+        }
         let reads_committed = match self.isolation.as_deref() {
             None | Some("read_uncommitted") => false,
             Some("read_committed") => true,
@@ -128,21 +134,34 @@ impl ReadParams {
 }
 
 #[derive(Serialize, ToSchema)]
-struct Records {
+pub(super) struct Records {
     /// Records from the same partition are in offset order.
-    records: Vec<Record>,
+    pub(super) records: Vec<Record>,
     /// Pass this as `offset` in the next request to continue reading.
-    next: String,
+    pub(super) next: String,
+    /// With `key`: whether the key has no later records. Only then does the `ETag` header allow an append.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) complete: Option<bool>,
 }
 
 /// Read records, and wait for them if there are none
 #[utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
     responses((status = 200, body = Records), (status = "default", body = Failure)))]
-async fn read(user: User, Path(topic): Path<String>, Query(query): Query<ReadParams>) -> Reply<Records> {
+async fn read(
+    user: User,
+    Path(topic): Path<String>,
+    Query(query): Query<ReadParams>,
+) -> Result<Response, HttpError> {
     let (limit, wait) = (limit_of(query.limit.unwrap_or(100))?, wait_of(query.wait.as_deref())?);
+    if let Some(key) = query.key {
+        if query.partition.is_some() || query.filter.is_some() || !wait.is_zero() {
+            return Err(ServiceError::invalid("a read by key takes only offset and limit").into());
+        }
+        return Ok(keys::read(&user, &topic, key, query.offset.as_deref(), limit).await?);
+    }
     let mut cursor = query.cursor(&user, &topic, "start").await?;
     let records = cursor.next(&user, limit, wait).await?.into_iter().map(Record::from).collect();
-    Ok(Json(Records { records, next: format_cursor(&cursor.positions) }))
+    Ok(Json(Records { records, next: format_cursor(&cursor.positions), complete: None }).into_response())
 }
 
 /// A stream event. It holds a record, and `next` holds the offsets from which to resume the stream after that record.

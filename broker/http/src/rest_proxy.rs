@@ -274,7 +274,7 @@ async fn produce(
     for index in records.iter().filter_map(|it| it.partition) {
         topic.check_partition(index).map_err(no_partition)?;
     }
-    let results = append(&user, within_quota, &topic, &records, producer).await?;
+    let results = append(&user, within_quota, &topic, &records, producer).await?.results;
     let offsets = results.into_iter().map(|(partition, result)| match result {
         Ok(offset) => {
             Placed { partition: Some(partition), offset: Some(offset), error_code: None, error: None }

@@ -19,8 +19,8 @@ use replication::{Node, metadata::BrokerInfo};
 
 use crate::{
     access::quotas::Quotas, budget::Budget, clock::Clock, config::Config, coordinators::memory::StateMemory,
-    groups::Groups, limits::Limits, metrics::Metrics, monitoring::Monitor, partitions::Partitions,
-    queues::Queues, stopping::Stopping, transactions::Transactions,
+    groups::Groups, keys::Keys, limits::Limits, metrics::Metrics, monitoring::Monitor,
+    partitions::Partitions, queues::Queues, stopping::Stopping, transactions::Transactions,
 };
 
 /// State shared by all request handlers. There is one per server.
@@ -56,6 +56,8 @@ pub struct Broker {
     pub(crate) groups: Groups,
     /// The share group (queue) state of the partitions that this node leads.
     pub(crate) queues: Queues,
+    /// The key indexes of the partitions that this node leads.
+    pub(crate) keys: Keys,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
     /// Counts the calls of [`Broker::worker`].
@@ -86,6 +88,7 @@ impl Broker {
             creations: tokio::sync::Mutex::default(),
             groups: Groups::new(&config, &clock, &node),
             queues: Queues::default(),
+            keys: Keys::default(),
             transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),
             quotas: Quotas::new(config.security.quota_burst),

@@ -7,7 +7,7 @@ use alluvium_protocol::{ErrorCode, Request, encode_request};
 use bytes::Bytes;
 use consumer_groups::partition_for;
 use replication::metadata::TopicInfo;
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{runtime::Handle, task::JoinSet, time::Instant};
 
 use crate::{
     broker::{Broker, Context},
@@ -33,7 +33,11 @@ impl RetryBackoff {
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
     pub(crate) async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
-        if !rejected.error.is_retriable() || Instant::now() > self.0 {
+        // A queue that is full may stay so for a long time, and its producer should know.
+        if !rejected.error.is_retriable()
+            || rejected.error == ErrorCode::ThrottlingQuotaExceeded
+            || Instant::now() > self.0
+        {
             return Err(rejected);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -84,10 +88,13 @@ pub(crate) async fn by_leader(
     nodes
 }
 
-/// Runs `work` on a worker. Dropping the future cancels it.
-pub(crate) async fn on_worker(broker: &Broker, work: impl Future<Output = Bytes> + Send + 'static) -> Bytes {
+/// Runs `work` on a worker's runtime. Dropping the future cancels it.
+pub(crate) async fn on_runtime(
+    runtime: &Handle,
+    work: impl Future<Output = Bytes> + Send + 'static,
+) -> Bytes {
     let mut task = JoinSet::new();
-    task.spawn_on(work, broker.worker());
+    task.spawn_on(work, runtime);
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 

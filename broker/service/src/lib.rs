@@ -20,6 +20,8 @@ pub mod error;
 mod features;
 mod groups;
 mod health;
+mod jobs;
+mod keys;
 mod lag;
 pub mod limits;
 pub mod metrics;

@@ -59,6 +59,10 @@ pub struct Metrics {
     pub queue_expired: IntCounter,
     /// Permanently failed records that were dropped because their share group has no dead-letter topic.
     pub queue_dropped: IntCounter,
+    /// For each topic whose retention waits for groups, the bytes that they keep it from deleting.
+    pub retained_bytes: IntGaugeVec,
+    /// The memory of the loaded key indexes.
+    pub key_index_bytes: IntGauge,
     /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
     /// Closed connections, by reason.
@@ -128,6 +132,14 @@ impl Metrics {
                 send: requests.with_label_values(&[api, "send"]),
             })
             .collect();
+        let retained_bytes = IntGaugeVec::new(
+            Opts::new(
+                "alluvium_topic_unfinished_bytes",
+                "Size of the segments that retention keeps because a group has not finished their records",
+            ),
+            &["topic"],
+        )?;
+        registry.register(Box::new(retained_bytes.clone()))?;
         let gauge = |name: &str, help: &str| -> prometheus::Result<IntGauge> {
             let gauge = IntGauge::new(name, help)?;
             registry.register(Box::new(gauge.clone()))?;
@@ -187,6 +199,8 @@ impl Metrics {
                 "alluvium_queue_dropped_total",
                 "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
             )?,
+            retained_bytes,
+            key_index_bytes: gauge("alluvium_key_index_bytes", "Estimated memory of the loaded key indexes")?,
             http_requests: counters(
                 "alluvium_http_requests_total",
                 "HTTP requests received on http.listen",

@@ -15,6 +15,8 @@ pub mod append;
 pub mod cluster;
 pub mod configs;
 pub mod groups;
+pub mod jobs;
+pub mod keys;
 pub mod monitoring;
 pub mod queues;
 pub mod read;

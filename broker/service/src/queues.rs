@@ -3,6 +3,7 @@
 //! ```text
 //!  ShareFetch, HTTP ── wait, take, acknowledge ──> `hosted`: one queue and its task ──> `reading`: the log
 //!     `sessions`                                       ├──> `calls`: the group coordinator stores the progress
+//!                                                      ├──> `attempts`: the events of jobs
 //!                                                      └──> `dead_letters`
 //! ```
 //! A queue is loaded on first use. It is unloaded when the leader epoch changes or after it has been idle for a
@@ -12,20 +13,25 @@
 //! dead-letter record is committed; records are delivered only after a majority of replicas has confirmed that this
 //! node is still the leader.
 
+pub(crate) mod attempts;
 pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 mod hosted;
+pub(crate) mod length;
 mod memory;
+pub(crate) mod named;
 pub(crate) mod offsets;
 pub(crate) mod reading;
 pub(crate) mod redrive;
 pub(crate) mod sessions;
+mod settings;
 mod start;
+mod turns;
 
 use std::{
     collections::{HashMap, HashSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -35,13 +41,14 @@ use alluvium_security::Principal;
 use consumer_groups::{
     GroupError,
     assigned::PartitionId,
-    share::queue::{AckType, FetchLimit, RecordMeta, receipts::Settlement},
+    share::queue::{AckType, FetchLimit, RecordMeta, locks::LockTerms, receipts::Settlement},
 };
-use futures_util::future::select_all;
+use futures_util::future::{Either, select_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
+    attempts::Rejection,
     hosted::{Availability, HostedQueue},
     memory::Memory,
     sessions::Sessions,
@@ -52,6 +59,7 @@ use crate::{
     clock::entropy,
     error::ServiceError,
     groups::settings::Reset,
+    jobs::transitions::Report,
     lock,
     partitions::{Lookup, TopicCounters},
 };
@@ -152,6 +160,38 @@ impl Queues {
         }
     }
 
+    /// Like `wait`, for a consumer that will come back to acquire records. Only as many return as there are records.
+    async fn wait_in_turn(
+        &self,
+        broker: &Arc<Broker>,
+        group: &str,
+        partitions: &[PartitionId],
+        consumer: Consumer<'_>,
+        wait: Duration,
+    ) {
+        let deadline = Instant::now() + wait;
+        let is_turn = |id: &PartitionId| match self.open(broker, group, *id, Absent::Leave) {
+            Ok(Some(queue)) => match queue.with(broker, |queue, _, _| queue.ready_count()) {
+                Ok(Some(ready)) => lock(&queue.turns).claim(ready),
+                _ => true,
+            },
+            _ => true,
+        };
+        loop {
+            self.wait(broker, group, partitions, consumer, 1, deadline - Instant::now()).await;
+            if Instant::now() >= deadline || partitions.iter().any(is_turn) {
+                return;
+            }
+            let queues = Vec::from_iter(
+                partitions.iter().filter_map(|id| self.open(broker, group, *id, Absent::Leave).ok()?),
+            );
+            let changes = Vec::from_iter(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
+            if !changes.is_empty() {
+                let _ = timeout_at(deadline.min(Instant::now() + turns::TURN), select_all(changes)).await;
+            }
+        }
+    }
+
     /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are
     /// omitted.
     pub(crate) async fn take(
@@ -159,7 +199,7 @@ impl Queues {
         broker: &Arc<Broker>,
         budget: &Budget,
         user: &Principal,
-        consumer: &ShareConsumer,
+        (consumer, terms): (&ShareConsumer, LockTerms),
         mut partitions: Vec<PartitionId>,
         mut limit: FetchLimit,
     ) -> Vec<(PartitionId, Result<AcquiredBatches, ServiceError>)> {
@@ -174,7 +214,7 @@ impl Queues {
         for id in partitions {
             let taken = match self.open(broker, &consumer.group, id, Absent::Leave) {
                 Ok(Some(queue)) => {
-                    queue.take(broker, budget, &consumer.member, &mut limit, &mut memory).await
+                    queue.take(broker, budget, (&consumer.member, terms), &mut limit, &mut memory).await
                 }
                 // The preceding call to `Queues::wait` could not load the queue. Report the memory limit if that was
                 // the cause.
@@ -200,6 +240,9 @@ impl Queues {
     ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
         let queue = self.open(broker, &consumer.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
         let renewals = acks.iter().filter(|(_, ack_type)| *ack_type == AckType::Renew).count();
+        if queue.policy().runs_jobs {
+            return Ok(Either::Left(queue.acknowledge_jobs(broker, &consumer.member, acks)));
+        }
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
                 true => Err(no_renewals()),
@@ -207,7 +250,7 @@ impl Queues {
             });
         applied?.ok_or(GroupError::NotLocked)??;
         let stores = renewals < acks.len();
-        Ok(async move { if stores { queue.stored().await } else { Ok(()) } })
+        Ok(Either::Right(async move { if stores { queue.stored().await } else { Ok(()) } }))
     }
 
     /// Acknowledges records individually and waits until the change is persisted. Returns the offsets whose locks the
@@ -220,22 +263,89 @@ impl Queues {
         offsets: Vec<i64>,
         settlement: &Settlement,
     ) -> Result<Vec<i64>, ServiceError> {
-        let Some(queue) = self.open(broker, &consumer.group, id, Absent::Leave)? else { return Ok(offsets) };
+        let Some(queue) = self.load(broker, &consumer.group, id).await? else { return Ok(offsets) };
+        if queue.policy().runs_jobs {
+            let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
+            let rejected = queue.settle_jobs(broker, &consumer.member, reports, settlement.clone()).await?;
+            return Ok(rejected.into_iter().map(|(offset, _)| offset).collect());
+        }
+        let terms = LockTerms { duration_ms: settlement.delay_ms, is_stored: true };
         let renews = settlement.ack_type == Some(AckType::Renew);
         let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
             true => Err(no_renewals()),
-            false => Ok(queue.settle(&consumer.member, &offsets, settlement, now_ms)),
+            false => Ok((
+                queue.settle(&consumer.member, &offsets, settlement, now_ms),
+                settings.waits_for_store(terms),
+            )),
         });
-        let Some(ended) = settled?.transpose()? else { return Ok(offsets) };
-        if ended.len() < offsets.len() && !renews && settlement.ack_type.is_some() {
+        let Some((ended, is_long)) = settled?.transpose()? else { return Ok(offsets) };
+        if ended.len() < offsets.len() && (!renews || is_long) && settlement.ack_type.is_some() {
             queue.stored().await?;
         }
         Ok(ended)
     }
 
+    /// Like `settle`, with a report for each job. A job's events store its lock, so the queue needs no stored state.
+    async fn settle_jobs(
+        &self,
+        broker: &Arc<Broker>,
+        member: &str,
+        id: PartitionId,
+        reports: Vec<(i64, Report)>,
+        settlement: Settlement,
+    ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
+        let topic = broker
+            .partitions
+            .topic_by_id(id.0)
+            .filter(|it| it.config.has_jobs)
+            .ok_or(ErrorCode::UnknownTopicId)?;
+        named::open(broker, &topic, id.1)?.settle_jobs(broker, member, reports, settlement).await
+    }
+
+    /// Purges a part of a queue. `rest` is `None` in the first call, and then what the previous call returned.
+    async fn purge(
+        &self,
+        broker: &Arc<Broker>,
+        (group, id): (&str, PartitionId),
+        consumer: Consumer<'_>,
+        rest: Option<Range<i64>>,
+    ) -> Result<(u64, Range<i64>), ServiceError> {
+        let queue =
+            self.open(broker, group, id, Absent::Begin(consumer))?.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        queue.loaded(broker).await?;
+        let offsets = queue.offsets()?;
+        if queue.policy().runs_jobs {
+            let start = queue.with(broker, |queue, _, _| queue.start())?.unwrap_or_default();
+            let mut rest = rest.unwrap_or(start.max(offsets.log_start)..offsets.high_watermark);
+            return Ok((queue.purge_jobs(broker, &mut rest).await?, rest));
+        }
+        let purged = queue.change(broker, |queue, settings, _| {
+            queue.purge(offsets.log_start..offsets.visible_to(settings.isolation))
+        })?;
+        queue.stored().await.map(|()| (purged.unwrap_or_default(), 0..0))
+    }
+
+    /// Loads a queue, whose locks an earlier leader may have stored. Returns `None` if it is not initialized.
+    async fn load(
+        &self,
+        broker: &Arc<Broker>,
+        group: &str,
+        id: PartitionId,
+    ) -> Result<Option<Arc<HostedQueue>>, ServiceError> {
+        let Some(queue) = self.open(broker, group, id, Absent::Load)? else { return Ok(None) };
+        match queue.loaded(broker).await {
+            Err(error) if error.reason == start::NOT_INITIALIZED => Ok(None),
+            loaded => loaded.map(|()| Some(queue)),
+        }
+    }
+
     /// Releases all records that a consumer has acquired.
     pub(crate) fn abandon(&self, broker: &Broker, consumer: &ShareConsumer) {
         for queue in self.of_group(&consumer.group) {
+            if queue.policy().runs_jobs {
+                queue.abandon_jobs(&consumer.member);
+                continue;
+            }
             // Ignore errors: a queue that has stopped holds no locks.
             let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&consumer.member, now_ms));
         }

@@ -8,11 +8,11 @@ use alluvium_protocol::{
 };
 use replication::{
     ReplicationError,
-    metadata::{MetadataError, NewTopic, TopicInfo},
+    metadata::{Configs, MetadataError, NewTopic, TopicInfo},
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, routing::send_to_controller};
+use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
 /// Maximum number of partitions created by one request, as in Kafka.
 pub(crate) const MAX_PARTITIONS: i64 = 10_000;
@@ -60,6 +60,23 @@ pub(crate) fn creation_error(name: &str) -> Option<String> {
         return Some(format!("'{name}' is reserved"));
     }
     name_error(name)
+}
+
+/// Checks the settings that concern the key index. `current` is `None` for a new topic. The index is fixed at creation,
+/// because it relies on every record having passed its rules.
+pub(crate) fn check_index_settings(current: Option<&Configs>, next: &Configs) -> Result<(), ServiceError> {
+    let is_on = |configs: &Configs, name: &str| configs.get(name).is_some_and(|it| it == "true");
+    let is_changed = |name: &&str| current.is_some_and(|current| is_on(current, name) != is_on(next, name));
+    let reason = match ["jobs.enable", "key.index.enable"].into_iter().find(is_changed) {
+        Some(name) => format!("'{name}' can only be set when a topic is created"),
+        None if is_on(next, "jobs.enable")
+            && next.get("cleanup.policy").is_some_and(|it| it.contains("compact")) =>
+        {
+            "a job topic cannot be compacted".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
 }
 
 /// The default replication factor, if there are enough brokers.

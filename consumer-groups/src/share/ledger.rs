@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Page, Progress, or_default};
+use super::{Page, Progress, StoredLocks, or_default};
 use crate::{
     GroupError, Record, RecordError,
     assigned::PartitionId,
@@ -65,6 +65,14 @@ impl Head {
 /// Some consumers, such as HTTP workers, use a share group without joining it. The group counts as active for this long
 /// after such a consumer's last reported activity.
 const ACTIVE_MS: i64 = 30_000;
+
+/// The value of a page's record.
+#[derive(Deserialize)]
+struct StoredPage(Page, #[serde(deserialize_with = "or_default")] Vec<StoredLocks>);
+
+fn page_record(group: &str, partition: PartitionId, base: i64, page: Option<&Page>) -> Record {
+    Part::Page(partition, base).record(group, page.map(|page| (page, &page.locks)).as_ref())
+}
 
 #[derive(Debug, Default)]
 struct Entry {
@@ -280,7 +288,10 @@ impl Ledger {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         match page {
-            Some(base) => self.put_page(group, partition, base, value_of(value)?),
+            Some(base) => {
+                let page = value_of(value)?.map(|StoredPage(page, locks)| Page { locks, ..page });
+                self.put_page(group, partition, base, page)
+            }
             None => self.put_head(group, partition, value_of(value)?),
         };
         Ok(())
@@ -294,7 +305,7 @@ impl Ledger {
         self.groups.iter().flat_map(|(group, entries)| {
             entries.iter().flat_map(|(partition, Entry { head, pages })| {
                 let pages =
-                    pages.iter().map(|(base, page)| Part::Page(*partition, *base).record(group, Some(page)));
+                    pages.iter().map(|(base, page)| page_record(group, *partition, *base, Some(page)));
                 pages.chain(head.map(|head| Part::Queue(*partition).record(group, Some(&head))))
             })
         })
@@ -326,7 +337,7 @@ impl Ledger {
             Some(page) => entry.pages.insert(base, page),
             None => entry.pages.remove(&base),
         });
-        self.count([before, page].map(|page| Part::Page(partition, base).record(group, page.as_ref())))
+        self.count([before, page].map(|page| page_record(group, partition, base, page.as_ref())))
     }
 
     /// Updates the live byte count as `record` replaces `before`, and returns `record`.

@@ -11,9 +11,13 @@
 //!
 //! Invariant: the queue keeps track of every record below its end offset until delivery is complete. Either the record
 //! is in memory, or it will be re-read from the log by the time it is due. A record in memory is ready, locked, waiting
-//! to be dead-lettered, or cached until it is due.
+//! to be dead-lettered, waiting for an earlier record of its key, or cached until it is due.
 
 mod backlog;
+mod expiry;
+pub mod jobs;
+pub mod locks;
+mod order;
 mod pages;
 pub mod receipts;
 
@@ -26,8 +30,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{backlog::Backlog, pages::Pages};
-use super::{Cause, FailedDeliveries, PAGE, Progress};
+use self::{backlog::Backlog, locks::LockTerms, order::KeyOrder, pages::Pages};
+use super::{Cause, FailedDeliveries, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
 
 /// Limits on what a queue tracks: `MAX_PAGES` ranges of 1,024 offsets, and `MAX_FAILED_RECORDS` records with failed
@@ -37,14 +41,14 @@ const MAX_FAILED_RECORDS: usize = 100_000;
 /// How long to wait before checking again for records that are blocked by an open transaction.
 const UNSTABLE_MS: i64 = 500;
 /// Approximate memory per tracked record, and per tracked range of 1,024 offsets (page).
-pub const RECORD_BYTES: usize = 64;
+pub const RECORD_BYTES: usize = 80;
 const PAGE_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Duration of an acquisition lock.
     pub lock_ms: i64,
-    /// Maximum delivery attempts per record.
+    /// Maximum delivery attempts per record. `i16::MAX` means no limit.
     pub delivery_limit: i16,
     /// Maximum number of locked (in-flight) records.
     pub max_locks: usize,
@@ -59,6 +63,24 @@ pub struct Policy {
     pub has_dead_letters: bool,
     /// Whether the isolation level is `read_committed`.
     pub reads_committed: bool,
+    /// Time to live for records that do not specify their own, or 0 for none.
+    pub ttl_ms: i64,
+    /// Whether a record is delivered only after all earlier records of its key are finished.
+    pub orders_by_key: bool,
+    /// Whether the records are jobs; see [`jobs`].
+    pub runs_jobs: bool,
+}
+
+impl Policy {
+    /// The redelivery backoff after `count` failed attempts.
+    pub fn backoff_after(&self, count: i16) -> i64 {
+        self.backoff_ms.saturating_mul(1 << (count - 1).clamp(0, 40)).min(self.max_backoff_ms)
+    }
+
+    /// Whether a record that has failed `count` times may not be delivered again.
+    pub fn is_exhausted(&self, count: i16) -> bool {
+        count >= self.delivery_limit && self.delivery_limit < i16::MAX
+    }
 }
 
 /// A queue's record counts by state.
@@ -75,7 +97,7 @@ pub struct Counts {
 }
 
 /// The record metadata that the queue needs to schedule delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordMeta {
     pub offset: i64,
     /// Earliest delivery time.
@@ -86,6 +108,12 @@ pub struct RecordMeta {
     pub batch: i64,
     /// Size of the record's batch.
     pub batch_bytes: u32,
+    /// When the record's time to live ends, or 0 if it has none.
+    #[serde(skip)]
+    pub expires_ms: i64,
+    /// A hash of the key, or 0 if the record has no key or the queue does not order by key.
+    #[serde(skip)]
+    pub key_hash: u64,
 }
 
 /// How a consumer acknowledges a record.
@@ -118,7 +146,8 @@ struct Lock {
     record: RecordMeta,
     owner: Arc<str>,
     until_ms: i64,
-    /// Whether the isolation level has changed since the record was read.
+    terms: LockTerms,
+    /// Whether the record must be read from the log again before it is redelivered.
     is_stale: bool,
 }
 
@@ -134,6 +163,12 @@ pub struct Queue {
     locked: BTreeMap<i64, Lock>,
     /// No lock expires before this time.
     expiry_ms: i64,
+    /// No due record's time to live ends before this time.
+    ttl_check_ms: i64,
+    /// Set if the queue orders by key.
+    order: Option<KeyOrder>,
+    /// See [`Queue::take_expired_jobs`].
+    expired_jobs: Vec<RecordMeta>,
     tried: BTreeMap<i64, FailedDeliveries>,
     dead: BTreeSet<i64>,
     dead_lettered: u64,
@@ -156,14 +191,18 @@ impl Queue {
         let Progress { end, delay_ms, pages, dead_lettered } = progress;
         let tried: BTreeMap<_, _> =
             pages.values().flatten().flat_map(|page| page.tried.iter().copied()).collect();
+        let locks = locks::stored_in(&pages);
         let mut queue = Self {
-            policy: Policy { delay_ms, ..policy },
+            policy: Policy { delay_ms, orders_by_key: false, ..policy },
             end,
             pages: Pages::load(pages),
             backlog: Backlog::default(),
             ready: BTreeMap::new(),
             locked: BTreeMap::new(),
             expiry_ms: i64::MAX,
+            ttl_check_ms: i64::MAX,
+            order: None,
+            expired_jobs: Vec::new(),
             dead: tried
                 .iter()
                 .filter(|(_, tried)| tried.cause.is_some())
@@ -180,6 +219,7 @@ impl Queue {
         // A partly persisted update may leave delivery state beyond the end offset. Drop that state; those records will
         // be re-read as new.
         queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
+        queue.restore_locks(locks);
         queue.configure(policy);
         queue
     }
@@ -191,9 +231,11 @@ impl Queue {
             // Records that were read ahead but never delivered are re-read under the new isolation level.
             self.pages.open_in(self.undelivered..i64::MAX).for_each(|offset| self.finish(offset));
             self.end = self.undelivered;
-            self.locked.values_mut().for_each(|lock| lock.is_stale = true);
         }
-        if is_other_isolation || before.delay_ms != policy.delay_ms {
+        let schedule = |it: Policy| (it.delay_ms, it.ttl_ms, it.orders_by_key);
+        if is_other_isolation || schedule(before) != schedule(policy) {
+            self.order = policy.orders_by_key.then(|| KeyOrder::new(self.pages.bases()));
+            self.locked.values_mut().for_each(|lock| lock.is_stale = true);
             self.pages.clear_due_times();
             self.ready.clear();
             self.backlog = Backlog::default();
@@ -206,6 +248,8 @@ impl Queue {
             self.fail_all(|lock| lock.until_ms <= now_ms, Cause::Expired, now_ms);
             self.expiry_ms = self.locked.values().map(|lock| lock.until_ms).min().unwrap_or(i64::MAX);
         }
+        self.expire_records(now_ms);
+        self.unblock_after_reads();
         while self.ready.len() < self.policy.lookahead
             && let Some(record) = self.pages.take_due(now_ms)
         {
@@ -216,6 +260,7 @@ impl Queue {
     /// The earliest time at which a lock may expire or a record may become ready.
     pub fn next_deadline(&self) -> i64 {
         let expiry_ms = if self.locked.is_empty() { i64::MAX } else { self.expiry_ms };
+        let expiry_ms = expiry_ms.min(self.ttl_check_ms);
         self.pages
             .next_due()
             .filter(|_| self.ready.is_empty())
@@ -229,6 +274,13 @@ impl Queue {
             _ if self.ready.len() >= self.policy.lookahead => None,
             Some((due_ms, base)) if due_ms <= now_ms => Some(base..self.end.min(base + PAGE)),
             _ if self.pages.len() >= MAX_PAGES || self.tried.len() >= MAX_FAILED_RECORDS => None,
+            _ if self
+                .order
+                .as_ref()
+                .is_some_and(|it| it.is_full(self.policy.lookahead - self.ready.len())) =>
+            {
+                None
+            }
             _ => (self.end < log_end).then_some(self.end..log_end),
         }
     }
@@ -241,6 +293,7 @@ impl Queue {
     /// Estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         let records = self.ready.len() + self.locked.len() + self.tried.len() + self.accepted.len();
+        let records = records + self.order.as_ref().map_or(0, KeyOrder::len);
         records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
@@ -266,10 +319,12 @@ impl Queue {
             self.pages.touch(range.start);
             for record in records {
                 self.pages.open(record.offset);
+                self.order.iter_mut().for_each(|order| order.add(record));
                 self.offer(*record, now_ms);
             }
             return;
         }
+        self.learn_keys(&range, records);
         for offset in self.pages.reset_page(range.start) {
             match records.binary_search_by_key(&offset, |record| record.offset) {
                 _ if self.locked.contains_key(&offset) || self.dead.contains(&offset) => {}
@@ -296,6 +351,11 @@ impl Queue {
     /// Whether [`Queue::acquire`] may find a record.
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty() && self.locked.len() < self.policy.max_locks
+    }
+
+    /// The number of records that [`Queue::acquire`] may find.
+    pub fn ready_count(&self) -> usize {
+        self.ready.len().min(self.policy.max_locks.saturating_sub(self.locked.len()))
     }
 
     /// Total size of the batches with records ready for delivery, capped at `enough`. Also returns `enough` if the
@@ -346,10 +406,11 @@ impl Queue {
     pub fn acquire(
         &mut self,
         owner: &Arc<str>,
+        terms: LockTerms,
         fetch_limit: &mut FetchLimit,
         now_ms: i64,
     ) -> Vec<(RecordMeta, i16)> {
-        let Policy { max_locks, lock_ms, .. } = self.policy;
+        let max_locks = self.policy.max_locks;
         let mut taken: Vec<(RecordMeta, i16)> = Vec::new();
         // A reduced record limit for this response, set if its first record has failed delivery repeatedly.
         let mut throttle = None;
@@ -360,6 +421,11 @@ impl Queue {
                 self.ready.remove(&ready_key);
                 continue;
             }
+            if record.has_expired(now_ms) {
+                self.ready.remove(&ready_key);
+                self.expire(record, now_ms);
+                continue;
+            }
             let count = self.tried.get(&record.offset).map_or(0, |tried| tried.count);
             let last = taken.last().map(|(last, _)| last);
             let bytes = if last.is_some_and(|last| last.batch == record.batch) {
@@ -368,7 +434,7 @@ impl Queue {
                 record.batch_bytes as usize
             };
             let is_compatible = match throttle {
-                Some(max_records) => taken.len() < max_records && taken[0].1 == count + 1,
+                Some(max_records) => taken.len() < max_records && taken[0].1 == count.saturating_add(1),
                 None => count < self.throttled_from(),
             };
             // Clients process the records of a response in offset order, not by priority. All records in one response
@@ -385,11 +451,8 @@ impl Queue {
                 throttle = self.throttle(record.offset, count);
             }
             self.ready.remove(&ready_key);
-            let lock = Lock { record, owner: Arc::clone(owner), until_ms: now_ms + lock_ms, is_stale: false };
-            self.locked.insert(record.offset, lock);
-            self.undelivered = self.undelivered.max(record.offset + 1);
-            self.expiry_ms = self.expiry_ms.min(now_ms + lock_ms);
-            taken.push((record, count + 1));
+            self.lock(Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false }, now_ms);
+            taken.push((record, count.saturating_add(1)));
             (fetch_limit.records, fetch_limit.bytes, fetch_limit.is_empty) =
                 (fetch_limit.records.saturating_sub(1), fetch_limit.bytes.saturating_sub(bytes), false);
         }
@@ -402,7 +465,7 @@ impl Queue {
     /// The number of failed deliveries after which a record is throttled (delivered in smaller responses).
     fn throttled_from(&self) -> i16 {
         let limit = self.policy.delivery_limit;
-        ((limit + 1) / 2).max(2).min(limit - 1).max(1)
+        (limit.saturating_add(1) / 2).max(2).min(limit - 1).max(1)
     }
 
     /// Returns the maximum number of records in a response that starts with the record at `offset`, which has failed
@@ -411,7 +474,7 @@ impl Queue {
     /// with each further failure.
     fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
         let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
-        if count + 1 >= self.policy.delivery_limit {
+        if count.saturating_add(1) >= self.policy.delivery_limit {
             return Some(1);
         }
         let run =
@@ -425,6 +488,9 @@ impl Queue {
             if self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)
                 && let Some(lock) = self.locked.remove(&offset)
             {
+                if lock.terms.is_stored {
+                    self.pages.touch(offset);
+                }
                 self.offer_again(&lock, now_ms);
             }
         }
@@ -459,7 +525,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Applies an acknowledgement to a locked record. `pause_ms` overrides the redelivery backoff.
+    /// Applies an acknowledgement to a locked record. `pause_ms` overrides the redelivery backoff, or for
+    /// a renewal the duration of the lock.
     fn apply(&mut self, offset: i64, ack_type: AckType, pause_ms: Option<i64>, now_ms: i64) {
         let Some(lock) = self.locked.remove(&offset) else { return };
         match ack_type {
@@ -467,9 +534,8 @@ impl Queue {
             AckType::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
             AckType::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),
             AckType::Renew => {
-                let until_ms = now_ms + self.policy.lock_ms;
-                self.expiry_ms = self.expiry_ms.min(until_ms);
-                self.locked.insert(offset, Lock { until_ms, ..lock });
+                let terms = LockTerms { duration_ms: pause_ms.or(lock.terms.duration_ms), ..lock.terms };
+                self.lock(Lock { terms, ..lock }, now_ms);
             }
         }
     }
@@ -481,14 +547,19 @@ impl Queue {
 
     /// Shifts lock expiry times after a wall-clock jump, so that locks keep their duration.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
-        self.locked.values_mut().for_each(|lock| lock.until_ms += by_ms);
+        self.locked.values_mut().for_each(|lock| lock.until_ms = lock.until_ms.saturating_add(by_ms));
         self.expiry_ms = self.expiry_ms.saturating_add(by_ms);
     }
 
     /// The records waiting to be dead-lettered, as (offset, delivery count, cause of the last failure).
     pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
         self.dead.iter().filter_map(|offset| {
-            self.tried.get(offset).and_then(|tried| Some((*offset, tried.count, tried.cause?)))
+            let tried = self.tried.get(offset)?;
+            Some((
+                *offset,
+                tried.count,
+                if tried.due_ms == TIME_TO_LIVE { Cause::TimeToLive } else { tried.cause? },
+            ))
         })
     }
 
@@ -498,6 +569,9 @@ impl Queue {
         if self.tried.remove(&offset).is_some() {
             self.dead.remove(&offset);
             self.reasons.remove(&offset);
+        }
+        if let Some(next) = self.order.as_mut().and_then(|order| order.remove(offset)) {
+            self.make_ready(next);
         }
     }
 
@@ -522,12 +596,11 @@ impl Queue {
 
     /// Returns the changes since the last call, for persisting.
     pub fn take_change(&mut self) -> Progress {
-        Progress {
-            end: self.end,
-            delay_ms: self.policy.delay_ms,
-            pages: self.pages.take_changed(&self.tried),
-            dead_lettered: self.dead_lettered,
+        let mut pages = self.pages.take_changed(&self.tried);
+        for (base, page) in &mut pages {
+            page.iter_mut().for_each(|page| page.locks = self.stored_locks(*base));
         }
+        Progress { end: self.end, delay_ms: self.policy.delay_ms, pages, dead_lettered: self.dead_lettered }
     }
 
     /// Marks the offset ranges in `change` as dirty again, because persisting them may have failed.
@@ -539,11 +612,23 @@ impl Queue {
     fn offer(&mut self, mut record: RecordMeta, now_ms: i64) {
         record.due_ms = self.tried.get(&record.offset).map_or(record.due_ms, |tried| tried.due_ms);
         let ready_key = (Reverse(record.priority), record.offset);
-        if record.due_ms <= now_ms {
-            self.ready.insert(ready_key, record);
+        if record.has_expired(now_ms) {
+            self.ready.remove(&ready_key);
+            self.expire(record, now_ms);
+        } else if record.due_ms <= now_ms {
+            self.make_ready(record);
         } else {
             self.ready.remove(&ready_key);
+            record.due_ms = record.due_ms.min(record.expiry().unwrap_or(i64::MAX));
             self.pages.wait(record);
+        }
+    }
+
+    /// Makes a due record available, unless an earlier record of its key is unfinished.
+    fn make_ready(&mut self, record: RecordMeta) {
+        self.ttl_check_ms = self.ttl_check_ms.min(record.expiry().unwrap_or(i64::MAX));
+        if !self.order.as_mut().is_some_and(|order| order.blocks(record)) {
+            self.ready.insert((Reverse(record.priority), record.offset), record);
         }
     }
 
@@ -562,21 +647,23 @@ impl Queue {
 
     fn fail(&mut self, lock: &Lock, cause: Cause, pause_ms: Option<i64>, now_ms: i64) {
         let record = lock.record;
-        let Policy { delivery_limit, backoff_ms, max_backoff_ms, has_dead_letters, .. } = self.policy;
-        let count = self.tried.get(&record.offset).map_or(1, |tried| tried.count + 1);
-        let is_last = cause == Cause::Rejected || count >= delivery_limit;
-        let pause_ms =
-            pause_ms.unwrap_or(backoff_ms.saturating_mul(1 << (count - 1).min(40)).min(max_backoff_ms));
+        let count = self.tried.get(&record.offset).map_or(1, |tried| tried.count.saturating_add(1));
+        let is_last = cause == Cause::Rejected || self.policy.is_exhausted(count);
+        let pause_ms = pause_ms.unwrap_or(self.policy.backoff_after(count));
         let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { 0 };
         self.tried.insert(record.offset, FailedDeliveries { count, due_ms, cause: is_last.then_some(cause) });
         self.pages.touch(record.offset);
-        match (is_last, has_dead_letters) {
-            (false, _) => self.offer_again(lock, now_ms),
-            (true, true) => _ = self.dead.insert(record.offset),
-            (true, false) => {
-                self.dropped += 1;
-                self.finish(record.offset);
-            }
+        if is_last { self.give_up(record.offset) } else { self.offer_again(lock, now_ms) }
+    }
+
+    /// Dead-letters or drops a record whose final failure is in `tried`.
+    fn give_up(&mut self, offset: i64) {
+        if self.policy.has_dead_letters {
+            self.dead.insert(offset);
+        } else {
+            // A failed job stays in its topic, with its error.
+            self.dropped += u64::from(!self.policy.runs_jobs);
+            self.finish(offset);
         }
     }
 }

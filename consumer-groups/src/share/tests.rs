@@ -1,3 +1,5 @@
+mod long_work;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -8,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     ledger::{Lease, Ledger},
-    queue::{AckType, FetchLimit, Policy, Queue, RecordMeta},
+    queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, locks::LockTerms},
 };
 use crate::{Coordinator, GroupConfig, GroupError, Record, assigned::PartitionId, own_record::Part};
 
@@ -23,6 +25,9 @@ const POLICY: Policy = Policy {
     delay_ms: 0,
     has_dead_letters: true,
     reads_committed: false,
+    ttl_ms: 0,
+    orders_by_key: false,
+    runs_jobs: false,
 };
 
 /// A simulated log, partition leader and coordinator.
@@ -34,6 +39,7 @@ struct World {
     lease: Lease,
     stored: Vec<Record>,
     now_ms: i64,
+    terms: LockTerms,
     /// How many records were read from the log.
     read: usize,
 }
@@ -47,6 +53,7 @@ impl World {
             priority: of(offset).1,
             batch: offset / 5 * 5,
             batch_bytes: 100,
+            ..RecordMeta::default()
         };
         let mut world = Self {
             log: (0..records).map(record).collect(),
@@ -56,6 +63,7 @@ impl World {
             lease: Lease::default(),
             stored: Vec::new(),
             now_ms: 0,
+            terms: LockTerms::default(),
             read: 0,
         };
         world.fail_over();
@@ -75,6 +83,7 @@ impl World {
             self.ledger.load("g", PARTITION, self.lease, 0, &mut self.stored).unwrap(),
             self.policy,
         );
+        self.queue.resume_locks(self.now_ms);
     }
 
     fn store(&mut self) {
@@ -98,7 +107,7 @@ impl World {
         let fetch_limit =
             &mut FetchLimit { records, bytes: usize::MAX, whole_batches: false, is_empty: true };
         self.queue
-            .acquire(&Arc::from(owner), fetch_limit, self.now_ms)
+            .acquire(&Arc::from(owner), self.terms, fetch_limit, self.now_ms)
             .iter()
             .map(|(it, _)| it.offset)
             .collect()

@@ -390,7 +390,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
                 record.remark = time.and_then(|time| time.remark);
             }
             "key" => record.key = parse_bytes(field, json, canonical)?,
-            "value" | "payload" => record.value = parse_bytes(field, json, |json| json.get().to_owned())?,
+            "value" | "payload" => record.value = parse_value(field, json)?,
             "headers" => {
                 record.headers = parse_headers(value)
                     .ok_or_else(|| type_error("[[\"name\", \"value\"], ..] with text or null as values"))?;
@@ -458,6 +458,11 @@ fn parse_time(value: &Value, is_exported: bool) -> Option<Option<Instant>> {
     }
 }
 
+/// Parses a JSON field that holds bytes, in the same way as a record's value.
+pub fn parse_value(field: &str, json: &RawValue) -> Result<Option<Bytes>, String> {
+    parse_bytes(field, json, |json| json.get().to_owned())
+}
+
 /// Parses a record's key or value from JSON. `as_text` converts a JSON value that is not a string into the text to
 /// store.
 fn parse_bytes(
@@ -509,7 +514,7 @@ fn parse_headers(value: &Value) -> Option<Vec<(Bytes, Option<Bytes>)>> {
 }
 
 /// Returns `Some(None)` for null, and `None` for a value of the wrong type.
-fn json_to_bytes(value: &Value) -> Option<Option<Bytes>> {
+pub fn json_to_bytes(value: &Value) -> Option<Option<Bytes>> {
     match value {
         Value::Null => Some(None),
         Value::String(text) => Some(Some(Bytes::from(text.clone()))),

@@ -3,7 +3,7 @@
 //! Only the broker endpoint type is supported (KIP-919, v1). The controller type gets MISMATCHED_ENDPOINT_TYPE and
 //! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3 (conformance
 //! checklist item A11 has the two swapped). Brokers that are down are reported as fenced (KIP-1073, v2). On request,
-//! Alluvium-specific fields report each broker's state and the cluster's health.
+//! Alluvium-specific fields report each broker's state and HTTP URL, and the cluster's health.
 
 use std::sync::Arc;
 
@@ -18,7 +18,10 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::topics::{self, ClusterQuery},
+    operations::{
+        monitoring,
+        topics::{self, ClusterQuery},
+    },
 };
 
 const BROKERS: i8 = 1;
@@ -49,8 +52,11 @@ pub(crate) async fn handle(
         include_operations: request.include_cluster_authorized_operations,
     };
     let cluster = topics::describe_cluster(broker, context, query).await;
+    let urls =
+        if request.include_http_urls { monitoring::http_urls(broker).await } else { Default::default() };
     let brokers = cluster.brokers.into_iter().map(|it| DescribeClusterBroker {
         broker_id: it.address.node_id,
+        http_url: urls.get(&it.address.node_id).map(|url| url.as_str().into()).unwrap_or_default(),
         host: it.address.host,
         port: it.address.port,
         rack: it.address.rack,

@@ -12,6 +12,7 @@ message! {
         endpoint_type: i8 = 1.., default 1;
         include_fenced_brokers: bool = 2..;
         include_health: bool = .., tag 10000;
+        include_http_urls: bool = .., tag 10001;
     }
 }
 
@@ -53,5 +54,6 @@ message! {
         rack: Option<Str> = ..;
         is_fenced: bool = 2..;
         state: Str = .., tag 10000;
+        http_url: Str = .., tag 10001;
     }
 }

@@ -22,6 +22,11 @@ impl AccessCheck<'_> {
         self.require(Write, (Topic, topic))
     }
 
+    /// Requires READ on the topic.
+    pub(crate) fn reads(&self, topic: &str) -> Result<(), ErrorCode> {
+        self.require(Read, (Topic, topic))
+    }
+
     /// Requires DESCRIBE on a topic that the client explicitly requested.
     pub(crate) fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.require(Describe, (Topic, topic))

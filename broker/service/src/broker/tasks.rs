@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use replication::supervise;
 
 use super::Broker;
-use crate::{groups, producer_memory, transactions};
+use crate::{groups, jobs, keys, producer_memory, queues, transactions};
 
 impl Broker {
     /// Loads the coordinators and starts the background tasks, which end when the broker is dropped.
@@ -14,6 +14,9 @@ impl Broker {
         self.transactions.load(self);
         spawn_loop(self, "transaction markers", transactions::watch);
         spawn_loop(self, "producer memory", producer_memory::watch);
+        spawn_loop(self, "key files", keys::build_files);
+        spawn_loop(self, "named queues", queues::named::keep_loaded);
+        spawn_loop(self, "schedules", jobs::schedules::run);
         if self.config.peers.is_some() {
             spawn_loop(self, "coordinator loading", groups::follow_cluster);
             spawn_loop(self, "offsets of deleted topics", groups::forget_deleted_topics);

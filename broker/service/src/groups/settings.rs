@@ -5,7 +5,10 @@ use std::sync::{Arc, Weak};
 
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
-use consumer_groups::assigned::{Catalog, Kind, Rules};
+use consumer_groups::{
+    assigned::{Catalog, Kind, Rules},
+    share::queue::locks::MAX_LOCK_MS,
+};
 use log_store::config::{SettingKind, TopicSetting, closest};
 use replication::{
     Node,
@@ -82,6 +85,24 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
         "The minimum number of available records per partition that are considered when ordering by priority.",
     ),
     TopicSetting::new(
+        "share.order",
+        SettingKind::OneOf(&["none", "key"]),
+        "none",
+        "With key, a record is delivered only after all earlier records of its key are finished.",
+    ),
+    TopicSetting::new(
+        "share.record.ttl.ms",
+        SettingKind::Long { min: 0 },
+        "0",
+        "How long after its timestamp an undelivered record expires and is dead-lettered, or 0 for never.",
+    ),
+    TopicSetting::new(
+        "share.max.records",
+        SettingKind::Long { min: -1 },
+        "-1",
+        "For a named queue, the number of unfinished records per partition at which appends are rejected, or -1 for no limit.",
+    ),
+    TopicSetting::new(
         DEAD_LETTERS,
         SettingKind::Text,
         "",
@@ -94,6 +115,36 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
         "Whether a dead-letter record includes the key, value and headers of the original record.",
     ),
 ];
+
+/// The ranges of a named queue's settings. They replace those of `group.share.min.*` and `group.share.max.*`.
+const NAMED_QUEUE_RANGES: [(&str, i32, i32); 3] = [
+    ("share.record.lock.duration.ms", 1000, MAX_LOCK_MS as i32),
+    ("share.delivery.count.limit", 1, i16::MAX as i32),
+    ("share.partition.max.record.locks", 1, 120_000),
+];
+
+/// How a group relates to the topic of the same name; see `queues::named`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QueueKind {
+    Plain,
+    Named,
+    Jobs,
+}
+
+impl QueueKind {
+    pub(crate) fn of(image: &MetadataImage, group: &str) -> Self {
+        let setting = |name| image.topics.get(group).and_then(|it| it.configs.get(name));
+        if setting("jobs.enable").is_some_and(|it| it == "true") {
+            Self::Jobs
+        } else if setting("retention.wait.for.groups")
+            .is_some_and(|it| it.split(',').any(|it| it.trim() == group))
+        {
+            Self::Named
+        } else {
+            Self::Plain
+        }
+    }
+}
 
 /// Looks up a group setting by name.
 pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
@@ -114,11 +165,12 @@ fn invalid(reason: String) -> ServiceError {
 pub(crate) struct GroupSettings<'a> {
     config: &'a Config,
     own: Option<&'a Configs>,
+    pub(crate) kind: QueueKind,
 }
 
 impl<'a> GroupSettings<'a> {
     pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
-        Self { config, own: image.group_configs.get(group) }
+        Self { config, own: image.group_configs.get(group), kind: QueueKind::of(image, group) }
     }
 
     pub(crate) fn is_set(self, name: &str) -> bool {
@@ -128,7 +180,11 @@ impl<'a> GroupSettings<'a> {
     pub(crate) fn text(self, name: &str) -> &'a str {
         let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
         let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
-        value.map_or_else(|| find(name).map_or("", |setting| setting.default), String::as_str)
+        value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {
+            (RESET, QueueKind::Named | QueueKind::Jobs) => "earliest",
+            ("share.retry.backoff.ms", QueueKind::Jobs) => "1000",
+            _ => find(name).map_or("", |setting| setting.default),
+        })
     }
 
     /// Parses a setting that has already been validated as a number.
@@ -141,14 +197,19 @@ impl<'a> GroupSettings<'a> {
 pub(crate) fn checked(
     config: &Config,
     image: &MetadataImage,
+    kind: QueueKind,
     before: &Configs,
     mut next: Configs,
 ) -> Result<Configs, ServiceError> {
     for (name, value) in next.iter_mut().filter(|(name, value)| before.get(*name) != Some(value)) {
         let mut setting = *find(name)?;
-        if setting.meaning.is_empty() {
+        if let Some(&(_, min, max)) =
+            NAMED_QUEUE_RANGES.iter().find(|it| it.0 == name && kind != QueueKind::Plain)
+        {
+            setting.kind = SettingKind::Int { min, max };
+        } else if setting.meaning.is_empty() {
             let [min, max] = [".min.", ".max."]
-                .map(|bound| GroupSettings { config, own: None }.number(&name.replacen('.', bound, 1)));
+                .map(|bound| GroupSettings { config, own: None, kind }.number(&name.replacen('.', bound, 1)));
             setting.kind = SettingKind::Int { min, max };
         }
         let invalid_value =
@@ -159,12 +220,15 @@ pub(crate) fn checked(
         }
         if name == DEAD_LETTERS && !normal.is_empty() && !takes_dead_letters(image, &normal) {
             return Err(invalid_value(
-                "a topic that exists, is not compacted and has errors.deadletterqueue.group.enable=true",
+                "a topic that exists, is not compacted, has no key index and has errors.deadletterqueue.group.enable=true",
             ));
+        }
+        if name == "share.max.records" && (normal == "0" || normal != "-1" && kind == QueueKind::Plain) {
+            return Err(invalid_value("-1, or for a named queue (see 'alluvium queue create') at least 1"));
         }
         *value = normal;
     }
-    let settings = GroupSettings { config, own: Some(&next) };
+    let settings = GroupSettings { config, own: Some(&next), kind };
     for kind in ["consumer", "share"] {
         let (session, heartbeat) =
             (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));
@@ -177,7 +241,8 @@ pub(crate) fn checked(
 
 /// Whether a topic can be used as a dead-letter topic. The topic must set `errors.deadletterqueue.group.enable`,
 /// because brokers write dead-letter records without ACL checks. It must not be compacted, because a compacted topic
-/// rejects records without a key and keeps only the latest record per key.
+/// rejects records without a key and keeps only the latest record per key. A key index would reject the keys of other
+/// partitions.
 pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
     let has = |name, word| {
         image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
@@ -185,6 +250,8 @@ pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
     !topic.starts_with("__")
         && has("errors.deadletterqueue.group.enable", "true")
         && !has("cleanup.policy", "compact")
+        && !has("key.index.enable", "true")
+        && !has("jobs.enable", "true")
 }
 
 /// The start offset policy for a new share group (`share.auto.offset.reset`).

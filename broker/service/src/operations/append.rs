@@ -8,6 +8,7 @@
 
 mod checks;
 mod error;
+mod keyed;
 mod pending;
 pub(crate) mod quota;
 mod records;
@@ -23,15 +24,17 @@ use bytes::Bytes;
 pub use error::AppendError;
 use log_store::RecordBatch;
 pub use pending::PendingAppend;
-pub use records::{MAX_RECORDS, RecordResults, append, single_use_producer_id};
+pub use records::{AppendedRecords, MAX_RECORDS, RecordResults, append, single_use_producer_id};
 use replication::{
     Acks,
     metadata::{TopicInfo, access::Quota},
 };
+pub(crate) use submission::check_writable;
 pub use submission::{AppendOptions, Submission};
 pub use transactions::Transaction;
 use uuid::Uuid;
 pub use validation::validate_record;
+pub(crate) use validation::{validate_delivery_headers, validate_size};
 
 pub use crate::partitions::TopicKey;
 use crate::{

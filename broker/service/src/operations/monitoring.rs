@@ -66,6 +66,13 @@ pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
     urls.collect()
 }
 
+/// The HTTP URLs of all brokers that have one, by node ID.
+pub async fn http_urls(broker: &Broker) -> std::collections::BTreeMap<i32, String> {
+    discover_peers(broker).await;
+    let own = own_url(broker).map(|url| (broker.config.node_id, url.to_owned()));
+    peer_urls(broker).into_iter().chain(own).collect()
+}
+
 fn is_loopback(address: &str) -> bool {
     address.starts_with("localhost:")
         || address.parse().is_ok_and(|it: std::net::SocketAddr| it.ip().is_loopback())

@@ -4,16 +4,19 @@
 //! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
+mod manage;
 mod receive;
 pub mod redrive;
 mod session;
 mod sessionless;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub use manage::{CreatedQueue, QueueSpec, create, purge};
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},
+    jobs::transitions::Report,
     queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
 };

@@ -1,4 +1,4 @@
-//! Inter-node RPCs for queues, which are accepted only on the peer port. The `operations` module checks permissions on
+//! Inter-node RPCs for queues, the key index and jobs, which are accepted only on the peer port. The `operations` module checks permissions on
 //! the sending node, so the receiving node does not check them.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
@@ -6,7 +6,7 @@
 //! response to a variant it does not know. The call may be followed by a user name for per-user limits, which older
 //! versions ignore.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -14,25 +14,27 @@ use bytes::Bytes;
 use consumer_groups::{
     assigned::{Kind, PartitionId},
     share::{
-        Progress,
+        Progress, ProgressWithLocks,
         ledger::Lease,
-        queue::{FetchLimit, receipts::Settlement},
+        queue::{FetchLimit, locks::LockTerms, receipts::Settlement},
     },
 };
 use futures_util::{
     FutureExt,
     future::{BoxFuture, join_all},
 };
-use replication::metadata::features::QUEUES;
+use replication::{Partition, metadata::features::QUEUES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
 use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_worker},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_runtime},
     error::ServiceError,
     groups::settings::Reset,
+    jobs::{calls::JobCall, transitions::Report},
+    keys::calls::KeyCall,
 };
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
@@ -43,35 +45,139 @@ const HTTP_DEFAULT_RESET: Reset = Reset::Earliest;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
     /// Fallback for an older group coordinator that does not support `Call::Open`. Returns the queue's `Progress`.
-    Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
+    Load {
+        group: String,
+        partition: PartitionId,
+        lease: Lease,
+        start: i64,
+    },
     /// Asks the group coordinator to persist a change to a queue's progress.
-    Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
+    Store {
+        group: String,
+        partition: PartitionId,
+        lease: Lease,
+        change: Progress,
+    },
     /// Asks a node to confirm that it still owns its queues of this group. The node checks each queue's lease with the
     /// group coordinator, and unloads the queue if the lease was revoked.
-    Confirm { group: String },
+    Confirm {
+        group: String,
+    },
     /// Long-polls the leader of these partitions until one of the partitions has records available.
-    Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
+    Wait {
+        group: String,
+        partitions: Vec<PartitionId>,
+        wait: Duration,
+    },
     /// Acquires records from the partitions' leader. Returns (partition, `AcquiredBatches`) for each partition that had
     /// records.
-    Take { consumer: ShareConsumer, partitions: Vec<PartitionId>, limit: FetchLimit },
+    Take {
+        consumer: ShareConsumer,
+        partitions: Vec<PartitionId>,
+        limit: FetchLimit,
+    },
     /// Fallback for an older partition leader that does not support `Call::Settle`.
-    Acknowledge { consumer: ShareConsumer, partition: PartitionId, acks: AckRanges },
+    Acknowledge {
+        consumer: ShareConsumer,
+        partition: PartitionId,
+        acks: AckRanges,
+    },
     /// Loads a queue's `Progress` from the group coordinator. Returns `None` if the queue is not initialized.
-    Open { group: String, partition: PartitionId, lease: Lease, log_start: i64 },
+    Open {
+        group: String,
+        partition: PartitionId,
+        lease: Lease,
+        log_start: i64,
+    },
     /// Asks the group coordinator to initialize a new queue with these start offsets.
-    Begin { group: String, topic: Uuid, starts: BTreeMap<i32, i64> },
+    Begin {
+        group: String,
+        topic: Uuid,
+        starts: BTreeMap<i32, i64>,
+    },
     /// Acknowledges records at the partition leader. Returns the offsets whose locks were no longer held.
-    Settle { consumer: ShareConsumer, partition: PartitionId, offsets: Vec<i64>, settlement: Settlement },
+    Settle {
+        consumer: ShareConsumer,
+        partition: PartitionId,
+        offsets: Vec<i64>,
+        settlement: Settlement,
+    },
     /// Asks the partitions' leader for record counts. Returns (partition, `Counted`) pairs.
-    Count { group: String, partitions: Vec<PartitionId> },
+    Count {
+        group: String,
+        partitions: Vec<PartitionId>,
+    },
     /// Notifies the group coordinator that the group has an HTTP consumer.
-    Consumes { group: String },
+    Consumes {
+        group: String,
+    },
     /// Asks the group coordinator which leader epoch the queue's stored delivery state belongs to. There may be no such
     /// epoch.
-    LeaderEpoch { group: String, partition: PartitionId },
+    LeaderEpoch {
+        group: String,
+        partition: PartitionId,
+    },
     /// Asks the group coordinator to rewind a queue to `end`, the end offset of `epoch`. Returns whether the queue was
     /// past that offset.
-    Truncate { group: String, partition: PartitionId, epoch: Option<i32>, end: i64 },
+    Truncate {
+        group: String,
+        partition: PartitionId,
+        epoch: Option<i32>,
+        end: i64,
+    },
+    /// Like `Open`, but returns `ProgressWithLocks`.
+    OpenWithLocks {
+        group: String,
+        partition: PartitionId,
+        lease: Lease,
+        log_start: i64,
+    },
+    /// Like `Store`, for a change that has locks.
+    StoreWithLocks {
+        group: String,
+        partition: PartitionId,
+        lease: Lease,
+        change: ProgressWithLocks,
+    },
+    /// Like `Take`, with a lock duration of its own.
+    TakeFor {
+        consumer: ShareConsumer,
+        partitions: Vec<PartitionId>,
+        limit: FetchLimit,
+        lock_ms: Option<i64>,
+    },
+    /// Like `Settle`, for jobs. Returns (offset, `Rejection`) pairs.
+    SettleJobs {
+        member: String,
+        partition: PartitionId,
+        reports: Vec<(i64, Report)>,
+        settlement: Settlement,
+    },
+    /// See `Queues::purge`.
+    Purge {
+        group: String,
+        partition: PartitionId,
+        rest: Option<Range<i64>>,
+    },
+    /// Asks the group coordinator for the stored start offsets of a share group in a topic, by partition.
+    Starts {
+        group: String,
+        topic: Uuid,
+    },
+    Keys {
+        partition: PartitionId,
+        call: KeyCall,
+    },
+    Jobs {
+        partition: PartitionId,
+        call: JobCall,
+    },
+    /// Asks the controller to store or delete a catalog entry.
+    Catalog {
+        topic: Uuid,
+        name: String,
+        value: Option<Bytes>,
+    },
 }
 
 impl Call {
@@ -98,7 +204,11 @@ impl Call {
         user: &Principal,
     ) -> Result<T, ServiceError> {
         let response = match node == broker.config.node_id {
-            true => on_worker(broker, self.respond(Arc::clone(broker), user.clone())).await,
+            true => {
+                let replica = self.short_request_to(broker);
+                let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
+                on_runtime(runtime, self.respond(Arc::clone(broker), user.clone())).await
+            }
             false => Some(
                 broker.node.forward_to_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?,
             )
@@ -107,11 +217,37 @@ impl Call {
                 ServiceError::new(ErrorCode::UnsupportedVersion, format!("node {node} runs an older version"))
             })?,
         };
-        let response: Result<T, (i16, String)> =
-            postcard::from_bytes(&response).map_err(|_| ErrorCode::NetworkException)?;
-        response.map_err(|(code, reason)| {
-            ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
-        })
+        decode(&response)
+    }
+
+    /// The replica whose tasks do nearly all the work of this call. Running the call on their thread saves two wakeups.
+    fn short_request_to(&self, broker: &Broker) -> Option<Arc<Partition>> {
+        let (topic, index) = match self {
+            Self::Keys { partition, call: KeyCall::Append(records) } if records.len() == 1 => *partition,
+            Self::SettleJobs { partition, reports, .. } if reports.len() == 1 => *partition,
+            _ => return None,
+        };
+        broker.partitions.replica(&*broker.partitions.topic_by_id(topic)?, index).ok()
+    }
+
+    /// Sends the call to the controller, and waits until the local metadata reflects the change.
+    pub(crate) async fn send_to_controller(self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+        let retries = RetryBackoff::new();
+        loop {
+            let sent = match broker.node.handles_metadata_changes() {
+                true => self.clone().send(broker, broker.config.node_id).await,
+                false => {
+                    match broker.node.forward_to_controller(encode(&(KEY, &self)), REQUEST_TIMEOUT).await {
+                        Ok(response) => decode(&response),
+                        Err(error) => Err(error.into()),
+                    }
+                }
+            };
+            match sent {
+                Err(error) => retries.back_off(error).await?,
+                done => return done,
+            }
+        }
     }
 
     pub(crate) async fn send_to<T: DeserializeOwned>(
@@ -123,7 +259,7 @@ impl Call {
     }
 
     /// Sends the call, retrying after retriable errors.
-    pub(super) async fn send_with_retries<T: DeserializeOwned>(
+    pub(crate) async fn send_with_retries<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
         target: RouteTarget<'_>,
@@ -179,11 +315,21 @@ impl Call {
                 _ = join_all(queues.of_group(&group).iter().map(|queue| queue.stored())).await
             }
             Self::Wait { group, partitions, wait } => {
-                queues.wait(broker, &group, &partitions, consumer, 1, wait.min(REQUEST_TIMEOUT / 2)).await
+                queues
+                    .wait_in_turn(broker, &group, &partitions, consumer, wait.min(REQUEST_TIMEOUT / 2))
+                    .await
             }
-            Self::Take { consumer: member, partitions, limit } => {
+            Self::Take { consumer, partitions, limit } => {
+                return Box::pin(
+                    Self::TakeFor { consumer, partitions, limit, lock_ms: None }.handle(broker, user),
+                )
+                .await;
+            }
+            Self::TakeFor { consumer: member, partitions, limit, lock_ms } => {
+                let terms = LockTerms { duration_ms: lock_ms, is_stored: true };
                 queues.wait(broker, &member.group, &partitions, consumer, 1, Duration::ZERO).await;
-                let mut all = queues.take(broker, &broker.budget, user, &member, partitions, limit).await;
+                let mut all =
+                    queues.take(broker, &broker.budget, user, (&member, terms), partitions, limit).await;
                 if all.iter().any(|(_, taken)| taken.is_ok()) {
                     all.retain(|(_, taken)| taken.is_ok());
                 }
@@ -197,16 +343,37 @@ impl Call {
                 queues.acknowledge(broker, &member, partition, &acks)?.await?
             }
             Self::Open { group, partition, lease, log_start } => {
-                let opened = groups.execute(broker, &group, |groups, _, outcome| {
-                    if !groups.ledger().has_begun(&group, partition.0) {
-                        return Ok(None);
-                    }
-                    groups
-                        .ledger_for(&group, false)?
-                        .load(&group, partition, lease, log_start, &mut outcome.records)
-                        .map(Some)
+                return open(broker, &group, partition, lease, log_start).await.map(done);
+            }
+            Self::OpenWithLocks { group, partition, lease, log_start } => {
+                return Ok(done(
+                    open(broker, &group, partition, lease, log_start).await?.map(ProgressWithLocks::from),
+                ));
+            }
+            Self::StoreWithLocks { group, partition, lease, change } => {
+                return Box::pin(
+                    Self::Store { group, partition, lease, change: change.into() }.handle(broker, user),
+                )
+                .await;
+            }
+            Self::SettleJobs { member, partition, reports, settlement } => {
+                return queues.settle_jobs(broker, &member, partition, reports, settlement).await.map(done);
+            }
+            Self::Purge { group, partition, rest } => {
+                return queues.purge(broker, (&group, partition), consumer, rest).await.map(done);
+            }
+            Self::Starts { group, topic } => {
+                let all = groups.execute(broker, &group, |groups, _, _| {
+                    Ok(groups.ledger().progress_by_partition(&group))
                 });
-                return Ok(done(opened.await?));
+                let of_topic = all.await?.into_iter().filter(|((id, _), _)| *id == topic);
+                return Ok(done(BTreeMap::from_iter(of_topic.map(|((_, index), it)| (index, it.start)))));
+            }
+            Self::Keys { partition, call } => return Box::pin(call.handle(broker, partition)).await,
+            Self::Jobs { partition, call } => return Box::pin(call.handle(broker, partition)).await,
+            Self::Catalog { topic, name, value } => {
+                let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
+                broker.node.set_catalog_entry(topic, name, value).await?;
             }
             Self::Begin { group, topic, starts } => {
                 groups.admit_queue(broker, &Caller::of(broker).context, &group, starts.len())?;
@@ -248,6 +415,25 @@ impl Call {
     }
 }
 
+async fn open(
+    broker: &Arc<Broker>,
+    group: &str,
+    partition: PartitionId,
+    lease: Lease,
+    log_start: i64,
+) -> Result<Option<Progress>, ServiceError> {
+    let opened = broker.groups.execute(broker, group, |groups, _, outcome| {
+        if !groups.ledger().has_begun(group, partition.0) {
+            return Ok(None);
+        }
+        groups
+            .ledger_for(group, false)?
+            .load(group, partition, lease, log_start, &mut outcome.records)
+            .map(Some)
+    });
+    Ok(opened.await?)
+}
+
 /// Notifies all nodes that a group's queue offsets were reset or deleted. A node that misses this finds out within
 /// seconds, when it next revalidates its queues' leases with the coordinator.
 pub(crate) async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
@@ -261,7 +447,15 @@ pub(crate) async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
     join_all(calls).await;
 }
 
-fn done(value: impl Serialize) -> Bytes {
+fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, ServiceError> {
+    let response: Result<T, (i16, String)> =
+        postcard::from_bytes(response).map_err(|_| ErrorCode::NetworkException)?;
+    response.map_err(|(code, reason)| {
+        ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
+    })
+}
+
+pub(crate) fn done(value: impl Serialize) -> Bytes {
     encode(&Ok::<_, ()>(value))
 }
 

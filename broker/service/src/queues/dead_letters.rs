@@ -16,10 +16,17 @@ use consumer_groups::share::Cause;
 use replication::Isolation;
 
 use super::{
-    hosted::{HostedQueue, Settings},
+    hosted::HostedQueue,
     reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, corrupt},
+    settings::Settings,
 };
-use crate::{broker::Broker, caller::Caller, error::ServiceError, groups::settings::takes_dead_letters};
+use crate::{
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    groups::settings::takes_dead_letters,
+    keys::checks::{INDEX_HEADERS, REUSE},
+};
 
 /// The name prefix of the headers added to a dead-letter record.
 const PREFIX: &str = "__dlq.errors.";
@@ -102,6 +109,7 @@ fn dead_letter(
         Cause::Released => "delivery limit reached: released by its reader",
         Cause::Expired => "delivery limit reached: its lock ran out",
         Cause::Abandoned => "delivery limit reached: its reader left",
+        Cause::TimeToLive => "its time to live ended",
     };
     let facts = [
         ("topic", queue.partition.topic().to_string()),
@@ -113,19 +121,25 @@ fn dead_letter(
     ];
     let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
     let mut dead_letter = record.map(copy).unwrap_or_default();
+    if queue.policy().runs_jobs {
+        // A redrive submits the job again under its ID, unless it has been retried since.
+        dead_letter.headers.retain(|(name, _)| name != REUSE);
+        dead_letter.headers.push((REUSE.into(), Some("failed".into())));
+    }
     dead_letter
         .headers
         .extend(facts.map(|(name, value)| (format!("{PREFIX}{name}").into(), Some(value.into()))));
     dead_letter
 }
 
-/// Copies a record. Drops the dead-letter headers, the headers that delay delivery or restrict it to one group, and any
-/// malformed delivery headers.
+/// Copies a record. Drops the dead-letter headers, the headers that delay delivery or restrict it to one group, the
+/// conditions and the ID of its append, and any malformed delivery headers.
 fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
     headers.retain(|(name, value)| {
         !name.starts_with(PREFIX.as_bytes())
             && reading::parse_delivery_header(name, value.as_deref().unwrap_or_default()).is_ok()
             && ![DELAY, DELIVER_AT, ONLY_GROUP].contains(&&name[..])
+            && !INDEX_HEADERS.contains(&&name[..])
     });
     ProducedRecord { key, value, headers, ..ProducedRecord::default() }
 }

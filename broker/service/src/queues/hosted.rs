@@ -16,24 +16,29 @@ use alluvium_security::log_limit::LineLimit;
 use consumer_groups::{
     assigned::PartitionId,
     share::{
+        Progress,
         ledger::Lease,
-        queue::{AckType, FetchLimit, Policy, Queue},
+        queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, locks::LockTerms},
     },
 };
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
     AcquiredBatches, CATCH_UP_TIMEOUT, Consumer,
+    attempts::Attempts,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
     lock,
     memory::QUEUE_BYTES,
-    reading, start,
+    reading,
+    settings::Settings,
+    start,
+    turns::Turns,
 };
 use crate::{
     broker::Broker,
@@ -41,7 +46,7 @@ use crate::{
     caller::{REQUEST_TIMEOUT, RouteTarget},
     clock::entropy,
     error::ServiceError,
-    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, Reset},
+    groups::settings::{DEAD_LETTERS, Reset},
 };
 
 /// If no consumer is waiting for a change to be persisted, the write is delayed by this long. This is also the backoff
@@ -56,45 +61,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const READ_RETRY_MS: i64 = 10_000;
 /// Maximum number of dead-letter records per write.
 const MAX_DEAD_LETTERS: usize = 1000;
-
-/// A queue's effective settings, derived from the group and topic configuration.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Settings {
-    pub(super) policy: Policy,
-    pub(super) isolation: Isolation,
-    pub(super) may_renew: bool,
-    pub(super) dead_letters: String,
-    pub(super) copies_records: bool,
-}
-
-impl Settings {
-    fn of(broker: &Broker, group: &str, topic: &str) -> Self {
-        let image = broker.node.metadata();
-        let settings = GroupSettings::of(&broker.config, &image, group);
-        let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
-        let reads_committed = settings.text("share.isolation.level") == "read_committed";
-        Self {
-            policy: Policy {
-                reads_committed,
-                lock_ms: settings.number("share.record.lock.duration.ms"),
-                delivery_limit: settings.number("share.delivery.count.limit"),
-                max_locks: settings.number("share.partition.max.record.locks"),
-                lookahead: settings.number("share.lookahead.records"),
-                backoff_ms: settings.number("share.retry.backoff.ms"),
-                max_backoff_ms: settings.number("share.retry.backoff.max.ms"),
-                delay_ms: Some(settings.number("share.delivery.delay.ms"))
-                    .filter(|ms| *ms >= 0)
-                    .or_else(of_topic)
-                    .unwrap_or(0),
-                has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
-            },
-            isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
-            may_renew: settings.text("share.renew.acknowledge.enable") == "true",
-            dead_letters: settings.text(DEAD_LETTERS).to_owned(),
-            copies_records: settings.text(COPIES_RECORDS) == "true",
-        }
-    }
-}
 
 /// How much data a queue has available for consumers.
 pub(super) enum Availability {
@@ -127,6 +93,8 @@ pub(super) struct HostedQueue {
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
+    pub(super) attempts: Mutex<Attempts>,
+    pub(super) turns: Mutex<Turns>,
     /// Wakes waiting consumers.
     pub(super) readers: Notify,
     /// These three fields wake the queue's background loops. The `feeding` loop reads the log, the `storing` loop
@@ -162,6 +130,8 @@ impl HostedQueue {
             epoch,
             state: Mutex::new(state),
             held: Mutex::new(0),
+            attempts: Mutex::default(),
+            turns: Mutex::default(),
             readers: Notify::new(),
             feeding: Arc::default(),
             storing: Notify::new(),
@@ -192,6 +162,28 @@ impl HostedQueue {
 
     pub(super) fn id(&self) -> PartitionId {
         (self.partition.topic_id(), self.partition.index())
+    }
+
+    pub(super) fn policy(&self) -> Policy {
+        lock(&self.state).settings.policy
+    }
+
+    /// Keeps the queue from being unloaded as idle.
+    pub(super) fn touch(&self) {
+        lock(&self.state).used = Instant::now();
+    }
+
+    /// Waits until the queue is loaded.
+    pub(super) async fn loaded(&self, broker: &Broker) -> Result<(), ServiceError> {
+        self.touch();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let changed = self.readers.notified();
+            if self.with(broker, |_, _, _| ())?.is_some() {
+                return Ok(());
+            }
+            timeout_at(deadline, changed).await.map_err(|_| stopped_error())?;
+        }
     }
 
     /// Counts the bytes available for delivery, up to `enough`.
@@ -255,10 +247,10 @@ impl HostedQueue {
 
     /// Acquires available records for a consumer and reads them.
     pub(super) async fn take(
-        &self,
-        broker: &Broker,
+        self: &Arc<Self>,
+        broker: &Arc<Broker>,
         budget: &Budget,
-        member: &str,
+        (member, terms): (&str, LockTerms),
         limit: &mut FetchLimit,
         memory: &mut Share,
     ) -> Result<Option<AcquiredBatches>, ServiceError> {
@@ -278,16 +270,21 @@ impl HostedQueue {
             }
             bytes => limit.bytes = limit.bytes.min(bytes),
         }
-        let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), limit, now_ms))?;
-        let Some(mut records) = records.filter(|records| !records.is_empty()) else { return Ok(None) };
+        lock(&self.turns).arrive();
+        if self.policy().runs_jobs {
+            return self.take_jobs(broker, (member, terms), limit, memory).await;
+        }
+        let mut records = self.acquire(broker, (member, terms), limit, memory)?;
+        if records.is_empty() {
+            return Ok(None);
+        }
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
-        memory.charge(
-            wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum(),
-        );
         let read =
             reading::run_blocking(&self.partition, move |partition| reading::batches_of(partition, &wanted));
-        let (batches, missing) = match tokio::try_join!(read, self.confirm_leadership()) {
-            Ok((read, ())) => read,
+        let waits = lock(&self.state).settings.waits_for_store(terms);
+        let stored = async { if waits { self.stored().await } else { Ok(()) } };
+        let (batches, missing) = match tokio::try_join!(read, self.confirm_leadership(), stored) {
+            Ok((read, (), ())) => read,
             Err(error) => {
                 self.change(broker, |queue, _, now_ms| {
                     queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
@@ -302,6 +299,50 @@ impl HostedQueue {
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
         Ok(Some(AcquiredBatches { records, batches }))
+    }
+
+    /// Locks records, and charges their batches to `memory`.
+    fn acquire(
+        &self,
+        broker: &Broker,
+        (member, terms): (&str, LockTerms),
+        limit: &mut FetchLimit,
+        memory: &mut Share,
+    ) -> Result<Vec<(RecordMeta, i16)>, ServiceError> {
+        let records =
+            self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), terms, limit, now_ms))?;
+        let records = records.unwrap_or_default();
+        let batches = records.chunk_by(|one, next| one.0.batch == next.0.batch);
+        memory.charge(batches.map(|it| it[0].0.batch_bytes as usize).sum());
+        Ok(records)
+    }
+
+    /// Acquires records until some are pending jobs. The commit of their events confirms the leadership.
+    async fn take_jobs(
+        self: &Arc<Self>,
+        broker: &Arc<Broker>,
+        (member, terms): (&str, LockTerms),
+        limit: &mut FetchLimit,
+        memory: &mut Share,
+    ) -> Result<Option<AcquiredBatches>, ServiceError> {
+        let (deadline, before) = (Instant::now() + CATCH_UP_TIMEOUT, *limit);
+        loop {
+            let mut own = broker.budget.charge(0);
+            let records = self.acquire(broker, (member, terms), limit, &mut own)?;
+            if records.is_empty() {
+                return Ok(None);
+            }
+            let started = self.start_attempts(broker, records, member, terms.duration_ms).await?;
+            if !started.records.is_empty() {
+                memory.charge(started.batches.len());
+                broker.metrics.queue_deliveries.inc_by(started.records.len() as u64);
+                return Ok(Some(started));
+            }
+            *limit = before;
+            if Instant::now() >= deadline {
+                return Ok(None);
+            }
+        }
     }
 
     /// Confirms leadership with a quorum. A deposed leader could otherwise deliver records that were already
@@ -342,7 +383,7 @@ impl HostedQueue {
     }
 
     /// Refreshes the queue's settings, advances its clock, and calls `act`.
-    fn with<T>(
+    pub(super) fn with<T>(
         &self,
         broker: &Broker,
         act: impl FnOnce(&mut Queue, &Settings, i64) -> T,
@@ -361,7 +402,7 @@ impl HostedQueue {
         Ok(Some(act(queue, &state.settings, now_ms)))
     }
 
-    fn offsets(&self) -> Result<Offsets, ServiceError> {
+    pub(super) fn offsets(&self) -> Result<Offsets, ServiceError> {
         Some(self.partition.offsets()?)
             .filter(|offsets| offsets.epoch == self.epoch)
             .ok_or_else(stopped_error)
@@ -375,16 +416,24 @@ impl HostedQueue {
         self.offsets()?;
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
-        let for_consumers =
-            |error: ServiceError| if error.error.is_retriable() { stopped_error() } else { error };
+        let for_consumers = |error: ServiceError| match error.error {
+            code if code.is_retriable() && code != ErrorCode::NotLeaderOrFollower => stopped_error(),
+            _ => error,
+        };
         let progress =
             start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_consumers)?;
-        let policy = lock(&self.state).settings.policy;
-        lock(&self.state).queue = Ok(Some(Queue::new(progress, policy)));
+        let (mut queue, (now_ms, correction_ms)) =
+            (Queue::new(progress, self.policy()), broker.clock.now_and_correction_ms());
+        queue.resume_locks(now_ms);
+        {
+            let state = &mut *lock(&self.state);
+            (state.queue, state.correction_ms) = (Ok(Some(queue)), correction_ms);
+        }
         let Err(end) = tokio::select! {
             end = self.feed(&broker) => end,
             end = self.store(&broker, lease) => end,
             end = self.write_dead_letters(&broker) => end,
+            end = self.expire_jobs(&broker) => end,
             () = broker.stopping.wait() => Err(stopped_error()),
         };
         // Mark the queue as stopped before yielding, so that no consumer acquires locks that are about to be dropped.
@@ -412,10 +461,11 @@ impl HostedQueue {
                 if queue.dead().next().is_some() {
                     self.dead_lettering.notify_one();
                 }
-                let pause = if queue.is_changed() { STORE_DELAY } else { LEASE_CHECK_INTERVAL };
-                if taken.elapsed() >= pause {
+                let interval = if queue.is_changed() { STORE_DELAY } else { LEASE_CHECK_INTERVAL };
+                let pause = interval.checked_sub(taken.elapsed()).unwrap_or_else(|| {
                     self.storing.notify_one();
-                }
+                    interval
+                });
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
                 let wanted = broker.queues.memory.allow(broker, &mut lock(&self.held), queue, wanted);
@@ -476,7 +526,9 @@ impl HostedQueue {
         match (read, page) {
             (Ok((range, records)), _) => {
                 _ = self.with(broker, |queue, settings, now_ms| {
-                    (*settings == before).then(|| queue.seen(range, &records, now_ms))
+                    // A purge may have moved the queue's end past the range.
+                    let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
+                    is_current.then(|| queue.seen(range, &records, now_ms))
                 })?
             }
             (Err(ServiceError { reason, .. }), Some(offset)) => {
@@ -503,13 +555,7 @@ impl HostedQueue {
             lease.sequence += 1;
             lock(&self.state).taken = (lease.sequence, Instant::now());
             let change = self.with(broker, |queue, _, _| queue.take_change())?.ok_or_else(stopped_error)?;
-            let store = Call::Store {
-                group: self.group.clone(),
-                partition: self.id(),
-                lease,
-                change: change.clone(),
-            };
-            match store.send_to(broker, RouteTarget::Coordinator(&self.group)).await {
+            match self.send_change(broker, lease, &change).await {
                 Ok(()) => self.stored.send_modify(|stored| *stored = Ok(lease.sequence)),
                 Err(error) if error.error.is_retriable() => {
                     self.with(broker, |queue, _, _| queue.keep_change(&change))?;
@@ -521,6 +567,27 @@ impl HostedQueue {
                 }
             }
         }
+    }
+
+    async fn send_change(
+        &self,
+        broker: &Arc<Broker>,
+        lease: Lease,
+        change: &Progress,
+    ) -> Result<(), ServiceError> {
+        let (group, partition, coordinator) =
+            (|| self.group.clone(), self.id(), RouteTarget::Coordinator(&self.group));
+        if change.has_locks() {
+            let store =
+                Call::StoreWithLocks { group: group(), partition, lease, change: change.clone().into() };
+            match store.send_to(broker, coordinator).await {
+                Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {}
+                stored => return stored,
+            }
+        }
+        Call::Store { group: group(), partition, lease, change: change.clone() }
+            .send_to(broker, coordinator)
+            .await
     }
 
     async fn write_dead_letters(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {

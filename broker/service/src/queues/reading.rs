@@ -14,23 +14,25 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::RecordMeta;
 use log_store::{RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
+use siphasher::sip::SipHasher13;
 
-use super::hosted::Settings;
-use crate::error::ServiceError;
+use super::settings::Settings;
+use crate::{error::ServiceError, jobs::event::STATE};
 
 /// The record headers that control queue delivery.
-pub(super) const DELAY: &[u8] = b"alluvium-delay";
-pub(super) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
+pub(crate) const DELAY: &[u8] = b"alluvium-delay";
+pub(crate) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
 pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
-const PRIORITY: &[u8] = b"alluvium-priority";
+pub(crate) const PRIORITY: &[u8] = b"alluvium-priority";
+const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
 
 /// The size of one log read.
-pub(super) const READ_BYTES: usize = 256 << 10;
+pub(crate) const READ_BYTES: usize = 256 << 10;
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
 /// Runs `read` on the blocking thread pool.
-pub(super) async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     partition: &Arc<Partition>,
     read: impl FnOnce(&Arc<Partition>) -> Result<T, ServiceError> + Send + 'static,
 ) -> Result<T, ServiceError> {
@@ -45,7 +47,7 @@ pub(crate) fn corrupt(reason: impl ToString) -> ServiceError {
 
 /// Reads the consumer-visible batches starting at `offset`. Also returns the next offset to read, which is the log
 /// start offset if `offset` has been deleted.
-pub(super) fn read(
+pub(crate) fn read(
     partition: &Arc<Partition>,
     offset: i64,
     bytes: usize,
@@ -112,17 +114,23 @@ impl Scan {
         Ok((start..end, seen))
     }
 
-    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group. Malformed
+    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or is a job's event. Malformed
     /// headers are ignored. If the record is too large to load, all its headers are ignored.
     fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
         let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
+        let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
+        let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = ms,
                 Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
                 Ok(Some(DeliveryOption::Priority(level))) => priority = level,
+                Ok(Some(DeliveryOption::TimeToLive(ms))) => ttl_ms = ms,
+                _ if name == STATE && self.settings.skips_events => return None,
+                // Every job must reach a final state, so its own queue delivers it in any case.
+                _ if policy.runs_jobs => {}
                 _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {
                     return None;
                 }
@@ -138,6 +146,8 @@ impl Scan {
             priority,
             batch: batch.base_offset(),
             batch_bytes: batch.size() as u32,
+            expires_ms: if ttl_ms > 0 && timestamp >= 0 { timestamp.saturating_add(ttl_ms) } else { 0 },
+            key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
         })
     }
 }
@@ -147,6 +157,7 @@ pub(crate) enum DeliveryOption {
     Delay(i64),
     At(i64),
     Priority(u8),
+    TimeToLive(i64),
 }
 
 /// Parses a queue header. Returns `None` for other headers. The error describes the expected format.
@@ -165,6 +176,13 @@ pub(crate) fn parse_delivery_header(
         DELIVER_AT => Instant::parse(text())
             .map(|time| DeliveryOption::At(time.ms))
             .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z"),
+        TIME_TO_LIVE => text()
+            .parse()
+            .ok()
+            .or_else(|| parse_duration(text()))
+            .filter(|ms| *ms > 0)
+            .map(DeliveryOption::TimeToLive)
+            .ok_or("the header alluvium-ttl takes milliseconds above 0, or a duration such as 1h30m"),
         PRIORITY => text()
             .parse()
             .map(DeliveryOption::Priority)

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::{Progress, ledger::Lease};
+use consumer_groups::share::{Progress, ProgressWithLocks, ledger::Lease};
 use replication::Partition;
 
 use super::calls::Call;
@@ -12,8 +12,12 @@ use crate::{
     broker::Broker,
     caller::{Caller, END, RetryBackoff, RouteTarget, START},
     error::ServiceError,
-    groups::settings::{GroupSettings, RESET, Reset},
+    groups::settings::{GroupSettings, QueueKind, RESET, Reset},
 };
+
+/// The reason why a queue that has no stored state was not loaded. The error is retriable, because a consumer that finds
+/// it can initialize the queue.
+pub(super) const NOT_INITIALIZED: &str = "the queue is not initialized";
 
 /// Loads a queue's progress from the group coordinator. If the queue is new and its group configures no start position,
 /// the queue starts at `unset`. If `unset` is `None`, the queue must already be initialized.
@@ -33,14 +37,22 @@ pub(super) async fn load(
     }
     loop {
         let log_start = replica.offsets()?.log_start;
-        let open = Call::Open { group: group.to_owned(), partition, lease, log_start };
-        let is_older = match open.send_with_retries(broker, coordinator).await {
+        let open = Call::OpenWithLocks { group: group.to_owned(), partition, lease, log_start };
+        let opened = match open.send_with_retries::<Option<ProgressWithLocks>>(broker, coordinator).await {
+            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {
+                let open = Call::Open { group: group.to_owned(), partition, lease, log_start };
+                open.send_with_retries(broker, coordinator).await
+            }
+            opened => opened.map(|it| it.map(Progress::from)),
+        };
+        let is_older = match opened {
             Ok(Some(progress)) => return Ok(progress),
             Ok(None) => false,
             Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => true,
             Err(error) => return Err(error),
         };
-        let unset = unset.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        let unset =
+            unset.ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
         let starts = starts(broker, group, replica, unset, is_older).await?;
         let group = group.to_owned();
         if is_older {
@@ -95,7 +107,11 @@ async fn starts(
     };
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
     let settings = GroupSettings::of(&broker.config, &image, group);
-    let reset = Reset::parse(settings.text(RESET)).filter(|_| settings.is_set(RESET)).unwrap_or(unset);
+    let is_set = settings.is_set(RESET) || settings.kind != QueueKind::Plain;
+    let reset = Reset::parse(settings.text(RESET)).filter(|_| is_set).unwrap_or(unset);
+    // No job may be skipped.
+    let reset =
+        if settings.kind == QueueKind::Jobs && *topic.name == *group { Reset::Earliest } else { reset };
     let reads_committed = settings.text("share.isolation.level") == "read_committed";
     let all: Vec<i32> =
         if is_older { vec![replica.index()] } else { (0..topic.partitions.len() as i32).collect() };

@@ -148,6 +148,7 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         ],
     );
     let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
+        http_url: Default::default(),
         broker_id: it.node_id,
         host: it.host,
         port: it.port,

@@ -38,7 +38,7 @@ pub(super) struct Pages {
     changed: BTreeSet<i64>,
 }
 
-fn base_of(offset: i64) -> i64 {
+pub(super) fn base_of(offset: i64) -> i64 {
     offset - offset.rem_euclid(PAGE)
 }
 
@@ -57,6 +57,19 @@ impl Pages {
 
     pub(super) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    /// The base offsets of the pages that have unfinished records.
+    pub(super) fn bases(&self) -> impl Iterator<Item = i64> {
+        self.entries.keys().copied()
+    }
+
+    pub(super) fn contains(&self, base: i64) -> bool {
+        self.entries.contains_key(&base)
+    }
+
+    pub(super) fn open_count(&self) -> u64 {
+        self.entries.values().map(|entry| entry.open.count().unsigned_abs()).sum()
     }
 
     pub(super) fn is_open(&self, offset: i64) -> bool {
@@ -196,6 +209,7 @@ impl Pages {
             open: entry.open,
             due_ms: if entry.waiting == entry.open { entry.due_ms() } else { 0 },
             tried: tried.range(base..base + PAGE).map(|(offset, tried)| (*offset, *tried)).collect(),
+            locks: Vec::new(),
         };
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed.map(|base| (base, self.entries.get(&base).map(|entry| page(base, entry)))).collect()

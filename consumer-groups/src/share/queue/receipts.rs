@@ -17,7 +17,8 @@ pub struct Settlement {
     /// The acknowledgement type. `None` is for records that never reached the consumer: they are unlocked, and the
     /// delivery attempt is not counted.
     pub ack_type: Option<AckType>,
-    /// How long a released record waits before it is redelivered. Overrides the share group's backoff.
+    /// How long a released record waits before it is redelivered. Overrides the share group's backoff. For a
+    /// renewal, the new duration of the lock.
     pub delay_ms: Option<i64>,
     /// Failure reason to include in the dead-letter record, if one is written.
     pub reason: Option<String>,
@@ -42,9 +43,7 @@ impl Queue {
                 Some(ack_type) => self.apply(offset, ack_type, settlement.delay_ms, now_ms),
                 None => self.give_back(owner, [offset].into_iter(), now_ms),
             }
-            if self.dead.contains(&offset) && self.reasons.len() < MAX_REASONS {
-                self.reasons.extend(reason.clone().map(|reason| (offset, reason)));
-            }
+            self.keep_reason(offset, reason.clone());
         }
         for oldest in
             self.accepted_order.drain(..self.accepted_order.len().saturating_sub(MAX_ACCEPTED_RECEIPTS))
@@ -52,6 +51,12 @@ impl Queue {
             self.accepted.remove(&oldest);
         }
         ended
+    }
+
+    pub(super) fn keep_reason(&mut self, offset: i64, reason: Option<Arc<str>>) {
+        if self.dead.contains(&offset) && self.reasons.len() < MAX_REASONS {
+            self.reasons.extend(reason.map(|reason| (offset, reason)));
+        }
     }
 
     /// The failure reason that a consumer gave for a record that is waiting to be dead-lettered. The reason is lost if

@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
-use super::{WithinQuota, authorize_append, quota::charge, validation::validate_record};
-use crate::{caller::Caller, clock::entropy, error::ServiceError, partitions::Topic};
+use super::{WithinQuota, authorize_append, keyed, quota::charge, validation::validate_record};
+use crate::{caller::Caller, clock::entropy, error::ServiceError, keys::checks::Conflict, partitions::Topic};
 
 /// Limits for one call of `append`.
 pub const MAX_RECORDS: usize = 250_000;
@@ -23,6 +23,15 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// The partition of each record, and its offset or error.
 pub type RecordResults = Vec<(i32, Result<i64, ServiceError>)>;
+
+#[derive(Default)]
+pub struct AppendedRecords {
+    pub results: RecordResults,
+    /// The positions of the records that were not stored, because an earlier record has their ID.
+    pub duplicates: Vec<usize>,
+    /// The condition that did not hold. No record was stored then.
+    pub conflict: Option<Conflict>,
+}
 
 /// Validates all records, then appends them. Records without a key all go to one partition, to preserve their order.
 /// Charges the records to the caller's quota.
@@ -32,7 +41,7 @@ pub async fn append(
     topic: &Topic,
     records: &[ProducedRecord],
     producer: Option<i64>,
-) -> Result<RecordResults, ServiceError> {
+) -> Result<AppendedRecords, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     let (keyless, now_ms) =
@@ -52,6 +61,9 @@ pub async fn append(
         });
         validate_record(topic, record, now_ms).map_err(|it| it.of(format_args!("records[{at}]")))?;
         by_partition.entry(index).or_default().push(at);
+    }
+    if keyed::is_needed(topic, records) {
+        return Box::pin(keyed::append(caller, topic, records, producer, keyless as i32)).await;
     }
     let batches: Vec<_> = by_partition
         .values()
@@ -80,7 +92,8 @@ pub async fn append(
         }
         positions.into_iter().zip(offsets)
     });
-    Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
+    let results: BTreeMap<_, _> = join_all(appends).await.into_iter().flatten().collect();
+    Ok(AppendedRecords { results: results.into_values().collect(), ..AppendedRecords::default() })
 }
 
 /// Derives a producer ID from an idempotency key, for use with `append`. `content` holds the parts of the request that

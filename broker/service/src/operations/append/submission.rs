@@ -31,8 +31,11 @@ use super::{
 use crate::{
     access::{AccessCheck, quotas::TokenBucket},
     broker::{Broker, Context},
+    error::ServiceError,
+    keys::produce::{self, Admitted},
     partitions::{RequiredInSync, Topic, TopicCounters, TopicKey},
     producer_memory,
+    queues::length,
 };
 
 /// A practically infinite timeout for acks=0 and acks=1. As in Kafka, only acks=all requests can time out. With acks=0
@@ -163,8 +166,10 @@ impl<'a> Submission<'a> {
         records: Bytes,
     ) -> Result<(), AppendError> {
         TopicCounters::add(&topic.counters.produce_requests, 1);
+        // The key index checks conditions against committed records, so it waits for each commit.
+        let acks = if topic.config.has_key_index { Acks::All } else { acks };
         match self.admit(topic, rules, acks, index, records) {
-            Ok((partition, batch)) => self.start(topic, partition, acks, batch),
+            Ok((partition, batch, admitted)) => self.start(topic, partition, acks, batch, admitted),
             // The leader can change while the request waits for its other batches. So only store this error now, and
             // let `into_results` add the leader hint at the end.
             Err(error) if self.options.leader_hints && error.code == ErrorCode::NotLeaderOrFollower => {
@@ -187,7 +192,7 @@ impl<'a> Submission<'a> {
         acks: Acks,
         index: i32,
         records: Bytes,
-    ) -> Result<(Arc<Partition>, Validated), AppendError> {
+    ) -> Result<(Arc<Partition>, Validated, Option<Admitted>), AppendError> {
         let reject = |code, message| Err(AppendError::from_static(code, message));
         if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
             return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
@@ -199,7 +204,7 @@ impl<'a> Submission<'a> {
             }
             Err(code) => return reject(code, "the topic has no such partition"),
         };
-        if let Err(error) = self.check_writable(topic, &partition, acks) {
+        if let Err(error) = check_writable(self.broker, topic, &partition, acks) {
             if let Ok(header) = BatchHeader::parse(&records) {
                 partition.note_rejection(&header);
             }
@@ -217,40 +222,40 @@ impl<'a> Submission<'a> {
             partition.note_rejection(&header);
             return reject(ErrorCode::KafkaStorageError, producer_memory::EXHAUSTED);
         }
-        Ok((partition, batch))
+        if !topic.config.has_key_index && !topic.config.waits_for_groups() {
+            return Ok((partition, batch, None));
+        }
+        let admitted = self.admit_to_queue_and_index(topic, &partition, &batch).map_err(|error| {
+            if error.error.is_retriable() {
+                partition.note_rejection(&header);
+            }
+            AppendError::new(error.error, error.reason)
+        })?;
+        Ok((partition, batch, admitted))
     }
 
-    /// Checks that the partition can accept writes right now. All errors are retriable.
-    fn check_writable(
+    fn admit_to_queue_and_index(
         &self,
         topic: &Topic,
-        partition: &Arc<Partition>,
-        acks: Acks,
-    ) -> Result<(), AppendError> {
-        let reject = |code, message| Err(AppendError::from_static(code, message));
-        let node = &self.broker.node;
-        if node.has_withdrawn() {
-            reject(ErrorCode::NotLeaderOrFollower, "the disk of this broker is stalled")
-        } else if node.may_be_replaced(partition) {
-            // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
-            let message = "this broker has lost contact with a majority of the partition's replicas";
-            reject(ErrorCode::NotLeaderOrFollower, message)
-        } else if node.followers_are_full(partition) && !partition.has_remote_leader() {
-            reject(
-                ErrorCode::KafkaStorageError,
-                "the disks of the partition's other replicas are nearly full",
-            )
-        } else if acks == Acks::All
-            && let Some(message) = min_isr_error(topic, partition)
-        {
-            Err(AppendError::new(ErrorCode::NotEnoughReplicas, message))
-        } else {
-            Ok(())
+        partition: &Partition,
+        batch: &Validated,
+    ) -> Result<Option<Admitted>, ServiceError> {
+        let (header, index) = (batch.header(), partition.index());
+        if !partition.is_duplicate(&header) {
+            length::admit(self.broker, topic, index, header.record_count.unsigned_abs().into())?;
         }
+        topic.config.has_key_index.then(|| produce::admit(self.broker, topic, index, batch)).transpose()
     }
 
     /// Appends a batch that passed `admit`, or starts its asynchronous checks if it needs any.
-    fn start(&mut self, topic: &Arc<Topic>, partition: Arc<Partition>, acks: Acks, batch: Validated) {
+    fn start(
+        &mut self,
+        topic: &Arc<Topic>,
+        partition: Arc<Partition>,
+        acks: Acks,
+        batch: Validated,
+        admitted: Option<Admitted>,
+    ) {
         let index = partition.index();
         let slot = self.pending.add_slot(topic, index, (acks == Acks::All).then(|| Arc::clone(&partition)));
         let completion =
@@ -275,12 +280,41 @@ impl<'a> Submission<'a> {
         match batch {
             Validated::Whole(batch) => {
                 self.pending.set_size(slot, &batch);
-                partition.append(batch, acks, completion);
+                match admitted {
+                    Some(admitted) => admitted.submit(self.broker, batch, completion),
+                    None => partition.append(batch, acks, completion),
+                }
             }
             Validated::Long(batch) => {
                 self.pending.checks.push(Check::start(batch, slot, partition, acks, completion))
             }
         }
+    }
+}
+
+/// Checks that the partition can accept writes right now. All errors are retriable.
+pub(crate) fn check_writable(
+    broker: &Broker,
+    topic: &Topic,
+    partition: &Arc<Partition>,
+    acks: Acks,
+) -> Result<(), AppendError> {
+    let reject = |code, message| Err(AppendError::from_static(code, message));
+    let node = &broker.node;
+    if node.has_withdrawn() {
+        reject(ErrorCode::NotLeaderOrFollower, "the disk of this broker is stalled")
+    } else if node.may_be_replaced(partition) {
+        // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
+        let message = "this broker has lost contact with a majority of the partition's replicas";
+        reject(ErrorCode::NotLeaderOrFollower, message)
+    } else if node.followers_are_full(partition) && !partition.has_remote_leader() {
+        reject(ErrorCode::KafkaStorageError, "the disks of the partition's other replicas are nearly full")
+    } else if acks == Acks::All
+        && let Some(message) = min_isr_error(topic, partition)
+    {
+        Err(AppendError::new(ErrorCode::NotEnoughReplicas, message))
+    } else {
+        Ok(())
     }
 }
 

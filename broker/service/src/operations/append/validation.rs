@@ -4,19 +4,44 @@ use alluvium_formats::{records::json::ProducedRecord, time::Rfc3339};
 use alluvium_protocol::ErrorCode;
 use log_store::batch::{ProduceRules, RejectionReason};
 
-use crate::{error::ServiceError, partitions::Topic, queues::reading::parse_delivery_header};
+use crate::{
+    error::ServiceError,
+    keys::{
+        checks::{Check, INDEX_HEADERS},
+        require_index,
+    },
+    partitions::Topic,
+    queues::reading::parse_delivery_header,
+};
 
 /// Checks whether `append` would accept a record.
 pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), ServiceError> {
     record.partition.map(|index| topic.check_partition(index)).transpose()?;
-    let max_bytes = topic.config.max_message_bytes;
+    validate_size(record, topic.config.max_message_bytes)?;
+    ProduceRules::new(&topic.config, false)
+        .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
+        .map_err(error_for)?;
+    let mut headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
+    if topic.config.has_key_index {
+        // A job without a key gets an ID, which decides its partition.
+        let partition = record.partition.filter(|_| record.key.is_some());
+        Check::of(topic, partition, record.key.as_deref(), headers).map_err(ServiceError::invalid)?;
+    } else if let Some((name, _)) = headers.find(|(name, _)| INDEX_HEADERS.contains(name)) {
+        require_index(topic)
+            .map_err(|it| it.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
+    }
+    validate_delivery_headers(record)
+}
+
+pub(crate) fn validate_size(record: &ProducedRecord, max_bytes: u32) -> Result<(), ServiceError> {
     if record.batch_bytes() > max_bytes as usize {
         let message = format!("the record is larger than max.message.bytes={max_bytes}");
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, message));
     }
-    ProduceRules::new(&topic.config, false)
-        .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
-        .map_err(error_for)?;
+    Ok(())
+}
+
+pub(crate) fn validate_delivery_headers(record: &ProducedRecord) -> Result<(), ServiceError> {
     record.headers.iter().try_for_each(|(name, value)| {
         parse_delivery_header(name, value.as_deref().unwrap_or_default())
             .map(drop)

@@ -43,6 +43,7 @@ pub(super) async fn update(
             })?;
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
+                topics::check_index_settings(Some(current), &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
@@ -51,10 +52,11 @@ pub(super) async fn update(
             Err(ServiceError::invalid("a group name must be 1 to 32767 bytes long"))
         }
         GROUP => {
-            let own = Arc::clone(broker);
+            let (own, group) = (Arc::clone(broker), name.clone());
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
-                let next = change(current, groups::settings::find)?;
-                let next = groups::settings::checked(&own.config, &own.node.metadata(), current, next)?;
+                let (next, image) = (change(current, groups::settings::find)?, own.node.metadata());
+                let kind = groups::settings::QueueKind::of(&image, &group);
+                let next = groups::settings::checked(&own.config, &image, kind, current, next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_group(name.to_string(), change).await

@@ -23,7 +23,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     features,
-    groups::settings::{DEAD_LETTERS, GroupSettings},
+    groups::settings::{DEAD_LETTERS, GroupSettings, QueueKind},
     queues::{calls, offsets},
 };
 
@@ -97,9 +97,12 @@ pub async fn alter_share_offsets(
     for (name, partitions) in allowed {
         let (topic_id, count) =
             image.topics.get(&*name).map(|it| (it.id, it.partitions.len() as i32)).unwrap_or_default();
+        let runs_jobs = *name == *group_id && QueueKind::of(&image, group_id) == QueueKind::Jobs;
         let partitions = partitions.into_iter().map(|(index, start_offset)| {
             let result = if !(0..count).contains(&index) {
                 Err(ErrorCode::UnknownTopicOrPartition.into())
+            } else if runs_jobs {
+                Err(ServiceError::invalid("a job queue cannot be reset: purge it, or retry its jobs"))
             } else if start_offset < 0 {
                 Err(ServiceError::invalid("the offset is negative"))
             } else {

@@ -14,12 +14,14 @@ use uuid::Uuid;
 
 use super::{
     acknowledge::{Receipt, acknowledge_partition},
-    sessionless::{authorize, report_consumer},
+    sessionless::{authorize, check_lock, report_consumer},
 };
 use crate::{
     budget::{Share, exhausted},
     caller::{Caller, RetryBackoff, by_leader},
     error::ServiceError,
+    groups::settings::{GroupSettings, QueueKind},
+    jobs::transitions::Report,
     operations::{append::quota, read::rotate_randomly, topics},
     partitions::Topic,
     queues::{AcquiredBatches, ShareConsumer, calls::Call, reading::corrupt},
@@ -33,12 +35,17 @@ pub struct ReceiveOptions {
     pub max_bytes: usize,
     /// How long to wait for the first record.
     pub max_wait: Duration,
+    /// Overrides the group's lock duration.
+    pub lock_ms: Option<i64>,
 }
 
 pub struct Received {
     pub records: Vec<Delivery>,
     /// The records' reservations in the memory budget, released on drop.
     pub memory: Vec<Share>,
+    /// How long the records are locked.
+    pub lock_ms: i64,
+    pub are_jobs: bool,
 }
 
 pub struct Delivery {
@@ -66,6 +73,7 @@ pub async fn receive(
     while may_continue() {
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
+        check_lock(caller, options.lock_ms).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
         let leaders = Vec::from_iter(
             by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
@@ -90,14 +98,13 @@ pub async fn receive(
                 whole_batches: false,
                 is_empty: records.is_empty(),
             };
-            match (Call::Take {
-                consumer: consumer.clone(),
-                partitions: partitions.clone(),
-                limit: fetch_limit,
-            })
-            .send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal)
-            .await
-            {
+            let take = match (options.lock_ms, consumer.clone(), partitions.clone()) {
+                (None, consumer, partitions) => Call::Take { consumer, partitions, limit: fetch_limit },
+                (lock_ms, consumer, partitions) => {
+                    Call::TakeFor { consumer, partitions, limit: fetch_limit, lock_ms }
+                }
+            };
+            match take.send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal).await {
                 Ok(all) => {
                     for (index, taken) in all {
                         bytes_left = bytes_left.min(budget.for_records());
@@ -142,7 +149,15 @@ pub async fn receive(
             },
         }
     }
-    Ok(Received { records, memory })
+    let image = caller.broker.node.metadata();
+    let settings = GroupSettings::of(&caller.broker.config, &image, &consumer.group);
+    let lock_ms = options.lock_ms.unwrap_or(settings.number("share.record.lock.duration.ms"));
+    Ok(Received {
+        records,
+        memory,
+        lock_ms,
+        are_jobs: settings.kind == QueueKind::Jobs && consumer.group == topic,
+    })
 }
 
 /// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
@@ -169,6 +184,7 @@ async fn deliveries(
             member: consumer.member.clone(),
             partition: (topic.info.id, index),
             offset: record.offset,
+            report: Report::default(),
         },
         record,
     });
@@ -187,8 +203,9 @@ async fn deliveries(
         if !offsets.is_empty() {
             // If this fails, the records are redelivered when their locks expire.
             let settlement = Settlement { ack_type, delay_ms: None, reason };
+            let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
             let _ =
-                acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), offsets, &settlement)
+                acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), reports, &settlement)
                     .await;
         }
     }

@@ -118,9 +118,9 @@ impl Transport for InBroker {
     async fn append(&self, topic: &str, mut records: Vec<ProducedRecord>) -> Result<usize, ServiceError> {
         let (topic, now_ms) = (find(&self.caller, topic, false).await?, self.caller.broker.clock.now_ms());
         records.retain(|it| validate_record(&topic, it, now_ms).is_ok());
-        let results = append(&self.caller, self.within_quota, &topic, &records, None).await?;
-        results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
-        Ok(records.len())
+        let appended = append(&self.caller, self.within_quota, &topic, &records, None).await?;
+        appended.results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
+        Ok(records.len() - appended.duplicates.len())
     }
 
     async fn commit(&self, partition: i32, progress: &Sent) -> Result<(), ServiceError> {

@@ -7,7 +7,10 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::{assigned::PartitionId, share::queue::FetchLimit};
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{FetchLimit, locks::LockTerms},
+};
 use futures_util::future::join_all;
 use replication::metadata::{access::Quota, features::QUEUES};
 use uuid::Uuid;
@@ -214,7 +217,9 @@ async fn acquire(
         is_empty: true,
     };
     let mut bytes = 0;
-    for (id, taken) in broker.queues.take(broker, &budget, user, member, partitions, limit).await {
+    for (id, taken) in
+        broker.queues.take(broker, &budget, user, (member, LockTerms::default()), partitions, limit).await
+    {
         let result = results.entry(id).or_default();
         match taken {
             Ok(taken) => {

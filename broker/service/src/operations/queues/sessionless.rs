@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
-use replication::metadata::features::QUEUES;
+use consumer_groups::share::queue::locks::MAX_LOCK_MS;
+use replication::metadata::features::{JOBS, QUEUES};
 use tokio::time::{Duration, Instant, timeout};
 use uuid::Uuid;
 
@@ -25,6 +26,15 @@ pub(super) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Resu
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require_group_read(group).and_then(|()| access.shares(topic))?;
     features::raise(&caller.broker, (QUEUES, 1)).await
+}
+
+/// Checks a lock duration that a consumer asks for. A node of an older version would ignore it.
+pub(super) async fn check_lock(caller: &Caller, lock_ms: Option<i64>) -> Result<(), ServiceError> {
+    match lock_ms {
+        None => Ok(()),
+        Some(1000..=MAX_LOCK_MS) => features::raise(&caller.broker, (JOBS, 1)).await,
+        Some(ms) => Err(ServiceError::invalid(format!("a lock lasts from 1 s to 12 h, not {ms} ms"))),
+    }
 }
 
 /// Tells the coordinator that the group has a consumer, so that it is not shown as empty. Reports at most once per

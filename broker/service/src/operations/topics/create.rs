@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
-use log_store::config::normalized;
+use log_store::config::{JOB_SETTINGS, normalized};
 use replication::metadata::{
     MetadataError, NewTopic,
     access::acl::{Operation::DescribeConfigs, ResourceType::Topic},
@@ -158,6 +158,13 @@ fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
     }
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
+    topics::check_index_settings(None, &configs)?;
+    if topics::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
+        return Err(ServiceError::new(
+            ErrorCode::InvalidConfig,
+            "an internal topic cannot have a key index or a queue",
+        ));
+    }
     Ok(NewTopic {
         name: topic.name.to_string(),
         partitions,

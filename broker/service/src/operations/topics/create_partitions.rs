@@ -93,6 +93,10 @@ async fn add(
     let info = image.topics.get(topic.name.as_str()).ok_or_else(|| {
         ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{}'", topic.name))
     })?;
+    if broker.partitions.topic_by_id(info.id).is_some_and(|it| it.config.has_key_index) {
+        let reason = "a topic with a key index cannot get more partitions, because its keys would move";
+        return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
+    }
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());

@@ -63,7 +63,9 @@ async fn delete(
     if topic.is_internal() {
         return Err(ErrorCode::InvalidTopicException);
     }
-    if topic.config.cleanup_policy == (CleanupPolicy { delete: false, compact: true }) {
+    if topic.config.cleanup_policy == (CleanupPolicy { delete: false, compact: true })
+        || topic.config.has_jobs
+    {
         return Err(ErrorCode::PolicyViolation);
     }
     let offset = match offset {
@@ -83,6 +85,11 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
     AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
     if !topic.config.cleanup_policy.delete {
         return Err(ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed"));
+    }
+    if topic.config.has_jobs {
+        return Err(ServiceError::invalid(
+            "a job topic cannot be trimmed: purge the queue, or lower retention.ms",
+        ));
     }
     for (&index, &offset) in offsets {
         let attempt = |node| async move {

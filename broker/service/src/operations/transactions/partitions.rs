@@ -39,6 +39,7 @@ pub async fn add_partitions(
         topics.iter().map(|(name, _)| *name).filter(|name| access.writes(name).is_err()).collect();
     let check = |name: &Str, index: i32| match broker.partitions.topic(name) {
         _ if topics::is_internal(name) || denied.contains(name) => Err(ErrorCode::TopicAuthorizationFailed),
+        Some(known) if known.config.has_key_index => Err(ErrorCode::InvalidTopicException),
         Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => Ok(()),
         _ => Err(ErrorCode::UnknownTopicOrPartition),
     };

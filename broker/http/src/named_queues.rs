@@ -1,0 +1,111 @@
+//! Creates named queues, and purges queues.
+
+use alluvium_service::{
+    error::ServiceError,
+    operations::queues::{self, QueueSpec},
+};
+use axum::{Json, http::StatusCode};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, body::Sent, failure::HttpError};
+use crate::parameters::{Path, Query, duration_ms};
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(create_queue)).routes(routes!(purge))
+}
+
+/// Durations are seconds, or text such as `"1h30m"`. A field that is left out keeps its value or default.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewQueue {
+    /// Whether the records are jobs, which have a status and a result. Only for a new queue.
+    jobs: Option<bool>,
+    /// Only for a new queue (default 1).
+    partitions: Option<i32>,
+    /// Whether to create the dead-letter topic `NAME.dead` (default true).
+    dead_letters: Option<bool>,
+    /// Maximum delivery attempts per record; 0 for no limit.
+    attempts: Option<u16>,
+    /// The delay before the first retry, which doubles with each attempt.
+    #[schema(value_type = Option<String>)]
+    backoff: Option<Box<RawValue>>,
+    /// How long a record stays locked for its consumer.
+    #[schema(value_type = Option<String>)]
+    lock: Option<Box<RawValue>>,
+    /// How long a record may wait before it expires; 0 for ever.
+    #[schema(value_type = Option<String>)]
+    ttl: Option<Box<RawValue>>,
+    /// The number of unfinished records per partition at which appends get status 429; -1 for no limit.
+    max_records: Option<i64>,
+    /// `key` delivers the records of each key one at a time, in order. The default is `none`.
+    order: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct NamedQueue {
+    name: String,
+    jobs: bool,
+    partitions: usize,
+    /// The dead-letter topic.
+    dead_letters: Option<String>,
+}
+
+/// Create a queue with its topic and dead-letter topic, or change its settings
+#[utoipa::path(put, path = "/v1/queues/{group}", request_body = Option<NewQueue>,
+    responses((status = 200, body = NamedQueue), (status = 201, body = NamedQueue), (status = "default", body = Failure)))]
+async fn create_queue(
+    user: User,
+    Path(group): Path<String>,
+    Sent(new): Sent<NewQueue>,
+) -> Result<(StatusCode, Json<NamedQueue>), HttpError> {
+    let ms = |name, json: &Option<Box<RawValue>>| -> Result<_, ServiceError> {
+        json.as_ref().map(|json| Ok(duration_ms(name, json.get())?.to_string())).transpose()
+    };
+    let settings = [
+        (
+            "share.delivery.count.limit",
+            new.attempts.map(|it| if it == 0 { i16::MAX.to_string() } else { it.to_string() }),
+        ),
+        ("share.retry.backoff.ms", ms("backoff", &new.backoff)?),
+        ("share.record.lock.duration.ms", ms("lock", &new.lock)?),
+        ("share.record.ttl.ms", ms("ttl", &new.ttl)?),
+        ("share.max.records", new.max_records.map(|it| it.to_string())),
+        ("share.order", new.order),
+    ];
+    let spec = QueueSpec {
+        has_jobs: new.jobs.unwrap_or(false),
+        partitions: new.partitions,
+        has_dead_letters: new.dead_letters.unwrap_or(true),
+        settings: settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
+    };
+    let it = queues::create(&user, &group, spec).await?;
+    let queue = NamedQueue {
+        name: group,
+        jobs: it.has_jobs,
+        partitions: it.partitions,
+        dead_letters: it.dead_letters,
+    };
+    Ok((if it.is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(queue)))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct PurgeParams {
+    /// The default is the topic that is named like the queue.
+    topic: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Purged {
+    purged: u64,
+}
+
+/// Drop the records that wait in a queue, or cancel its pending jobs
+#[utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
+    responses((status = 200, body = Purged), (status = "default", body = Failure)))]
+async fn purge(user: User, Path(group): Path<String>, Query(query): Query<PurgeParams>) -> Reply<Purged> {
+    Ok(Json(Purged { purged: queues::purge(&user, &group, query.topic.as_ref().unwrap_or(&group)).await? }))
+}

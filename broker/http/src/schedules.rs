@@ -1,0 +1,114 @@
+//! The cron schedules of job queues.
+
+use alluvium_formats::records::json::{bytes_to_json, parse_value};
+use alluvium_service::{
+    error::ServiceError,
+    operations::jobs::schedules::{self, Described},
+};
+use axum::{Json, http::StatusCode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, value::RawValue};
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, body::Sent, failure::HttpError};
+use crate::parameters::Path;
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(list_schedules)).routes(routes!(
+        set_schedule,
+        show_schedule,
+        delete_schedule
+    ))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewSchedule {
+    /// `[SECOND] MINUTE HOUR DAY MONTH WEEKDAY`, or a name such as `@daily`.
+    cron: String,
+    /// An IANA name, such as `Europe/Berlin`. The default is `UTC`.
+    time_zone: Option<String>,
+    /// The payload of each job, at most 4 KiB, written like a record's value.
+    #[schema(value_type = Option<Object>)]
+    payload: Option<Box<RawValue>>,
+    priority: Option<u8>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Schedule {
+    name: String,
+    cron: String,
+    time_zone: String,
+    payload: Value,
+    priority: u8,
+    /// The principal whose permissions the submissions need.
+    creator: String,
+    /// The next tick, in milliseconds since the Unix epoch.
+    next_at: Option<i64>,
+}
+
+impl From<Described> for Schedule {
+    fn from(Described { name, schedule, creator, next_ms }: Described) -> Self {
+        let schedules::Schedule { cron, time_zone, payload, priority } = schedule;
+        Self {
+            name,
+            cron,
+            time_zone,
+            payload: bytes_to_json(payload.as_deref()),
+            priority,
+            creator,
+            next_at: next_ms,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct Schedules {
+    schedules: Vec<Schedule>,
+}
+
+/// List the schedules of a job queue
+#[utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
+    responses((status = 200, body = Schedules), (status = "default", body = Failure)))]
+async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedules> {
+    Ok(Json(Schedules {
+        schedules: schedules::list(&user, &queue).await?.into_iter().map(Into::into).collect(),
+    }))
+}
+
+/// Create or replace a schedule, which submits the job `NAME@TIME` at each tick
+#[utoipa::path(put, path = "/v1/jobs/{queue}/schedules/{name}", request_body = NewSchedule,
+    responses((status = 200, body = Schedule), (status = "default", body = Failure)))]
+async fn set_schedule(
+    user: User,
+    Path((queue, name)): Path<(String, String)>,
+    Sent(new): Sent<NewSchedule>,
+) -> Reply<Schedule> {
+    let payload =
+        new.payload.map(|json| parse_value("payload", &json)).transpose().map_err(ServiceError::invalid)?;
+    let schedule = schedules::Schedule {
+        cron: new.cron.trim().to_owned(),
+        time_zone: new.time_zone.unwrap_or_else(|| "UTC".to_owned()),
+        payload: payload.flatten(),
+        priority: new.priority.unwrap_or(0),
+    };
+    Ok(Json(schedules::set(&user, &queue, &name, schedule).await?.into()))
+}
+
+/// Show a schedule
+#[utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
+    responses((status = 200, body = Schedule), (status = "default", body = Failure)))]
+async fn show_schedule(user: User, Path((queue, name)): Path<(String, String)>) -> Reply<Schedule> {
+    Ok(Json(schedules::get(&user, &queue, &name).await?.into()))
+}
+
+/// Delete a schedule; the jobs that it has submitted stay
+#[utoipa::path(delete, path = "/v1/jobs/{queue}/schedules/{name}", responses((status = 204), (status = "default", body = Failure)))]
+async fn delete_schedule(
+    user: User,
+    Path((queue, name)): Path<(String, String)>,
+) -> Result<StatusCode, HttpError> {
+    schedules::delete(&user, &queue, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

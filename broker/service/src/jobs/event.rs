@@ -1,0 +1,202 @@
+//! The records that the broker appends to a job topic.
+//!
+//! ```text
+//! key                   the job's ID
+//! value                 the result of a completed job, otherwise null
+//! alluvium-job          pending, running, completed, failed or cancelled
+//! alluvium-job-detail   `Event` as JSON
+//! alluvium-job-totals   `Totals` as JSON, on the last event of each batch
+//! ```
+
+use alluvium_formats::records::json::ProducedRecord;
+use bytes::Bytes;
+use consumer_groups::share::Cause;
+use log_store::batch::record::Record;
+use serde::{Deserialize, Serialize};
+
+use crate::keys::entry::header;
+
+pub(crate) const STATE: &[u8] = b"alluvium-job";
+const DETAIL: &[u8] = b"alluvium-job-detail";
+pub(crate) const TOTALS: &[u8] = b"alluvium-job-totals";
+
+/// Key files store the position in this list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    #[default]
+    Pending,
+    Running,
+    Completed,
+    Failed,
+    Cancelled,
+}
+
+impl State {
+    pub const ALL: [Self; 5] = [Self::Pending, Self::Running, Self::Completed, Self::Failed, Self::Cancelled];
+
+    pub fn name(self) -> &'static str {
+        ["pending", "running", "completed", "failed", "cancelled"][self as usize]
+    }
+
+    pub fn is_final(self) -> bool {
+        !matches!(self, Self::Pending | Self::Running)
+    }
+
+    /// The state of a job whose last record is `record`.
+    pub(crate) fn of(record: &Record<'_>) -> Self {
+        let name = header(record, STATE);
+        Self::ALL.into_iter().find(|it| name == Some(it.name().as_bytes())).unwrap_or_default()
+    }
+}
+
+/// A job's whole state. Users read it as JSON, and later versions must read it too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Event {
+    pub state: State,
+    /// The offset of the job's own record.
+    pub job: i64,
+    pub submitted_at: i64,
+    /// The number of attempts that have started.
+    pub attempt: i16,
+    /// The offset of the latest earlier event that changed the state.
+    pub previous: Option<i64>,
+    /// Whether the event only renews the lock or reports progress.
+    pub is_update: bool,
+    /// The consumer that runs the attempt, or that ended it.
+    pub worker: Option<String>,
+    pub lock_ms: Option<i64>,
+    /// The earliest time of the next attempt.
+    pub due_at: Option<i64>,
+    pub progress: Option<String>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+    pub cause: Option<Cause>,
+}
+
+impl Event {
+    pub(crate) fn to_record(&self, id: &Bytes, result: Option<Bytes>) -> ProducedRecord {
+        let headers = [(STATE, self.state.name().into()), (DETAIL, json(self))];
+        let headers = headers.map(|(name, value)| (name.into(), Some(value))).into();
+        ProducedRecord { key: Some(id.clone()), value: result, headers, ..ProducedRecord::default() }
+    }
+}
+
+/// A record of a job topic, read as the state of its job. The job's own record means that it is pending.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub offset: i64,
+    pub time_ms: i64,
+    pub event: Event,
+}
+
+impl Status {
+    pub(crate) fn of(record: &Record<'_>) -> Self {
+        let event = header(record, DETAIL).and_then(|json| serde_json::from_slice(json).ok());
+        let own = || Event {
+            state: State::of(record),
+            job: record.offset,
+            submitted_at: record.timestamp,
+            ..Event::default()
+        };
+        Self { offset: record.offset, time_ms: record.timestamp, event: event.unwrap_or_else(own) }
+    }
+
+    /// The start of an event that follows this one. It keeps what describes the job, and drops what describes a lock.
+    pub(crate) fn next(&self, state: State) -> Event {
+        let Event { job, previous, is_update, .. } = self.event;
+        let previous = if is_update { previous } else { Some(self.offset).filter(|it| *it != job) };
+        Event {
+            state,
+            previous,
+            is_update: false,
+            worker: None,
+            lock_ms: None,
+            due_at: None,
+            ..self.event.clone()
+        }
+    }
+}
+
+/// The number of jobs in each state. The final states also count jobs that were replaced or deleted since, as long as the
+/// partition retains any event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobCounts {
+    pub pending: u64,
+    pub running: u64,
+    pub completed: u64,
+    pub failed: u64,
+    pub cancelled: u64,
+}
+
+impl JobCounts {
+    pub fn of(mut self, state: State) -> u64 {
+        *self.of_mut(state)
+    }
+
+    fn of_mut(&mut self, state: State) -> &mut u64 {
+        match state {
+            State::Pending => &mut self.pending,
+            State::Running => &mut self.running,
+            State::Completed => &mut self.completed,
+            State::Failed => &mut self.failed,
+            State::Cancelled => &mut self.cancelled,
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        State::ALL.into_iter().for_each(|state| *self.of_mut(state) += other.of(state));
+    }
+}
+
+/// The running totals of a partition. Each offset that is not an event is a job, which gives the number of pending ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Totals {
+    pub(crate) events: u64,
+    running: u64,
+    completed: u64,
+    failed: u64,
+    cancelled: u64,
+}
+
+impl Totals {
+    /// The totals of a log that has no event from `start` on. The deleted offsets count as no jobs.
+    pub(crate) fn starting_at(start: i64) -> Self {
+        Self { events: start.unsigned_abs(), ..Self::default() }
+    }
+
+    pub(crate) fn of(record: &Record<'_>) -> Option<Self> {
+        serde_json::from_slice(header(record, TOTALS)?).ok()
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        json(self)
+    }
+
+    /// Counts an event.
+    pub(crate) fn add(&mut self, from: State, to: State) {
+        self.events += 1;
+        self.running = self.running.saturating_sub((from == State::Running).into());
+        match to {
+            State::Pending => {}
+            State::Running => self.running += 1,
+            State::Completed => self.completed += 1,
+            State::Failed => self.failed += 1,
+            State::Cancelled => self.cancelled += 1,
+        }
+    }
+
+    pub(crate) fn counts(self, end: i64) -> JobCounts {
+        let Self { events, running, completed, failed, cancelled } = self;
+        let pending = end.unsigned_abs().saturating_sub(events + running + completed + failed + cancelled);
+        JobCounts { pending, running, completed, failed, cancelled }
+    }
+}
+
+fn json(value: &impl Serialize) -> Bytes {
+    let mut bytes = Vec::with_capacity(256);
+    serde_json::to_writer(&mut bytes, value).expect("these types can be encoded");
+    bytes.into()
+}

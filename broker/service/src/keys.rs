@@ -1,0 +1,121 @@
+//! The key index of topics with `key.index.enable`: reads by key, conditional appends and deduplication by ID.
+//!
+//! ```text
+//!  Produce, HTTP, job events ── `checks` ──> `writer`: one round of appends at a time ──> Raft
+//!                                               │ adds the committed records
+//!  reads by key, job status ──────────────> `index`: the active segment in memory, a `file` per sealed segment
+//! ```
+//! A leader loads the index on first use, and unloads it when the leader epoch changes or after it has been idle.
+//!
+//! Invariants: every append to the partition goes through its writer. The writer checks a condition only against
+//! committed records, and only while no other append that could affect it is in flight. It appends only in the leader
+//! epoch in which the index was loaded. A rejection or a read is returned only after a majority has confirmed that epoch.
+
+pub(crate) mod calls;
+pub(crate) mod checks;
+pub(crate) mod entry;
+pub(crate) mod file;
+pub(crate) mod inbox;
+pub(crate) mod index;
+pub(crate) mod produce;
+mod tail;
+mod window;
+mod writer;
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
+use replication::metadata::features::JOBS;
+
+use self::{file::KeyFile, index::IndexedPartition};
+use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic};
+
+/// How often a replica looks for newly sealed segments.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The indexes that are loaded on this node.
+#[derive(Default)]
+pub(crate) struct Keys(Mutex<HashMap<PartitionId, Arc<IndexedPartition>>>);
+
+impl Keys {
+    /// Returns the index of a partition that this node leads. It may still be loading.
+    pub(crate) fn open(
+        &self,
+        broker: &Arc<Broker>,
+        id: PartitionId,
+    ) -> Result<Arc<IndexedPartition>, ServiceError> {
+        let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
+        require_index(&topic)?;
+        let partition = broker.partitions.replica(&topic, id.1)?;
+        // Read the epoch under the lock, so that an index is never replaced by one of an older epoch.
+        let mut loaded = lock(&self.0);
+        let epoch = partition.offsets()?.epoch;
+        let is_current =
+            |it: &&Arc<IndexedPartition>| it.epoch == epoch && Arc::ptr_eq(&it.partition, &partition);
+        if let Some(indexed) = loaded.get(&id).filter(is_current) {
+            return Ok(Arc::clone(indexed));
+        }
+        let indexed = Arc::new(IndexedPartition::new(partition, epoch));
+        loaded.insert(id, Arc::clone(&indexed));
+        let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
+        indexed.partition.runtime().spawn(async move {
+            writer::serve(&broker, &own).await;
+            lock(&broker.keys.0).retain(|_, it| !Arc::ptr_eq(it, &own));
+        });
+        Ok(indexed)
+    }
+}
+
+pub(crate) fn require_index(topic: &Topic) -> Result<(), ServiceError> {
+    match topic.config.has_key_index {
+        true => Ok(()),
+        false => Err(ServiceError::invalid(format!(
+            "topic '{}' has no key index: create a topic with key.index.enable=true",
+            topic.name()
+        ))),
+    }
+}
+
+/// Writes the key files of all local replicas, so that a follower that becomes leader only reads its active segment.
+pub(crate) async fn build_files(broker: Weak<Broker>) {
+    let mut built = HashSet::new();
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        if !broker.node.metadata().features.levels.contains_key(JOBS) {
+            continue;
+        }
+        let loaded = lock(&broker.keys.0).clone();
+        broker.metrics.key_index_bytes.set(loaded.values().map(|it| it.memory() as i64).sum());
+        let mut replicas = Vec::new();
+        for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
+            let indexes =
+                (0..topic.partition_count() as i32).filter(|it| !loaded.contains_key(&(topic.id(), *it)));
+            replicas.extend(indexes.filter_map(|index| broker.partitions.replica(topic, index).ok()));
+        }
+        let stopping = Arc::clone(&broker.stopping);
+        drop((broker, loaded));
+        let build = move || {
+            let mut present = HashSet::new();
+            for replica in replicas {
+                let segments = replica.sealed_segments().unwrap_or_default().1;
+                for segment in segments.into_iter().take_while(|_| !stopping.is_set()) {
+                    let name = (replica.topic_id(), replica.index(), segment);
+                    // After a failure, the leader builds the file when it needs it, and reports the error.
+                    if !built.contains(&name) {
+                        let _ = KeyFile::open(&replica, segment)
+                            .map_or_else(|| KeyFile::build(&replica, segment), Ok);
+                    }
+                    present.insert(name);
+                }
+            }
+            present
+        };
+        built = tokio::task::spawn_blocking(build).await.unwrap_or_default();
+    }
+}

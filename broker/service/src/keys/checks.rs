@@ -1,0 +1,161 @@
+//! The record headers that make an append conditional, and the rules for the records of an indexed topic.
+
+use std::{collections::HashSet, ops::ControlFlow};
+
+use alluvium_formats::records::{bounded, partition_of_key};
+use alluvium_protocol::ErrorCode;
+use log_store::RecordBatch;
+use serde::{Deserialize, Serialize};
+
+use super::entry::Term;
+use crate::{
+    error::ServiceError,
+    jobs::{
+        check_id,
+        event::{STATE, State},
+    },
+    partitions::Topic,
+};
+
+/// The offset that the last record with this record's key must have; -1 if there must be none.
+pub const EXPECT: &[u8] = b"alluvium-expect";
+/// The offset at which the partition must end.
+pub const EXPECT_END: &[u8] = b"alluvium-expect-end";
+/// The record is stored only once within `dedupe.window.ms`.
+pub const ID: &[u8] = b"alluvium-id";
+/// On a job topic: with `true`, the job may replace one that has ended, and with `failed` only one that has failed.
+pub const REUSE: &[u8] = b"alluvium-reuse";
+/// The headers that only an indexed topic honours.
+pub(crate) const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
+
+/// What the writer needs to know of one record.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Check {
+    pub(crate) key: Option<u128>,
+    pub(crate) id: Option<u128>,
+    pub(crate) expect: Option<i64>,
+    pub(crate) expect_end: Option<i64>,
+    /// Set for a job: the states in which it replaces a job with its ID.
+    pub(crate) replaces: Option<&'static [State]>,
+}
+
+impl Check {
+    /// Validates a client's record. `partition` is `None` if the broker will choose it.
+    pub(crate) fn of<'a>(
+        topic: &Topic,
+        partition: Option<i32>,
+        key: Option<&[u8]>,
+        headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+    ) -> Result<Self, String> {
+        let has_jobs = topic.config.has_jobs;
+        let hash = key.map(|key| Term::Key(key).hash(topic.id()));
+        let mut check = Self { key: hash, replaces: has_jobs.then_some(&[]), ..Self::default() };
+        for (name, value) in headers {
+            let value = value.unwrap_or_default();
+            match name {
+                EXPECT => check.expect = Some(offset(name, value, -1)?),
+                EXPECT_END => check.expect_end = Some(offset(name, value, 0)?),
+                ID if value.is_empty() => return Err("the header alluvium-id is empty".to_owned()),
+                ID => check.id = Some(Term::Id(value).hash(topic.id())),
+                REUSE if has_jobs => {
+                    check.replaces = Some(match value {
+                        b"true" => &[State::Completed, State::Failed, State::Cancelled],
+                        b"failed" => &[State::Failed],
+                        b"false" => &[],
+                        _ => return Err("the header alluvium-reuse takes true, false or failed".to_owned()),
+                    });
+                }
+                _ if has_jobs && name.starts_with(STATE) => {
+                    return Err("only the broker writes the headers alluvium-job*".to_owned());
+                }
+                _ => {}
+            }
+        }
+        match key {
+            None if check.expect.is_some() => return Err("the header alluvium-expect needs a key".to_owned()),
+            None if has_jobs && partition.is_some() => {
+                return Err("a job needs a key, which is its ID".to_owned());
+            }
+            Some(key) if has_jobs => check_id(key)?,
+            _ => {}
+        }
+        match (partition, key.map(|key| partition_of_key(key, topic.partition_count()) as i32)) {
+            (Some(given), Some(own)) if given != own => Err(format!(
+                "the key belongs in partition {own}, not {given}: a topic with a key index needs the murmur2 \
+                 partitioner (with librdkafka, set partitioner=murmur2_random)"
+            )),
+            _ => Ok(check),
+        }
+    }
+
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.expect.is_some() || self.expect_end.is_some()
+    }
+
+    /// The hashes whose last entries decide on the record.
+    pub(super) fn reads(&self) -> impl Iterator<Item = u128> + use<> {
+        self.key.filter(|_| self.expect.is_some() || self.replaces.is_some()).into_iter().chain(self.id)
+    }
+
+    pub(super) fn writes(&self) -> impl Iterator<Item = u128> + use<> {
+        self.key.into_iter().chain(self.id)
+    }
+}
+
+fn offset(name: &[u8], value: &[u8], min: i64) -> Result<i64, String> {
+    let text = String::from_utf8_lossy(&value[..value.len().min(100)]);
+    text.trim().parse().ok().filter(|it| *it >= min).ok_or_else(|| {
+        let name = String::from_utf8_lossy(name);
+        format!("the header {name} takes an offset of {min} or more as decimal text, not {text:?}")
+    })
+}
+
+/// Validates the records of a client's batch.
+pub(crate) fn of_batch(topic: &Topic, index: i32, batch: &RecordBatch) -> Result<Vec<Check>, ServiceError> {
+    let (mut checks, mut written, mut failure) = (Vec::new(), HashSet::new(), None);
+    let visited = bounded::for_each(batch, |record| {
+        let record = record.map_err(|_| "it is too large for a topic with a key index".to_owned());
+        match record.and_then(|it| Check::of(topic, Some(index), it.key, it.headers)) {
+            Ok(check) if check.reads().any(|it| written.contains(&it)) => {
+                failure = Some(
+                    "it repeats the ID, or has a condition on the key, of an earlier record in its batch"
+                        .to_owned(),
+                );
+            }
+            Ok(check) => {
+                written.extend(check.writes());
+                checks.push(check);
+            }
+            Err(reason) => failure = Some(reason),
+        }
+        if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    match failure.or(visited.err()) {
+        Some(reason) => {
+            Err(ServiceError::new(ErrorCode::InvalidRecord, format!("record {}: {reason}", checks.len())))
+        }
+        None => Ok(checks),
+    }
+}
+
+/// A condition that did not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    /// Whether the condition is on the partition's end offset, and not on the key.
+    pub is_end: bool,
+    pub expected: i64,
+    /// -1 if the key has no record.
+    pub actual: i64,
+}
+
+impl From<Conflict> for ServiceError {
+    fn from(Conflict { is_end, expected, actual }: Conflict) -> Self {
+        let reason = match (actual, expected) {
+            _ if is_end => format!("the partition ends at offset {actual}, not {expected}"),
+            (-1, _) => format!("the key has no record, but one was expected at offset {expected}"),
+            (_, -1) => format!("the key's last record has offset {actual}, but none was expected"),
+            _ => format!("the key's last record has offset {actual}, not {expected}"),
+        };
+        Self::new(ErrorCode::InvalidRecord, reason)
+    }
+}

@@ -1,0 +1,121 @@
+//! The entries of a key index, and the log reads that produce and resolve them.
+
+use std::{
+    hash::Hasher,
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
+
+use alluvium_formats::records::{self, bounded};
+use log_store::batch::record::Record;
+use replication::{Isolation, Partition};
+use siphasher::sip128::{Hasher128, SipHasher13};
+use uuid::Uuid;
+
+use super::checks::ID;
+use crate::{
+    error::ServiceError,
+    jobs::event::{State, TOTALS},
+    queues::reading::{self, READ_BYTES, corrupt},
+};
+
+/// What an entry finds. Hashes have 128 bits, so a match is not confirmed by reading the record.
+#[derive(Clone, Copy)]
+pub(crate) enum Term<'a> {
+    Key(&'a [u8]),
+    /// The value of an `alluvium-id` header.
+    Id(&'a [u8]),
+    /// The job events that carry the partition's totals.
+    Totals,
+}
+
+impl Term<'_> {
+    /// Stored in key files, so it must not change.
+    pub(crate) fn hash(self, topic: Uuid) -> u128 {
+        let (kind, bytes) = match self {
+            Self::Key(key) => (0, key),
+            Self::Id(id) => (1, id),
+            Self::Totals => (2, &[][..]),
+        };
+        let mut hasher = SipHasher13::new_with_key(topic.as_bytes());
+        hasher.write(&[kind]);
+        hasher.write(bytes);
+        hasher.finish128().as_u128()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    pub(crate) hash: u128,
+    pub(crate) offset: i64,
+    /// The state that the record gives its job. Only meaningful in a job topic.
+    pub(crate) state: State,
+}
+
+impl Entry {
+    pub(super) fn new(hash: u128, offset: i64) -> Self {
+        Self { hash, offset, state: State::Pending }
+    }
+}
+
+/// The value of a record's last header of this name.
+pub(crate) fn header<'a>(record: &Record<'a>, wanted: &[u8]) -> Option<&'a [u8]> {
+    record.headers.filter(|(name, _)| *name == wanted).last().map(|(_, value)| value.unwrap_or_default())
+}
+
+/// Reads the entries of a range of committed offsets, on any replica. Blocks.
+pub(super) fn scan(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<Entry>, ServiceError> {
+    let (topic, mut offset, mut entries) = (partition.topic_id(), range.start, Vec::new());
+    while offset < range.end {
+        let corrupt = |reason: String| {
+            partition.check_read(offset, READ_BYTES);
+            corrupt(format!("offset {offset}: {reason}"))
+        };
+        let bytes = records::joined(&partition.read_applied(offset, READ_BYTES, range.end)?);
+        let batches = bytes.map_err(|it| it.to_string()).and_then(|it| records::batches(it, Vec::new()));
+        let batches = batches.map_err(corrupt)?;
+        for (batch, _) in batches.iter().filter(|(_, is_visible)| *is_visible) {
+            let visited = bounded::for_each(batch, |record| {
+                if let Some(record) = record.ok().filter(|it| (offset..range.end).contains(&it.offset)) {
+                    let state = State::of(&record);
+                    let terms =
+                        [header(&record, ID).map(Term::Id), header(&record, TOTALS).map(|_| Term::Totals)];
+                    let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
+                    entries.extend(terms.map(|it| Entry {
+                        hash: it.hash(topic),
+                        offset: record.offset,
+                        state,
+                    }));
+                }
+                ControlFlow::Continue(())
+            });
+            visited.map_err(corrupt)?;
+        }
+        let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
+        offset = next.ok_or_else(|| corrupt("nothing can be read".to_owned()))?;
+    }
+    Ok(entries)
+}
+
+/// Visits the records at `offsets`, which must be sorted, on the leader. Skips those that have been deleted. Blocks.
+pub(crate) fn visit(
+    partition: &Arc<Partition>,
+    mut offsets: &[i64],
+    mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+) -> Result<(), ServiceError> {
+    let mut flow = ControlFlow::Continue(());
+    while let Some(first) = offsets.first().filter(|_| flow.is_continue()) {
+        let (batches, next) = reading::read(partition, *first, 1, Isolation::ReadUncommitted)?;
+        for batch in &batches {
+            let visited = bounded::for_each(batch, |record| {
+                if let Some(record) = record.ok().filter(|it| offsets.binary_search(&it.offset).is_ok()) {
+                    flow = flow.continue_value().map_or(flow, |()| visit(record));
+                }
+                flow
+            });
+            visited.map_err(corrupt)?;
+        }
+        offsets = &offsets[offsets.partition_point(|it| *it < next)..];
+    }
+    Ok(())
+}

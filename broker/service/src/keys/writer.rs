@@ -1,0 +1,329 @@
+//! The task that loads a partition's key index and makes all appends to the partition.
+//!
+//! Requests are handled in order, in rounds. A round checks the conditions against the committed log, appends what
+//! passed, and waits for the commit. It ends early at a request that depends on another one of the same round.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_formats::records::pack;
+use alluvium_protocol::ErrorCode;
+use log_store::RecordBatch;
+use replication::{Acks, Appended, Completion};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
+
+use super::{
+    REFRESH_INTERVAL,
+    checks::{Check, Conflict},
+    entry::{Entry, Term},
+    inbox::{Content, Decision, Duplicate, Request},
+    index::{Indexed, IndexedPartition},
+    window::Window,
+};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    jobs::{
+        event::{State, TOTALS, Totals},
+        store,
+    },
+    operations::append::check_writable,
+    partitions::{Topic, TopicCounters},
+    queues::{length, reading::run_blocking},
+};
+
+/// The events of a round share one batch, which a status request reads whole.
+const MAX_EVENT_BYTES: usize = 64 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Runs the writer until the index is to be unloaded, and then fails the waiting requests.
+pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>) {
+    indexed.inbox.touch();
+    let writer = Writer {
+        broker: Arc::clone(broker),
+        indexed: Arc::clone(indexed),
+        end: None,
+        totals: Totals::default(),
+        window: Window::default(),
+    };
+    let Err(error) = tokio::spawn(writer.run()).await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower.into()));
+    indexed.close(error.clone());
+    let requests = indexed.inbox.close(error.clone());
+    requests.into_iter().for_each(|request| request.fail(indexed, error.clone()));
+    if error.error == ErrorCode::KafkaStorageError {
+        tracing::warn!(partition = ?indexed.partition, "failed to load the key index: {}", error.reason);
+        // Keep the failed index registered for a while, so that retries do not read the log again and again.
+        sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+struct Writer {
+    broker: Arc<Broker>,
+    indexed: Arc<IndexedPartition>,
+    /// The first offset that is not indexed; `None` before the index is loaded.
+    end: Option<i64>,
+    totals: Totals,
+    window: Window,
+}
+
+/// The requests of one round, by what happens to them.
+#[derive(Default)]
+struct Round {
+    batches: Vec<Request>,
+    events: Vec<Request>,
+    rejected: Vec<(Request, Result<Decision, ServiceError>)>,
+}
+
+impl Writer {
+    async fn run(mut self) -> Result<Infallible, ServiceError> {
+        let (broker, indexed) = (Arc::clone(&self.broker), Arc::clone(&self.indexed));
+        tokio::select! {
+            end = self.write() => end,
+            end = maintain(&indexed) => end,
+            () = broker.stopping.wait() => Err(ErrorCode::NotLeaderOrFollower.into()),
+        }
+    }
+
+    async fn write(&mut self) -> Result<Infallible, ServiceError> {
+        loop {
+            let topic = self.broker.partitions.topic_by_id(self.indexed.partition.topic_id());
+            let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
+            let end = self.catch_up(&topic).await?;
+            let mut requests = self.indexed.inbox.take();
+            if requests.is_empty() {
+                let _ = timeout(REFRESH_INTERVAL, self.indexed.inbox.arrived.notified()).await;
+                continue;
+            }
+            let hashes = Vec::from_iter(requests.iter().flat_map(|it| &it.checks).flat_map(Check::reads));
+            let writable = check_writable(&self.broker, &topic, &self.indexed.partition, Acks::All);
+            match writable.map_err(ServiceError::from).and(self.indexed.last(&hashes).await) {
+                Ok(found) => {
+                    let last = found.into_iter().flatten().map(|it| (it.hash, it)).collect();
+                    let round = self.plan(&topic, end, &last, &mut requests);
+                    self.indexed.inbox.put_back(requests);
+                    self.commit(&topic, round).await;
+                }
+                Err(error) => requests.into_iter().for_each(|it| it.fail(&self.indexed, error.clone())),
+            }
+        }
+    }
+
+    /// Waits until the whole log is committed and indexed, and returns its end offset. An append that failed may still
+    /// be in the log.
+    async fn catch_up(&mut self, topic: &Topic) -> Result<i64, ServiceError> {
+        loop {
+            let offsets = self.indexed.offsets()?;
+            if self.end == Some(offsets.log_end) {
+                self.publish(topic);
+                return Ok(offsets.log_end);
+            }
+            if self.end >= Some(offsets.high_watermark) {
+                sleep(Duration::from_millis(5)).await;
+                continue;
+            }
+            let (indexed, from) = (Arc::clone(&self.indexed), self.end);
+            let read = run_blocking(&self.indexed.partition, move |_| {
+                let from = from.map_or_else(|| indexed.refresh(None), Ok)?;
+                indexed.read(from.max(offsets.log_start)..offsets.high_watermark)
+            });
+            read.await?;
+            if topic.config.has_jobs {
+                self.totals = store::last_totals(&self.indexed).await?;
+            }
+            self.end = Some(offsets.high_watermark);
+            self.publish(topic);
+        }
+    }
+
+    fn publish(&mut self, topic: &Topic) {
+        let end = self.end.unwrap_or_default();
+        self.window.note(end, Duration::from_millis(topic.config.dedupe_window_ms.unsigned_abs()));
+        self.indexed
+            .indexed
+            .send_modify(|it| *it = Ok(Some(Indexed { end, counts: self.totals.counts(end) })));
+    }
+
+    /// Takes the requests for one round from the front of `requests`.
+    fn plan(
+        &self,
+        topic: &Topic,
+        end: i64,
+        last: &HashMap<u128, Entry>,
+        requests: &mut VecDeque<Request>,
+    ) -> Round {
+        let (mut round, mut written, mut event_bytes) = (Round::default(), HashSet::new(), 0);
+        let counts = self.totals.counts(end);
+        let mut unfinished = counts.pending + counts.running;
+        let limit = topic.config.has_jobs.then(|| length::limit(&self.broker, topic.name())).flatten();
+        while let Some(request) = requests.pop_front_if(|next| {
+            let is_first = round.batches.is_empty() && round.events.is_empty();
+            let depends = |it: &Check| it.expect_end.is_some() || it.reads().any(|it| written.contains(&it));
+            is_first || event_bytes < MAX_EVENT_BYTES && !next.checks.iter().any(depends)
+        }) {
+            let rejection = match &request.content {
+                // The partition answers a producer's retry with the offset of the original.
+                Content::Batch(batch) if self.indexed.partition.is_duplicate(&batch.header()) => None,
+                Content::Batch(_) => self.reject(topic, end, last, &request.checks).map(Ok).or_else(|| {
+                    let added = request.checks.len() as u64;
+                    let room = length::check(topic.name(), limit, unfinished, added);
+                    room.inspect(|()| unfinished += added).err().map(Err)
+                }),
+                Content::Event(..) => self.reject(topic, end, last, &request.checks).map(Ok),
+            };
+            if let Some(rejection) = rejection {
+                // The producer's later batches, in this round too, must not overtake its retry.
+                if let (Content::Batch(batch), Err(_)) = (&request.content, &rejection) {
+                    self.indexed.partition.note_rejection(&batch.header());
+                }
+                round.rejected.push((request, rejection));
+                continue;
+            }
+            written.extend(request.checks.iter().flat_map(Check::writes));
+            match &request.content {
+                Content::Batch(_) => round.batches.push(request),
+                Content::Event(record, ..) => {
+                    event_bytes += record.batch_bytes();
+                    round.events.push(request);
+                }
+            }
+        }
+        round
+    }
+
+    /// Checks records against the log. Duplicates come first, so that a retry does not conflict with its original.
+    fn reject(
+        &self,
+        topic: &Topic,
+        end: i64,
+        last: &HashMap<u128, Entry>,
+        checks: &[Check],
+    ) -> Option<Decision> {
+        let is_recent = |it: &&Entry| {
+            let age_ms = self.broker.clock.now_ms() - self.indexed.partition.appended_ms(it.offset);
+            it.offset >= self.window.start && age_ms <= topic.config.dedupe_window_ms
+        };
+        let duplicate = |check: &Check| {
+            let by_id = check.id.and_then(|id| last.get(&id)).filter(is_recent);
+            let is_taken = |it: &&Entry| check.replaces.is_some_and(|states| !states.contains(&it.state));
+            let by_key = check.key.and_then(|key| last.get(&key)).filter(is_taken);
+            by_id.or(by_key).map(|it| Duplicate { offset: it.offset, is_job: by_id.is_none() })
+        };
+        if checks.iter().any(|check| duplicate(check).is_some()) {
+            return Some(Decision::Duplicates(checks.iter().map(duplicate).collect()));
+        }
+        let mut conditions = checks.iter().flat_map(|check| {
+            let actual = check.key.and_then(|key| last.get(&key)).map_or(-1, |it| it.offset);
+            let on_key = check.expect.map(|expected| Conflict { is_end: false, expected, actual });
+            on_key.into_iter().chain(check.expect_end.map(|expected| Conflict {
+                is_end: true,
+                expected,
+                actual: end,
+            }))
+        });
+        conditions.find(|it| it.expected != it.actual).map(Decision::Conflict)
+    }
+
+    async fn commit(&mut self, topic: &Topic, Round { batches, events, rejected }: Round) {
+        let (event_batch, totals) = self.pack_events(&events);
+        let event_bytes = event_batch.as_ref().map_or(0, RecordBatch::size);
+        let contents = batches.iter().filter_map(|it| match &it.content {
+            Content::Batch(batch) => Some(batch.clone()),
+            Content::Event(..) => None,
+        });
+        let appends = contents.chain(event_batch).map(|batch| {
+            let (sender, receiver) = oneshot::channel();
+            self.indexed.partition.append_in_epoch(self.indexed.epoch, batch, Completion::Once(sender), None);
+            receiver
+        });
+        let mut results = Vec::new();
+        for append in Vec::from_iter(appends) {
+            results.push(append.await.unwrap_or(Err(replication::ReplicationError::NotLeader)));
+        }
+        let before = self.end;
+        let mut replies = Vec::new();
+        for (request, result) in batches.into_iter().zip(&results) {
+            result.iter().for_each(|appended| _ = self.index(appended, std::slice::from_ref(&request)));
+            replies.push((request.reply, result.clone().map(Decision::Stored).map_err(ServiceError::from)));
+        }
+        if let Some(result) = results.get(replies.len()) {
+            if result.as_ref().is_ok_and(|appended| self.index(appended, &events)) {
+                self.totals = totals;
+                TopicCounters::add(&topic.counters.messages_in, events.len() as u64);
+                TopicCounters::add(&topic.counters.bytes_in, event_bytes as u64);
+            }
+            replies.extend((0..).zip(events).map(|(at, request)| {
+                let own = result.clone().map(|it| Appended { base_offset: it.base_offset + at, ..it });
+                (request.reply, own.map(Decision::Stored).map_err(ServiceError::from))
+            }));
+        }
+        self.publish(topic);
+        replies.into_iter().for_each(|(reply, result)| reply(result));
+        // A commit in this epoch confirms the leadership too.
+        let confirmed = match rejected.is_empty() || self.end > before {
+            true => Ok(()),
+            false => self.indexed.confirm_leadership().await,
+        };
+        for (request, rejection) in rejected {
+            match &confirmed {
+                Ok(()) => (request.reply)(rejection),
+                Err(error) => request.fail(&self.indexed, error.clone()),
+            }
+        }
+    }
+
+    /// Builds the batch of a round's events. Also returns the totals after it, which its last event carries.
+    fn pack_events(&self, events: &[Request]) -> (Option<RecordBatch>, Totals) {
+        let (mut totals, mut records) = (self.totals, Vec::new());
+        for request in events {
+            if let Content::Event(record, from, to) = &request.content {
+                totals.add(*from, *to);
+                records.push(record);
+            }
+        }
+        let Some(mut last) = records.pop().cloned() else { return (None, totals) };
+        last.headers.push((TOTALS.into(), Some(totals.encode())));
+        (pack(records.into_iter().chain([&last]), 1 << 30, None, self.broker.clock.now_ms()).pop(), totals)
+    }
+
+    /// Adds a committed batch to the index, if it directly follows the indexed part. Otherwise `catch_up` reads it.
+    fn index(&mut self, appended: &Appended, requests: &[Request]) -> bool {
+        if self.end != Some(appended.base_offset) {
+            return false;
+        }
+        let (mut entries, mut offset) = (Vec::new(), appended.base_offset);
+        for request in requests {
+            let state = if let Content::Event(_, _, to) = request.content { to } else { State::Pending };
+            for check in &request.checks {
+                entries.extend(check.writes().map(|hash| Entry { hash, offset, state }));
+                offset += 1;
+            }
+        }
+        if matches!(requests, [Request { content: Content::Event(..), .. }, ..]) {
+            entries.push(Entry::new(self.indexed.hash(Term::Totals), offset - 1));
+        }
+        self.indexed.add(&entries);
+        self.end = Some(offset);
+        true
+    }
+}
+
+/// Moves the entries of newly sealed segments into files. Ends when the index is idle or its epoch is over.
+async fn maintain(indexed: &Arc<IndexedPartition>) -> Result<Infallible, ServiceError> {
+    loop {
+        sleep(REFRESH_INTERVAL / 5).await;
+        indexed.offsets()?;
+        if indexed.inbox.is_idle_for(IDLE_TIMEOUT) {
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
+        let own = Arc::clone(indexed);
+        // A failure leaves the entries as they were. It is normal while retention or compaction replaces segments.
+        let _ = run_blocking(&indexed.partition, move |_| own.refresh(None)).await;
+    }
+}

@@ -1,0 +1,144 @@
+//! Named queues. A share group is a named queue if the topic of the same name keeps its unfinished records, through
+//! `retention.wait.for.groups` or `jobs.enable`.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use futures_util::{StreamExt, stream};
+use replication::metadata::features::{JOBS, QUEUES};
+use tokio::time::timeout;
+
+use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, length};
+use crate::{
+    broker::Broker,
+    caller::{Caller, REQUEST_TIMEOUT, RouteTarget, START},
+    error::ServiceError,
+    features,
+    groups::settings::{GroupSettings, Reset},
+    operations::groups::routed,
+    partitions::Topic,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of topics whose groups are asked for their progress at once.
+const CONCURRENT_TOPICS: usize = 32;
+
+pub(crate) fn has_queue(topic: &Topic) -> bool {
+    topic.config.has_jobs || topic.config.awaited_groups.iter().any(|group| **group == **topic.name())
+}
+
+/// Loads a named queue on the broker's own behalf, and keeps it loaded for a while.
+pub(super) fn open(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    index: i32,
+) -> Result<Arc<HostedQueue>, ServiceError> {
+    let consumer = Consumer { user: &Principal::anonymous(), unset: Reset::Earliest };
+    let queue = broker.queues.open(broker, topic.name(), (topic.id(), index), Absent::Begin(consumer))?;
+    Ok(queue.inspect(|it| it.touch()).ok_or(ErrorCode::NotLeaderOrFollower)?)
+}
+
+/// Creates the share group of a named queue, so that no consumer group can take its ID.
+pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
+    features::raise(broker, (QUEUES, 1)).await?;
+    let (group, indexes) = (topic.name(), Vec::from_iter(0..topic.partition_count() as i32));
+    // A partition that is missing from `starts` begins at its first record too.
+    let mut starts = Caller::of(broker).list_offsets(&topic.info, indexes, START, false).await;
+    starts.entry(0).or_insert(0);
+    let begin = Call::Begin { group: group.to_string(), topic: topic.id(), starts };
+    begin.send_with_retries(broker, RouteTarget::Coordinator(group)).await.map_err(|error| {
+        match error.error {
+            ErrorCode::GroupIdNotFound => ServiceError::new(
+                ErrorCode::DuplicateResource,
+                format!("a consumer group has the ID '{group}': delete it, and create the queue again"),
+            ),
+            _ => error,
+        }
+    })
+}
+
+/// The topics for which `is_selected` holds, with the partitions of each that this node leads.
+fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
+    if !broker.node.metadata().features.levels.contains_key(JOBS) {
+        return Vec::new();
+    }
+    let topics = broker.partitions.topics().into_iter().filter(|topic| is_selected(topic)).map(|topic| {
+        let leads =
+            |index: &i32| broker.partitions.replica(&topic, *index).is_ok_and(|it| it.offsets().is_ok());
+        let indexes = Vec::from_iter((0..topic.partition_count() as i32).filter(leads));
+        (topic, indexes)
+    });
+    topics.filter(|(_, indexes)| !indexes.is_empty()).collect()
+}
+
+/// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, or a length limit.
+pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let image = broker.node.metadata();
+        let has_work = |topic: &Topic| {
+            let ttl_ms = || {
+                GroupSettings::of(&broker.config, &image, topic.name()).number::<i64>("share.record.ttl.ms")
+            };
+            topic.config.has_jobs
+                || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())
+        };
+        for (topic, indexes) in led(&broker, has_work) {
+            // A queue that cannot be loaded now is tried again in the next round.
+            indexes.into_iter().for_each(|index| _ = open(&broker, &topic, index));
+        }
+    }
+}
+
+impl Broker {
+    /// Tells each partition whose retention waits for groups how far they have got. Call this before each retention
+    /// check. Where a group's progress is unknown, that check deletes nothing.
+    pub async fn prepare_retention(self: &Arc<Self>) {
+        let topics = stream::iter(led(self, |topic| topic.config.waits_for_groups()));
+        let held = topics.map(|(topic, indexes)| async move {
+            let own = topic.config.has_jobs.then(|| topic.name().to_string());
+            let mut all = Vec::new();
+            for group in topic.config.awaited_groups.iter().chain(&own) {
+                all.push(
+                    timeout(REQUEST_TIMEOUT / 2, progress(self, &topic, group))
+                        .await
+                        .ok()
+                        .flatten()
+                        .unwrap_or_default(),
+                );
+            }
+            let mut bytes = 0;
+            for partition in
+                indexes.into_iter().filter_map(|index| self.partitions.replica(&topic, index).ok())
+            {
+                let start =
+                    all.iter().map(|it| it.get(&partition.index()).copied().unwrap_or(0)).min().unwrap_or(0);
+                partition.keep_from(start);
+                bytes += partition.size_from(start);
+            }
+            (topic, bytes)
+        });
+        let held: Vec<_> = held.buffer_unordered(CONCURRENT_TOPICS).collect().await;
+        self.metrics.retained_bytes.reset();
+        for (topic, bytes) in held {
+            self.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
+        }
+    }
+}
+
+/// The first offset of each partition that a group has not finished, as stored by its coordinator.
+async fn progress(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Option<BTreeMap<i32, i64>> {
+    let call = Call::Starts { group: group.to_owned(), topic: topic.id() };
+    let starts: BTreeMap<i32, i64> = call.send_to(broker, RouteTarget::Coordinator(group)).await.ok()?;
+    if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
+        return Some(starts);
+    }
+    let commits = routed::committed(&Caller::of(broker), group).await.ok()?.remove(&**topic.name())?;
+    Some(commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect())
+}

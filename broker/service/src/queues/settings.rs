@@ -1,0 +1,65 @@
+//! The settings that a loaded queue works with.
+
+use consumer_groups::share::queue::{Policy, locks::LockTerms};
+use replication::Isolation;
+
+use crate::{
+    broker::Broker,
+    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
+};
+
+/// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
+const LONG_LOCK_MS: i64 = 60_000;
+
+/// A queue's effective settings, derived from the group and topic configuration.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Settings {
+    pub(super) policy: Policy,
+    pub(super) isolation: Isolation,
+    pub(super) may_renew: bool,
+    pub(super) dead_letters: String,
+    pub(super) copies_records: bool,
+    /// Whether the topic holds jobs, whose events are not delivered.
+    pub(super) skips_events: bool,
+}
+
+impl Settings {
+    pub(super) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
+        let image = broker.node.metadata();
+        let settings = GroupSettings::of(&broker.config, &image, group);
+        let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
+        let reads_committed = settings.text("share.isolation.level") == "read_committed";
+        Self {
+            policy: Policy {
+                reads_committed,
+                lock_ms: settings.number("share.record.lock.duration.ms"),
+                delivery_limit: settings.number("share.delivery.count.limit"),
+                max_locks: settings.number("share.partition.max.record.locks"),
+                lookahead: settings.number("share.lookahead.records"),
+                backoff_ms: settings.number("share.retry.backoff.ms"),
+                max_backoff_ms: settings.number("share.retry.backoff.max.ms"),
+                delay_ms: Some(settings.number("share.delivery.delay.ms"))
+                    .filter(|ms| *ms >= 0)
+                    .or_else(of_topic)
+                    .unwrap_or(0),
+                has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
+                ttl_ms: settings.number("share.record.ttl.ms"),
+                orders_by_key: settings.text("share.order") == "key",
+                runs_jobs: group == topic && settings.kind == QueueKind::Jobs,
+            },
+            skips_events: QueueKind::of(&image, topic) == QueueKind::Jobs,
+            isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
+            may_renew: settings.text("share.renew.acknowledge.enable") == "true",
+            dead_letters: settings.text(DEAD_LETTERS).to_owned(),
+            copies_records: settings.text(COPIES_RECORDS) == "true",
+        }
+    }
+
+    /// Whether losing a lock in a failover would do enough harm that the consumer should wait until it is stored.
+    pub(super) fn waits_for_store(&self, terms: LockTerms) -> bool {
+        terms.is_stored
+            && (terms.duration_ms.is_some()
+                || self.policy.orders_by_key
+                || self.policy.lock_ms > LONG_LOCK_MS)
+    }
+}

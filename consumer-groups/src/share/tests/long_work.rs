@@ -1,0 +1,129 @@
+//! Stored locks, order by key, time to live and purging.
+
+use super::*;
+use crate::share::{Cause, Progress, ProgressWithLocks, queue::receipts::Settlement};
+
+const STORED: LockTerms = LockTerms { duration_ms: Some(60_000), is_stored: true };
+
+#[test]
+fn a_stored_lock_survives_a_failover_and_a_session_lock_does_not() {
+    let mut world = World::new(POLICY, 3, |_| (0, 0));
+    assert_eq!(world.take("session", 1), [0]);
+    world.terms = STORED;
+    assert_eq!(world.take("receipts", 2), [1, 2]);
+    world.store();
+    world.now_ms = 30_000;
+    world.fail_over();
+    assert_eq!(world.take("other", 9), [0]);
+    world.acknowledge_offsets("receipts", &[1], AckType::Accept).unwrap();
+    world.now_ms = 59_999;
+    assert_eq!(world.take("other", 9), [0; 0]);
+    world.now_ms = 60_000;
+    assert_eq!(world.take("other", 9), [2]);
+}
+
+#[test]
+fn a_lock_that_ended_without_a_leader_can_still_be_renewed() {
+    let mut world = World::new(POLICY, 1, |_| (0, 0));
+    world.terms = STORED;
+    world.take("a", 1);
+    world.store();
+    world.now_ms = 70_000;
+    world.fail_over();
+    assert_eq!(world.take("b", 1), [0; 0]);
+    let renewal = Settlement { ack_type: Some(AckType::Renew), delay_ms: Some(3_600_000), reason: None };
+    assert_eq!(world.queue.settle("a", &[0], &renewal, world.now_ms), [0; 0]);
+    world.store();
+    world.now_ms = 3_600_000;
+    world.fail_over();
+    world.now_ms += 69_999;
+    assert_eq!(world.take("b", 1), [0; 0]);
+}
+
+#[test]
+fn locks_are_serialized_only_for_versions_that_know_them() {
+    let mut world = World::new(POLICY, 2000, |_| (0, 0));
+    world.terms = STORED;
+    world.take("a", 1500);
+    let change = world.queue.take_change();
+    let bytes = postcard::to_stdvec(&ProgressWithLocks::from(change.clone())).unwrap();
+    assert_eq!(Progress::from(postcard::from_bytes::<ProgressWithLocks>(&bytes).unwrap()), change);
+    assert!(bytes.starts_with(&postcard::to_stdvec(&change).unwrap()));
+}
+
+#[test]
+fn records_expire_whether_ready_delayed_or_released() {
+    let mut world = World::new(POLICY, 4, |offset| (if offset == 2 { 9000 } else { 0 }, 0));
+    world.log[..3].iter_mut().for_each(|record| record.expires_ms = 50);
+    assert_eq!(world.take("a", 1), [0]);
+    world.now_ms = 50;
+    world.acknowledge_offsets("a", &[0], AckType::Release).unwrap();
+    assert_eq!(world.take("a", 9), [3]);
+    world.store();
+    world.fail_over();
+    let expired = [(0, 1), (1, 0), (2, 0)].map(|(offset, count)| (offset, count, Cause::TimeToLive));
+    assert_eq!(Vec::from_iter(world.queue.dead()), expired);
+}
+
+#[test]
+fn a_purge_spares_locked_records_and_later_ones() {
+    let mut world = World::new(Policy { lookahead: 10, ..POLICY }, 3000, |offset| (offset % 2 * 9000, 0));
+    assert_eq!(world.take("a", 1), [0]);
+    assert_eq!((world.queue.length(0..2998), world.queue.purge(0..2998)), (2998, 2997));
+    world.store();
+    world.fail_over();
+    world.now_ms = 9000;
+    assert_eq!(world.take("b", 9), [0, 2998, 2999]);
+}
+
+#[test]
+fn without_a_delivery_limit_the_count_saturates() {
+    let mut world = World::new(Policy { delivery_limit: i16::MAX, ..POLICY }, 1, |_| (0, 0));
+    for _ in 0..33_000 {
+        assert_eq!(world.take("a", 1), [0]);
+        world.acknowledge_offsets("a", &[0], AckType::Release).unwrap();
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    /// A record is delivered only when all earlier records of its key are finished, and all are delivered in the end.
+    #[test]
+    fn records_of_a_key_are_delivered_in_order(
+        keys in 20..200_u64,
+        lookahead in 1..3000_usize,
+        steps in vec((0..9, 1..300_usize), 0..60),
+    ) {
+        let policy = Policy { orders_by_key: true, backoff_ms: 10, delivery_limit: i16::MAX, lookahead, ..POLICY };
+        let mut world = World::new(policy, 2500, |offset| (offset * 7919 % 300, (offset % 5 / 4) as u8));
+        world.terms = LockTerms { duration_ms: None, is_stored: true };
+        world.log.iter_mut().for_each(|it| it.key_hash = (it.offset as u64 * 31) % keys);
+        let mut open: BTreeSet<(u64, i64)> = world.log.iter().map(|it| (it.key_hash, it.offset)).collect();
+        let mut held = Vec::new();
+        let drain = [(0, 300), (3, 300), (0, 300), (3, 300), (6, 40)].into_iter().cycle().take(20_000);
+        for (step, amount) in steps.into_iter().chain(drain) {
+            match step {
+                _ if open.is_empty() => break,
+                0..3 => for offset in world.take("a", amount) {
+                    let key = world.log[offset as usize].key_hash;
+                    prop_assert!(key == 0 || open.range((key, 0)..).next() == Some(&(key, offset)), "{offset}");
+                    held.push(offset);
+                },
+                3..6 => for offset in held.drain(..amount.min(held.len())) {
+                    let ack_type = if step == 5 { AckType::Release } else { AckType::Accept };
+                    let is_finished = offset < world.queue.start();
+                    if world.acknowledge_offsets("a", &[offset], ack_type).is_ok() && step < 5 && !is_finished {
+                        open.remove(&(world.log[offset as usize].key_hash, offset));
+                    }
+                },
+                6 | 7 => world.now_ms += amount as i64 / 3,
+                _ => {
+                    world.store();
+                    world.fail_over();
+                }
+            }
+        }
+        prop_assert_eq!(open.len(), 0);
+    }
+}
