@@ -120,6 +120,12 @@ fn topics_records_groups_and_dead_letters_are_managed_by_keyboard() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn a_job_is_followed_rerun_and_scheduled() {
+    browse("followJob", &start(&[]).http, &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn a_user_is_created_and_granted_a_topic() {
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");

@@ -1,6 +1,6 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
-//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, brokers, security, acls, events
+//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, jobs, job, brokers, security, acls, events
 //   dialogs     record, produce, export, seek, settings, palette, session
 //   components  table, pager, chart, bytes, dialog, health, diagnosis
 //   basics      api (requests, failover), live (refreshing), route, dom, format
@@ -15,6 +15,7 @@ import { count, label } from "./format.js";
 import { groupPage } from "./group.js";
 import { groupsPage } from "./groups.js";
 import { banner } from "./health.js";
+import { jobQueuePage, jobQueuesPage } from "./jobs.js";
 import { failure, live, messageOf } from "./live.js";
 import { overviewPage } from "./overview.js";
 import { openPalette } from "./palette.js";
@@ -32,6 +33,7 @@ const SECTIONS = new Map([
   ["topics", { title: "Topics", list: topicsPage, item: topicPage }],
   ["groups", { title: "Consumer groups", list: groupsPage, item: groupPage }],
   ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
+  ["jobs", { title: "Jobs", list: jobQueuesPage, item: jobQueuePage }],
   ["brokers", { title: "Brokers", list: brokersPage }],
   ["security", { title: "Security", list: securityPage }],
   ["events", { title: "Events", list: eventsPage }],

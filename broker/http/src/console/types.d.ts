@@ -151,3 +151,22 @@ export interface Page {
 /** What a page returns: its content, and the buttons beside its title. */
 export type View = { content: Child; actions?: Child };
 export type Child = Node | string | null | undefined | false | Child[];
+
+export type JobCounts = Record<"pending" | "running" | "completed" | "failed" | "cancelled", number>;
+export type JobQueue = { name: string; counts: JobCounts | null };
+export type JobChange = { time: number; state: string; attempt: number; error?: string };
+export type Schedule = { name: string; cron: string; time_zone: string; payload: Bytes; next_at: number | null };
+
+export interface Job {
+  id: string;
+  state: string;
+  attempts: number;
+  submitted_at: number;
+  updated_at: number;
+  retry_at?: number;
+  progress?: string;
+  error?: string;
+  payload?: Bytes;
+  result?: Bytes;
+  history?: JobChange[];
+}

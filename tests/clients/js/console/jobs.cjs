@@ -240,3 +240,39 @@ exports.drainBroker = async ({ page, open, sees, press, type, inspect, api }) =>
   await open("events");
   await sees("Broker 4 is being decommissioned");
 };
+
+exports.followJob = async ({ page, open, sees, press, type, inspect, api }) => {
+  await api(`jobs/reports?id=${encodeURIComponent(MARKUP)}`, { text: MARKUP });
+  const take = async () => ({ receipts: [(await api("queues/reports/receive?wait=20&lock=10m", {})).records[0].receipt] });
+  await open("jobs");
+  await press("reports");
+  await page.getByRole("cell", { name: "Pending" }).waitFor();
+  const first = await take();
+  await api("queues/reports/renew", { ...first, progress: "page 3 of 7" });
+  await sees("page 3 of 7");
+  await inspect("jobs");
+  await press(MARKUP);
+  await api("queues/reports/release", { ...first, error: MARKUP, delay: 0 });
+  await api("queues/reports/ack", { ...(await take()), result: "7 pages" });
+  await sees("7 pages");
+  assert.deepEqual(await page.locator("td .badge").allInnerTexts(), ["Submitted", "Running", "Pending", "Running", "Completed"]);
+  await inspect("job");
+  await press("Run again");
+  await press("Run again");
+  await sees("Job submitted.");
+  await press("Cancel");
+  await press("Cancel the job");
+  await sees("Job cancelled.");
+
+  await press("Schedules");
+  await press("New schedule");
+  await type("Name", "nightly");
+  await type("Cron pattern", "61 2 * * *\n");
+  await sees("is invalid");
+  await type("Cron pattern", "30 2 * * *\n");
+  await page.getByRole("cell", { name: "Europe/Berlin" }).waitFor();
+  await inspect("schedules");
+  await press("Delete nightly");
+  await press("Delete");
+  await sees("No schedules");
+};

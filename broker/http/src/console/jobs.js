@@ -1,0 +1,97 @@
+// The job queues, and the jobs and schedules of one queue.
+
+import { read, send } from "./api.js";
+import { preview } from "./bytes.js";
+import { ask, field, row, textField } from "./dialog.js";
+import { button, empty, figures, h, link, path, search, span } from "./dom.js";
+import { capitalized, count, dateTime, label, printable } from "./format.js";
+import { jobLink, jobView, stateBadge } from "./job.js";
+import { live } from "./live.js";
+import { go, tabs } from "./route.js";
+import { PAGE_ROWS, listing, selected, table } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { Job, JobCounts, JobQueue, Page, Schedule, View } from "./types.js" */
+
+/** @type {(keyof JobCounts)[]} */
+const STATES = ["pending", "running", "completed", "failed", "cancelled"];
+
+/** @param {Page} page @returns {View} */
+export function jobQueuesPage(page) {
+  /** @type {Column<JobQueue>[]} */
+  const columns = [
+    { title: "Queue", style: "name wide", cell: (it) => link(path`jobs/${it.name}`, label(it.name)) },
+    ...STATES.map((state) => ({ title: capitalized(state), style: "number", sort: state, cell: (/** @type {JobQueue} */ it) => count(it.counts?.[state]) })),
+  ];
+  const orders = Object.fromEntries(STATES.map((state) => [state, (/** @type {JobQueue} */ it) => it.counts?.[state] ?? 0]));
+  const list = listing(page, {
+    name: "Job queues",
+    load: async (selection, signal) => ({ ...selected(/** @type {JobQueue[]} */ ((await read("jobs", { signal })).queues), selection, (it) => it.name, orders), data: null }),
+    columns: () => columns,
+    key: (it) => it.name,
+    empty: () => empty("No job queues yet", "The first job creates its queue:", h("code", {}, "alluvium job submit QUEUE PAYLOAD")),
+  });
+  return { content: list.content };
+}
+
+/** @param {Page} page @returns {View} */
+function jobsView(page) {
+  const { name: queue, query: { state, cursor } } = page;
+  const to = (/** @type {Record<string, string | undefined>} */ query) => `${path`jobs/${queue}`}${search(query)}`;
+  /** @type {Column<Job>[]} */
+  const columns = [
+    { title: "Job", style: "name", cell: (it) => jobLink(queue, it.id) },
+    { title: "State", cell: (it) => stateBadge(it.state) },
+    { title: "Attempts", style: "number", cell: (it) => count(it.attempts) },
+    { title: "Changed", cell: (it) => h("time", {}, dateTime(it.updated_at)) },
+    { title: "Progress or error", style: "wide clipped", cell: (it) => printable((it.state === "running" ? it.progress : it.error) ?? "") },
+  ];
+  /** @type {(signal: AbortSignal) => Promise<{ counts: JobCounts, jobs: Job[], next: string | null }>} */
+  const load = (signal) => read(`${path`jobs/${queue}`}${search({ state, cursor, limit: PAGE_ROWS })}`, { signal });
+  const view = live(page.signal, load, ({ counts, jobs, next }) => {
+    const none = next ? empty("None among these records", "Continue with the older ones.") : empty(state ? `No ${state} jobs` : "No jobs");
+    const footer = (next || cursor) && h("footer", {}, cursor && link(to({ state }), "Newest"), next && link(to({ state, cursor: next }), "Older"));
+    return [
+      figures(Object.fromEntries(STATES.map((it) => [capitalized(it), link(to({ state: it }), count(counts[it]), span("hidden", ` ${it}`))]))),
+      state && h("p", {}, `Only ${state} jobs. `, link(to({}), "Show all")),
+      h("div", { class: "card", "data-key": "jobs" }, jobs.length ? table("Jobs", columns, jobs, { key: (it) => it.id }) : none, footer),
+    ];
+  });
+  /** @param {Event & { target: HTMLFormElement }} event */
+  const find = (event) => {
+    event.preventDefault();
+    go(to({ job: String(new FormData(event.target).get("job")) }));
+  };
+  const toolbar = h("form", { class: "toolbar", role: "search", submit: find },
+    h("input", { type: "search", name: "job", "aria-label": "Job ID", placeholder: "Job ID", required: true }),
+    h("button", {}, "Open"));
+  return { content: [toolbar, view.element] };
+}
+
+/** @param {Page} page @returns {View} */
+function schedulesView({ name: queue, signal }) {
+  const at = (/** @type {string} */ name) => path`jobs/${queue}/schedules/${name}`;
+  const add = () => ask("New schedule", [
+    field("Name", "name", { required: true }, "A schedule of this name is replaced."),
+    row(field("Cron pattern", "cron", { required: true, placeholder: "30 2 * * MON-FRI" }),
+      field("Time zone", "time_zone", { required: true, value: Intl.DateTimeFormat().resolvedOptions().timeZone })),
+    textField("Payload", "payload"),
+  ], "Save", async ({ name, ...schedule }) => `The next job is submitted at ${dateTime((await send("PUT", at(name), schedule)).next_at)}.`);
+  const remove = (/** @type {Schedule} */ { name }) =>
+    ask(`Delete the schedule ${label(name)}?`, h("p", {}, "The jobs that it has submitted stay."), "Delete", () => send("DELETE", at(name)).then(() => "Schedule deleted."), "danger");
+  /** @type {Column<Schedule>[]} */
+  const columns = [
+    { title: "Schedule", style: "name", cell: (it) => label(it.name) },
+    { title: "Pattern", cell: (it) => h("code", {}, it.cron) },
+    { title: "Time zone", cell: (it) => it.time_zone },
+    { title: "Next", cell: (it) => (it.next_at === null ? "Never" : h("time", {}, dateTime(it.next_at))) },
+    { title: "Payload", style: "wide clipped", cell: (it) => preview(it.payload, "none") },
+    { title: "Delete", style: "actions", cell: (it) => button("Delete", () => remove(it), { "aria-label": `Delete ${it.name}` }) },
+  ];
+  const view = live(signal, (own) => read(path`jobs/${queue}/schedules`, { signal: own }), ({ schedules }) =>
+    h("div", { class: "card" }, schedules.length ? table("Schedules", columns, schedules, { key: (it) => it.name }) : empty("No schedules", "A schedule submits a job at each tick of a cron pattern.")));
+  return { content: view.element, actions: button("New schedule", add, { class: "primary" }) };
+}
+
+/** @param {Page} page @returns {View} */
+export const jobQueuePage = (page) => tabs(page, { Jobs: page.query.job ? jobView : jobsView, Schedules: schedulesView });
