@@ -8,8 +8,9 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
+use alluvium_service::operations::configs::Source;
 use clap::{Args, Subcommand};
-use log_store::config::{SettingError, TopicSetting, closest};
+use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS, SettingError, TopicSetting, closest};
 use serde_json::json;
 
 use super::{
@@ -128,7 +129,9 @@ async fn show(
             Column::left("SOURCE", "source"),
         ],
     );
-    for (topic, settings) in settings_of(&client, topics, &mut report).await? {
+    for (topic, settings) in
+        settings_of(&client, topics, &Vec::from_iter(keys.iter().map(String::as_str)), &mut report).await?
+    {
         for key in keys {
             if !settings.iter().any(|setting| *setting.name == **key) {
                 report.fail(unknown(&topic, key, &settings));
@@ -153,6 +156,7 @@ async fn show(
 async fn settings_of(
     client: &Client,
     topics: &[String],
+    keys: &[&str],
     report: &mut Report,
 ) -> Result<Vec<(Arc<str>, Vec<DescribeConfigsResourceResult>)>, Failure> {
     let (topics, missing) = resolve_topics(client, topics).await?;
@@ -165,6 +169,18 @@ async fn settings_of(
             let what = format!("settings of topic '{topic}'");
             report.fail(kafka_failure(error_code, &topic, &what, error_message.as_deref()));
             continue;
+        }
+        // A broker lists Alluvium's own settings only where they are set.
+        for setting in QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).filter(|it| keys.contains(&it.name)) {
+            if configs.iter().all(|it| *it.name != *setting.name) {
+                let (name, value) = (setting.name.into(), Some(setting.default.into()));
+                configs.push(DescribeConfigsResourceResult {
+                    name,
+                    value,
+                    config_source: Source::Default as i8,
+                    ..Default::default()
+                });
+            }
         }
         configs.sort_by(|left, right| left.name.cmp(&right.name));
         found.push((Arc::from(&*topic), configs));
@@ -227,7 +243,8 @@ async fn change(
             Column::left("RESULT", "result"),
         ],
     );
-    let mut before = settings_of(&client, std::slice::from_ref(topic), &mut report).await?;
+    let keys = Vec::from_iter(changes.iter().map(|(key, _)| &**key));
+    let mut before = settings_of(&client, std::slice::from_ref(topic), &keys, &mut report).await?;
     // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
     before.retain(|(topic, settings)| {
         let invalid = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
