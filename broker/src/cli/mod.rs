@@ -25,6 +25,8 @@ mod dump;
 mod error;
 mod generate;
 mod group;
+mod http;
+mod job;
 mod notice;
 mod output;
 mod produce;
@@ -38,6 +40,7 @@ mod settings;
 mod topic;
 mod transactions;
 mod user;
+mod work;
 
 use std::{ffi::OsString, future::Future, process::ExitCode};
 
@@ -89,6 +92,9 @@ enum Command {
     Group(group::GroupCommand),
     #[command(subcommand)]
     Queue(queue::QueueCommand),
+    #[command(subcommand)]
+    Job(job::JobCommand),
+    Work(work::WorkArgs),
     /// List, describe and abort transactions
     #[command(subcommand)]
     Transaction(transactions::TransactionCommand),
@@ -201,7 +207,8 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
     if !matches!(parsed.command, Command::Server(_))
         && let Ok(sources) = Sources::from_environment()
     {
-        let sources = Sources { known_variables: server::variables(&command_line()), ..sources };
+        let mut sources = Sources { known_variables: server::variables(&command_line()), ..sources };
+        sources.known_variables.extend(work::VARIABLES.map(str::to_owned));
         // Warn about misspelled environment variables, which could send the command to the wrong broker.
         let misspelt = unknown_variables(&sources).into_iter().filter(|it| it.suggestion.is_some());
         misspelt.for_each(notice::warn);
@@ -261,6 +268,8 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
         Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
+        Command::Job(command) => (command.name(), interruptible(job::run(context, command)).await),
+        Command::Work(arguments) => ("work", work::run(context, arguments).await),
         Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
@@ -334,6 +343,8 @@ mod tests {
                 "consume",
                 "group",
                 "queue",
+                "job",
+                "work",
                 "transaction",
                 "cluster",
                 "user",

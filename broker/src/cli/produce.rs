@@ -99,7 +99,7 @@ pub(super) struct ProduceArgs {
     delivery_timeout: Option<Duration>,
 }
 
-fn positive_duration(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn positive_duration(text: &str) -> Result<Duration, &'static str> {
     let ms = alluvium_formats::time::parse_duration(text).filter(|ms| (1..=i64::from(i32::MAX)).contains(ms));
     ms.map(|ms| Duration::from_millis(ms.unsigned_abs()))
         .ok_or("expected a duration of up to 24 days, such as 5s or 2m")

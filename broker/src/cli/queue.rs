@@ -1,5 +1,6 @@
-//! `alluvium queue`: shows and resets share group offsets, and redrives dead-letter records.
+//! `alluvium queue`: creates and purges queues, shows and resets share group offsets, and redrives dead-letter records.
 
+mod named;
 mod redrive;
 
 use alluvium_client::{
@@ -33,12 +34,16 @@ const COUNTS: [Column; 5] = [
     Column::right("OLDEST-MS", "oldest_age_ms"),
 ];
 
-/// Inspect and reset share group queues, and redrive dead-letter records
+/// Create, inspect, reset and purge queues, and redrive dead-letter records
 #[derive(Subcommand)]
 #[command(
     after_help = "`consume --share-group` receives records; `group config` and `group delete` work for queues, too."
 )]
 pub(super) enum QueueCommand {
+    /// Create a queue with its topic and dead-letter topic, or change its settings
+    Create(named::CreateArgs),
+    /// Drop the records that wait in a queue, or cancel its pending jobs
+    Purge(named::PurgeArgs),
     /// List queues with their record counts by state
     List,
     /// Show each partition's start offset and record counts by state
@@ -72,6 +77,8 @@ pub(super) enum QueueCommand {
 impl QueueCommand {
     pub(super) fn name(&self) -> &'static str {
         match self {
+            Self::Create(_) => "queue create",
+            Self::Purge(_) => "queue purge",
             Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek { .. } => "queue seek",
@@ -81,6 +88,11 @@ impl QueueCommand {
 }
 
 pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit, CommandError> {
+    let command = match command {
+        QueueCommand::Create(arguments) => return named::create(context, arguments).await,
+        QueueCommand::Purge(arguments) => return named::purge(context, arguments).await,
+        other => other,
+    };
     let client = Client::connect(&context.settings).await?;
     let (QueueCommand::Describe { group }
     | QueueCommand::Seek { group, .. }

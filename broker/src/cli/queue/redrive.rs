@@ -14,6 +14,7 @@ use alluvium_client::{
 };
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest};
+use alluvium_service::operations::keys::REUSE;
 use alluvium_service::operations::queues::{
     DEAD_LETTERS, redrive,
     redrive::{Selection, Sent, Totals, Transport, redrive_group},
@@ -132,6 +133,14 @@ impl Transport for OverKafka<'_> {
     }
 
     async fn append(&self, topic: &str, records: Vec<ProducedRecord>) -> Result<usize, Failure> {
+        // A job that has been retried since it failed is rejected, and with it its whole batch.
+        if records.len() > 1 && records.iter().flat_map(|it| &it.headers).any(|(name, _)| name == REUSE) {
+            let mut appended = 0;
+            for record in records {
+                appended += Box::pin(self.append(topic, vec![record])).await?;
+            }
+            return Ok(appended);
+        }
         let (mut producer, mut deliveries) = Producer::new(
             Arc::clone(self.client),
             topic,

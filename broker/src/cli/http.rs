@@ -1,0 +1,271 @@
+//! A client for the brokers' HTTP API, for the commands that have no Kafka API. It asks a broker for the URLs, and
+//! continues with another broker if one fails.
+
+use std::{
+    cell::{Cell, RefCell},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{ErrorCode, messages::describe_cluster::DescribeClusterRequest};
+use alluvium_security::tls;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{
+    Method, Uri,
+    client::conn::http1::{SendRequest, handshake},
+    header,
+};
+use hyper_util::rt::TokioIo;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+
+use super::Context;
+
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+/// A broker that does not respond within this time, beyond the wait that a request asks for, counts as failed.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+#[derive(Args, Clone)]
+pub(super) struct UrlArgs {
+    /// The brokers' HTTP addresses [default: those that the brokers advertise]
+    #[arg(long, value_name = "URL,..", value_delimiter = ',')]
+    url: Vec<Uri>,
+}
+
+/// Encodes a path segment or a query value.
+pub(super) fn encoded(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// A request that is safe to repeat.
+pub(super) struct Request {
+    method: Method,
+    path: String,
+    body: Bytes,
+    /// How long to wait for one broker.
+    pub(super) timeout: Duration,
+    idempotency_key: String,
+}
+
+impl Request {
+    /// `path` follows `/v1/`.
+    pub(super) fn new(method: Method, path: String) -> Self {
+        let idempotency_key = uuid::Uuid::new_v4().to_string();
+        Self { method, path, body: Bytes::new(), timeout: ATTEMPT_TIMEOUT, idempotency_key }
+    }
+
+    pub(super) fn with(mut self, name: &str, value: Option<impl ToString>) -> Self {
+        if let Some(value) = value {
+            let separator = if self.path.contains('?') { '&' } else { '?' };
+            self.path = format!("{}{separator}{name}={}", self.path, encoded(&value.to_string()));
+        }
+        self
+    }
+
+    pub(super) fn waiting(self, wait: Duration) -> Self {
+        Self { timeout: self.timeout + wait, ..self }.with("wait", Some(format!("{}ms", wait.as_millis())))
+    }
+
+    pub(super) fn body(self, body: impl Into<Bytes>) -> Self {
+        Self { body: body.into(), ..self }
+    }
+}
+
+pub(super) struct Api {
+    urls: Vec<Uri>,
+    /// The index of the URL in use.
+    current: Cell<usize>,
+    /// Open connections to that URL.
+    idle: RefCell<Vec<SendRequest<Full<Bytes>>>>,
+    tls: Option<Arc<rustls::ClientConfig>>,
+    authorization: Option<String>,
+    /// How long a request is retried.
+    timeout: Duration,
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|it: IpAddr| it.is_loopback())
+}
+
+impl Api {
+    pub(super) async fn connect(context: &Context, arguments: &UrlArgs) -> Result<Self, Failure> {
+        let settings = &context.settings;
+        let urls = if arguments.url.is_empty() { discover(context).await? } else { arguments.url.clone() };
+        let scheme = if settings.tls.is_some() { "https" } else { "http" };
+        if let Some(url) = urls.iter().find(|it| it.scheme_str() != Some(scheme) || it.host().is_none()) {
+            let hint = "a URL such as http://127.0.0.1:8082; with -X tls=true, it must start with https";
+            return Err(Failure::usage("--url", format!("'{url}' is not an {scheme} URL")).hint(hint));
+        }
+        let authorization = settings.credentials.as_ref().map(|it| {
+            match (&*it.user, String::from_utf8_lossy(&it.secret.0)) {
+                ("", token) => format!("Bearer {token}"),
+                (user, password) => format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))),
+            }
+        });
+        if authorization.is_some() && scheme == "http" && !urls.iter().filter_map(Uri::host).all(is_loopback)
+        {
+            context.terminal.warn("this command sends the password or token over HTTP, without TLS");
+        }
+        Ok(Self {
+            current: Cell::new(alluvium_service::clock::entropy() as usize % urls.len()),
+            urls,
+            idle: RefCell::default(),
+            tls: settings
+                .tls
+                .as_ref()
+                .map(|it| it.load())
+                .transpose()
+                .map_err(|cause| Failure::usage("-X", cause))?,
+            authorization,
+            timeout: Duration::from_millis(settings.timeout_ms),
+        })
+    }
+
+    /// Sends a request, and fails unless it succeeds. `item` names what it concerns.
+    pub(super) async fn call(&self, item: &str, request: Request) -> Result<Value, Failure> {
+        match self.send(&request).await? {
+            (200..300, body) => Ok(body),
+            (status, body) => Err(failure(item, status, &body)),
+        }
+    }
+
+    /// Returns the status and the body of the response. Retries while the cluster is unavailable, until the timeout.
+    pub(super) async fn send(&self, request: &Request) -> Result<(u16, Value), Failure> {
+        let (mut deadline, mut attempts) = (Instant::now() + self.timeout, 0);
+        loop {
+            let (at, connected) = (self.current.get(), Cell::new(None));
+            let reason = match timeout(request.timeout, self.attempt(at, request, &connected)).await {
+                Ok(Ok((502..=504, body))) => {
+                    body["message"].as_str().unwrap_or("the service is unavailable").to_owned()
+                }
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(reason)) => {
+                    // A long poll that breaks was served until now, so the outage has only just begun.
+                    if connected.get().is_some_and(|it: Instant| it.elapsed() > 5 * RETRY_BACKOFF) {
+                        (deadline, attempts) = (Instant::now() + self.timeout, 0);
+                    }
+                    reason
+                }
+                Err(_) => "no response in time".to_owned(),
+            };
+            if self.current.get() == at {
+                self.current.set((at + 1) % self.urls.len());
+                self.idle.borrow_mut().clear();
+            }
+            attempts += 1;
+            if attempts >= self.urls.len() && Instant::now() >= deadline {
+                let url = self.urls[at].to_string();
+                return Err(Failure::local(
+                    Exit::Unreachable,
+                    "UNREACHABLE",
+                    &*url,
+                    format!("{url}: {reason}"),
+                ));
+            }
+            if attempts >= self.urls.len() {
+                sleep(RETRY_BACKOFF).await;
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        at: usize,
+        request: &Request,
+        connected: &Cell<Option<Instant>>,
+    ) -> Result<(u16, Value), String> {
+        let url = &self.urls[at];
+        let idle = std::iter::from_fn(|| self.idle.borrow_mut().pop()).find(|it| !it.is_closed());
+        let mut connection = match idle {
+            Some(connection) => connection,
+            None => self.open(url).await?,
+        };
+        connected.set(Some(Instant::now()));
+        let mut head = hyper::Request::builder()
+            .method(&request.method)
+            .uri(format!("{}/v1/{}", url.path().trim_end_matches('/'), request.path))
+            .header(header::HOST, url.authority().map_or("", |it| it.as_str()))
+            .header("idempotency-key", &request.idempotency_key);
+        if let Some(authorization) = &self.authorization {
+            head = head.header(header::AUTHORIZATION, authorization);
+        }
+        let sent = head.body(Full::new(request.body.clone())).map_err(|it| it.to_string())?;
+        connection.ready().await.map_err(|it| it.to_string())?;
+        let (head, body) = connection.send_request(sent).await.map_err(|it| it.to_string())?.into_parts();
+        let body =
+            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|it| it.to_string())?.to_bytes();
+        if self.current.get() == at {
+            self.idle.borrow_mut().push(connection);
+        }
+        match serde_json::from_slice(&body) {
+            Err(_) if head.status.is_success() && !body.is_empty() => {
+                Err("the response is not JSON".to_owned())
+            }
+            json => Ok((head.status.as_u16(), json.unwrap_or_default())),
+        }
+    }
+
+    async fn open(&self, url: &Uri) -> Result<SendRequest<Full<Bytes>>, String> {
+        let port = url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let address = format!("{}:{port}", url.host().unwrap_or_default());
+        let stream = TcpStream::connect(&address).await.map_err(|it| it.to_string())?;
+        stream.set_nodelay(true).map_err(|it| it.to_string())?;
+        match &self.tls {
+            Some(config) => start(tls::call(Arc::clone(config), stream, &address).await?).await,
+            None => start(stream).await,
+        }
+    }
+}
+
+async fn start(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<SendRequest<Full<Bytes>>, String> {
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|it| it.to_string())?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+async fn discover(context: &Context) -> Result<Vec<Uri>, Failure> {
+    let request = DescribeClusterRequest { include_http_urls: true, ..Default::default() };
+    let brokers = Client::connect(&context.settings).await?.request(&request).await?.brokers;
+    let urls = brokers.iter().filter_map(|broker| {
+        let url: Uri = broker.http_url.parse().ok()?;
+        // The loopback address of another machine would lead to a different server.
+        (!is_loopback(url.host()?) || is_loopback(&broker.host)).then_some(url)
+    });
+    Some(Vec::from_iter(urls)).filter(|it| !it.is_empty()).ok_or_else(|| {
+        let message = "this command needs the HTTP API, and no broker advertises an address for it that is reachable from here";
+        Failure::local(Exit::Unreachable, "UNREACHABLE", "--url", message)
+            .hint("pass --url, or set http.listen and http.advertised.url on the brokers")
+    })
+}
+
+/// The failure that an error response stands for.
+pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
+    let message = body["message"].as_str().map_or_else(|| format!("HTTP status {status}"), str::to_owned);
+    let name = body["error"].as_str().unwrap_or("HTTP");
+    let code = (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name);
+    let exit = match status {
+        400 | 413 => Exit::Usage,
+        401 | 403 => Exit::Denied,
+        404 => Exit::NotFound,
+        _ => Exit::Failed,
+    };
+    let mut failure = Failure::local(exit, name, item, message);
+    failure.code = code.map(ErrorCode::number);
+    failure
+}
