@@ -13,6 +13,7 @@ mod console;
 mod crash;
 mod faults;
 mod flights;
+mod jobs;
 mod limits;
 mod operations;
 mod queues;

@@ -186,3 +186,51 @@ fn a_connection_that_does_not_authenticate_is_closed() {
         assert!(response.contains("connection: close"), "{response}");
     }
 }
+
+#[test]
+fn jobs_and_keys_respect_acls() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    for line in ["user create ann", "topic create q -c jobs.enable=true", "acl create ann describe topic:q"] {
+        run_ok(&endpoints.open, line);
+    }
+    let ann = format!("Basic {}", BASE64_STANDARD.encode(format!("ann:{PASSWORD}")));
+    let call = |line: &str, body: &str| send(&broker.http, line, &[("Authorization", &ann)], body.as_bytes());
+    let steps: [(&str, &[&str]); 3] = [
+        ("write topic:q", &["POST /v1/jobs/q?id=a", "PUT /v1/jobs/q/schedules/s"]),
+        (
+            "read topic:q",
+            &[
+                "GET /v1/jobs/q/a",
+                "GET /v1/jobs/q",
+                "GET /v1/jobs/q/schedules",
+                "GET /v1/topics/q/records?key=a",
+                "POST /v1/jobs/q?id=b&wait=1ms",
+                "DELETE /v1/jobs/q/a",
+                "POST /v1/jobs/q/a/retry",
+            ],
+        ),
+        ("read group:q", &["POST /v1/queues/q/receive", "POST /v1/queues/q/purge"]),
+    ];
+    let body = |line: &str| if line.starts_with("PUT") { r#"{"cron": "* * * * * *"}"# } else { "" };
+    for (at, (right, lines)) in steps.into_iter().enumerate() {
+        for line in steps[at..].iter().flat_map(|(_, lines)| *lines) {
+            assert_eq!(call(line, body(line)).0, 403, "{line}");
+        }
+        run_ok(&endpoints.open, &format!("acl create ann {right}"));
+        lines.iter().for_each(|line| assert!([200, 201].contains(&call(line, body(line)).0), "{line}"));
+        if at == 0 {
+            assert_eq!(
+                call("POST /v1/jobs/q?id=a", ""),
+                (200, json!({"id": "a"})),
+                "the job is not revealed"
+            );
+        }
+    }
+    assert_eq!([call("POST /v1/jobs/other", "").0, call("PUT /v1/queues/q", "").0], [403; 2]);
+    let secret = format!("-X user=ann -X password={PASSWORD}");
+    assert!(
+        run_ok(&endpoints.open, &format!("job list -O name --url {} {secret}", broker.http)).contains('q')
+    );
+    run_ok(&endpoints.open, "user delete ann --yes");
+    broker.wait_for_log("the user who created the schedule no longer exists");
+}

@@ -20,12 +20,14 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, batch::record::Record};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{
     broker::Broker,
     cluster::{Cluster, StopMode},
+    http::{each, ok},
     peer::{self, Connection},
+    wait::eventually,
 };
 
 /// A record's CRC as stored in `NAME.json`. It covers offset, timestamp type, timestamp, key, value and headers, with
@@ -398,6 +400,28 @@ fn format_9_of_a_cluster_opens_intact() {
 #[test]
 fn format_11_of_a_cluster_opens_intact() {
     assert_cluster_opens_intact("format-11");
+}
+
+/// The fixture has jobs in each state, a schedule, a key file, and a queue with a stored lock.
+#[test]
+fn format_12_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-12", "killed");
+    let (temporary, _) = unpack("format-12", "killed");
+    let settings = [
+        "--set=log.retention.ms=-1",
+        "--set=offsets.retention.minutes=2147483647",
+        "--set=http.listen=127.0.0.1:0",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    let get = |path: &str| ok(&broker.http, &format!("GET /v1/{path}"), Value::Null);
+    assert_eq!(
+        get("jobs/reports")["counts"],
+        json!({"pending": 1, "running": 1, "completed": 1, "failed": 1, "cancelled": 1})
+    );
+    assert_eq!(get("jobs/reports/done")["result"], "7 pages");
+    assert_eq!(get("jobs/reports/schedules/far")["time_zone"], "Europe/Berlin");
+    assert_eq!(each(&get("topics/accounts/records?key=ann")["records"], "value"), json!(["100", "-30"]));
+    eventually("the lock is restored", || get("groups/mail")["counts"]["in_flight"] == 1);
 }
 
 /// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their

@@ -1,0 +1,247 @@
+//! The states of a job, over HTTP.
+
+use std::thread;
+
+use serde_json::{Value, json};
+
+use super::{
+    append, assert_rejected, get, receive, run, run_ok, settle, start, start_on, submit, take, when,
+};
+use crate::support::{
+    http::{each, ok, send, send_json},
+    wait::eventually,
+};
+
+fn counts(base: &str) -> Value {
+    let counts = &get(base, "jobs/q?limit=1")["counts"];
+    ["pending", "running", "completed", "failed", "cancelled"].map(|state| counts[state].clone()).into()
+}
+
+#[test]
+fn a_job_is_retried_and_ends_with_its_result() {
+    let broker = start();
+    let base = &broker.http;
+    assert_eq!(submit(base, "id=a", "input"), (201, json!({"id": "a", "state": "pending", "attempts": 0})));
+    let first = take(base, "");
+    assert_eq!(
+        (&first["job"], &first["value"], counts(base)),
+        (&json!("a"), &json!("input"), json!([0, 1, 0, 0, 0]))
+    );
+    assert_eq!(settle(base, "renew", &first, json!({"progress": "half"})).0, 200);
+    assert_eq!(get(base, "jobs/q/a")["progress"], "half");
+    assert_eq!(settle(base, "release", &first, json!({"error": "no ink", "delay": 0})).0, 200);
+    let second = take(base, "");
+    assert_eq!(second["delivery_count"], 2);
+    assert_rejected(settle(base, "ack", &first, json!({"result": "stale"})), 409, "expired");
+    let job = thread::scope(|scope| {
+        let waiting = scope.spawn(|| get(base, "jobs/q/a?wait=60"));
+        assert_eq!(
+            [(); 2].map(|()| settle(base, "ack", &second, json!({"result": {"pages": 2}})).0),
+            [200; 2]
+        );
+        waiting.join().expect("the job")
+    });
+    assert_eq!(
+        (&job["result"], &job["payload"], &job["error"]),
+        (&json!(r#"{"pages":2}"#), &json!("input"), &Value::Null)
+    );
+    assert_eq!(each(&job["history"], "state"), json!(["running", "pending", "running", "completed"]));
+    assert_eq!(each(&job["history"], "error"), json!([null, "no ink", null, null]));
+    assert_eq!(settle(base, "reject", &second, json!({})).0, 409);
+    assert_eq!(submit(base, "id=a", "other"), (200, job));
+    assert_eq!((counts(base), receive(base, "").len()), (json!([0, 0, 1, 0, 0]), 0));
+    // Another share group gets the jobs without their events.
+    let other = ok(base, "POST /v1/queues/audit/receive?topic=q&limit=9&wait=20", Value::Null);
+    assert_eq!((each(&other["records"], "value"), counts(base)), (json!(["input"]), json!([0, 0, 1, 0, 0])));
+    assert_eq!(
+        [submit(base, "id=a&reuse=true", "again").0, submit(base, "id=a&reuse=true", "twice").0],
+        [201, 200]
+    );
+    assert_eq!(take(base, "")["value"], "again");
+}
+
+#[test]
+fn a_job_that_fails_for_good_is_dead_lettered_and_can_run_again() {
+    let broker = start();
+    let base = &broker.http;
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true, "attempts": 2, "backoff": 0}));
+    submit(base, "id=a", "input");
+    let abandoned = take(base, "lock=1s");
+    assert_eq!(take(base, "lock=1s")["delivery_count"], 2);
+    assert_eq!(when(base, "a", "failed")["error"], "the worker did not renew its lock");
+    assert_eq!(settle(base, "renew", &abandoned, json!({})).0, 409);
+    assert_eq!(get(base, "topics/q.dead/records?wait=60")["records"][0]["key"], "a");
+    assert_eq!(ok(base, "POST /v1/queues/q/redrive", Value::Null)["sent"], 1);
+    assert_rejected(send_json(base, "POST /v1/jobs/q/a/retry", Value::Null), 409, "still pending");
+    settle(base, "reject", &take(base, ""), json!({"error": "bad input"}));
+    assert_eq!(ok(base, "POST /v1/jobs/q/a/retry", Value::Null)["state"], "pending");
+    let again = take(base, "");
+    assert_eq!(
+        (&again["value"], &again["delivery_count"], counts(base)),
+        (&json!("input"), &json!(1), json!([0, 1, 0, 2, 0]))
+    );
+}
+
+#[test]
+fn a_redrive_skips_a_job_that_has_been_retried() {
+    let broker = start();
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true}));
+    // These jobs expire although the queue has never had a worker.
+    for (id, offset) in [("a", 0), ("b", 1)] {
+        submit(base, &format!("id={id}&ttl=1s&delay=1h"), "");
+        get(base, &format!("topics/q.dead/records?wait=60&offset={offset}"));
+    }
+    submit(base, "id=a&reuse=true", "");
+    settle(base, "ack", &take(base, ""), json!({}));
+    assert!(run(at, "queue redrive q", "").stderr.contains("a job with this ID exists"));
+    assert_eq!(get(base, "jobs/q/a")["state"], "completed");
+    assert!(get(base, "jobs/q/b")["headers"].to_string().contains("alluvium-reuse"));
+}
+
+#[test]
+fn jobs_are_cancelled_delayed_prioritized_and_expire() {
+    let broker = start();
+    let base = &broker.http;
+    for query in [
+        "id=cancelled",
+        "id=late&delay=1h",
+        "id=plain",
+        "id=urgent&priority=9",
+        "id=stale&ttl=1ms&delay=1h",
+        "id=purged",
+    ] {
+        assert_eq!(submit(base, query, "").0, 201);
+    }
+    assert_eq!(ok(base, "DELETE /v1/jobs/q/cancelled", Value::Null)["state"], "cancelled");
+    let (urgent, plain) = (take(base, ""), take(base, ""));
+    assert_eq!([&urgent["job"], &plain["job"]], ["urgent", "plain"]);
+    assert_eq!(when(base, "stale", "failed")["attempts"], 0);
+    ok(base, "DELETE /v1/jobs/q/urgent", Value::Null);
+    for verb in ["renew", "ack"] {
+        let (status, body) = settle(base, verb, &urgent, json!({}));
+        assert_eq!((status, &body["cancelled"]), (409, &json!([urgent["receipt"]])));
+    }
+    assert_eq!(ok(base, "POST /v1/queues/q/purge", Value::Null)["purged"], 2);
+    assert_eq!(settle(base, "ack", &plain, json!({})).0, 200);
+    assert_rejected(send_json(base, "DELETE /v1/jobs/q/plain", Value::Null), 409, "already completed");
+    assert_eq!((counts(base), receive(base, "").len()), (json!([0, 0, 1, 1, 4]), 0));
+}
+
+#[test]
+fn a_bad_job_changes_nothing() {
+    let broker = start();
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    let long = format!("id={}", "x".repeat(256));
+    for (query, words) in [
+        ("id=", "1 to 255 bytes"),
+        (&long, "not 256"),
+        ("id=a%0Ab", "control characters"),
+        ("id=%FF", "UTF-8"),
+        ("id=schedules", "cannot be"),
+        ("delay=soon", "the delay 'soon'"),
+        ("ttl=0", "alluvium-ttl"),
+        ("priority=256", "priority"),
+        ("wait=x", "wait=x"),
+    ] {
+        assert_rejected(submit(base, query, ""), 400, words);
+    }
+    assert_rejected(submit(base, "", &"x".repeat(2 << 20)), 413, "max.message.bytes");
+    assert_eq!(get(base, "jobs")["queues"], json!([]));
+    submit(base, "id=a%2F%C3%BC", "");
+    assert_rejected(send_json(base, "GET /v1/jobs/q/b", Value::Null), 404, "has no job 'b'");
+    assert_rejected(
+        append(base, "q", json!([{"key": "a", "value": "", "headers": {"alluvium-job": "completed"}}])),
+        400,
+        "only the broker",
+    );
+    for (line, words) in [
+        ("produce q x", "a job needs a key"),
+        ("produce q x --key a/ü", "a job with this ID exists"),
+        ("produce q x --key b --header alluvium-job-totals={}", "only the broker"),
+        ("queue seek q q --to end", ""),
+        ("consume q --group q -n 1", ""),
+        ("topic trim q --before 1 --yes", ""),
+        ("topic config set q cleanup.policy=compact", "cannot be compacted"),
+    ] {
+        let ran = run(at, line, "");
+        assert!(!ran.success && ran.stderr.contains(words), "{line}: {}", ran.stderr);
+    }
+    let job = take(base, "");
+    assert_rejected(settle(base, "ack", &job, json!({"result": "x".repeat(257 << 10)})), 413, "256 KiB");
+    assert_rejected(settle(base, "release", &job, json!({"result": "x"})), 400, "only ack");
+    assert_eq!(
+        (&get(base, "jobs/q/a%2F%C3%BC")["state"], counts(base)),
+        (&json!("running"), json!([0, 1, 0, 0, 0]))
+    );
+    run_ok(at, "topic create plain", "");
+    assert_rejected(send_json(base, "POST /v1/jobs/plain", Value::Null), 400, "not a job queue");
+}
+
+#[test]
+fn jobs_are_listed_once_each_and_counted_after_a_crash() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = start_on(data.path());
+    ok(
+        &broker.http,
+        "PUT /v1/queues/q",
+        json!({"jobs": true, "partitions": 3, "max_records": 200, "lock": "1h"}),
+    );
+    assert_eq!(
+        append(&broker.http, "q", (0..200).map(|id| json!({"key": id.to_string(), "value": ""})).collect()).0,
+        200
+    );
+    run_ok(&broker.bootstrap, "produce q -f%k:%v\\n", "by-kafka:x\n");
+    let once = || send(&broker.http, "POST /v1/jobs/q", &[("Idempotency-Key", "k")], b"").1["id"].take();
+    assert_eq!(once(), once());
+    let mut held = Vec::new();
+    eventually("50 jobs run", || {
+        held.extend(receive(&broker.http, &format!("limit={}&wait=5", 50 - held.len())));
+        held.len() == 50
+    });
+    let receipts = |records: &[Value]| each(&records.into(), "receipt");
+    ok(
+        &broker.http,
+        "POST /v1/queues/q/ack",
+        json!({"receipts": receipts(&held[..30]), "results": Vec::from_iter(0..30)}),
+    );
+    broker.kill();
+    let broker = start_on(data.path());
+    let base = &broker.http;
+    assert_eq!(counts(base), json!([152, 20, 30, 0, 0]));
+    for (state, count) in [("", 202), ("&state=pending", 152), ("&state=running", 20), ("&state=failed", 0)] {
+        let (mut ids, mut cursor) = (Vec::new(), Some(String::new()));
+        while let Some(from) = cursor {
+            let page = get(base, &format!("jobs/q?limit=17&cursor={from}{state}"));
+            ids.extend(page["jobs"].as_array().expect("jobs").iter().map(|job| job["id"].to_string()));
+            cursor = page["next"].as_str().map(str::to_owned);
+        }
+        let listed = ids.len();
+        ids.sort();
+        ids.dedup();
+        assert_eq!((listed, ids.len()), (count, count), "{state}");
+    }
+    assert_eq!(get(base, &format!("jobs/q/{}", held[7]["job"].as_str().expect("an ID")))["result"], "7");
+    ok(base, "POST /v1/queues/q/ack", json!({"receipts": receipts(&held[30..40])}));
+    let mut rest = Vec::new();
+    eventually("the pending jobs run", || {
+        rest.extend(receive(base, "limit=500&wait=1"));
+        rest.len() >= 152
+    });
+    assert_eq!((rest.len(), receive(base, "").len(), counts(base)), (152, 0, json!([0, 162, 40, 0, 0])));
+    assert_rejected(append(base, "q", (0..600).map(|_| json!({"value": ""})).collect()), 429, "is full");
+}
+
+#[test]
+fn a_kafka_share_consumer_moves_the_states() {
+    let broker = start();
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true, "backoff": 0}));
+    submit(base, "id=a", "input");
+    for (verdict, state) in [("--release", "pending"), ("--ack", "completed")] {
+        assert_eq!(run_ok(at, &format!("consume q --share-group q -n 1 {verdict} -f%v"), ""), "input");
+        assert_eq!(get(base, "jobs/q/a")["state"], state);
+    }
+    let events = run_ok(at, "consume q -e --jsonl", "");
+    assert!(events.lines().count() == 5 && events.contains(r#"["alluvium-job","completed"]"#), "{events}");
+}
