@@ -94,6 +94,7 @@ fn a_bad_precondition_changes_nothing() {
     ] {
         assert_rejected(append(base, topic, records), 400, words);
     }
+    assert_eq!(append(base, "plain", json!([with(json!("a"), "alluvium-id", "copied")])).0, 200);
     assert_rejected(send_json(base, "GET /v1/topics/plain/records?key=a", Value::Null), 400, "no key index");
     for (line, words) in [
         ("topic add-partitions t -p 3", "cannot get more partitions"),

@@ -7,7 +7,7 @@ use log_store::batch::{ProduceRules, RejectionReason};
 use crate::{
     error::ServiceError,
     keys::{
-        checks::{Check, INDEX_HEADERS},
+        checks::{Check, EXPECT, EXPECT_END},
         require_index,
     },
     partitions::Topic,
@@ -26,7 +26,7 @@ pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> R
         // A job without a key gets an ID, which decides its partition.
         let partition = record.partition.filter(|_| record.key.is_some());
         Check::of(topic, partition, record.key.as_deref(), headers).map_err(ServiceError::invalid)?;
-    } else if let Some((name, _)) = headers.find(|(name, _)| INDEX_HEADERS.contains(name)) {
+    } else if let Some((name, _)) = headers.find(|(name, _)| [EXPECT, EXPECT_END].contains(name)) {
         require_index(topic)
             .map_err(|it| it.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
     }
