@@ -5,7 +5,7 @@
 
 mod process;
 
-use std::{cell::Cell, ffi::OsString, pin::pin, time::Duration};
+use std::{cell::Cell, convert::Infallible, ffi::OsString, pin::pin, time::Duration};
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::records::json::{bytes_to_json, json_to_bytes};
@@ -175,7 +175,7 @@ impl Worker<'_> {
         };
         let ending = tokio::select! {
             ending = Process::run(&self.arguments.command, variables, is_job, payload, progress, stop) => ending,
-            never = self.renew(&record, is_job.then_some(&reported), &lost) => never,
+            never = self.renew(&record, is_job.then_some(&reported), &lost) => match never {},
         };
         let (verb, mut body, outcome) = match ending {
             Ending::Completed(result) => (
@@ -193,7 +193,11 @@ impl Worker<'_> {
         let reason = lost.borrow().clone();
         let outcome = match reason {
             Some(reason) => format!("stopped: {reason}"),
-            None => self.report(verb, &body).await.map_or_else(
+            None => tokio::select! {
+                reported = self.report(verb, &body) => reported,
+                never = self.renew(&record, None, &lost) => match never {},
+            }
+            .map_or_else(
                 |it| format!("{outcome}, but that was not stored: {}", it.message),
                 |()| outcome.clone(),
             ),
@@ -209,7 +213,7 @@ impl Worker<'_> {
         record: &Value,
         progress: Option<&watch::Receiver<Option<String>>>,
         lost: &watch::Sender<Option<String>>,
-    ) -> Ending {
+    ) -> Infallible {
         let lock = Duration::from_millis(record["lock_ms"].as_u64().unwrap_or(1000));
         let mut stored = None;
         loop {
