@@ -148,7 +148,7 @@ async fn validate(
         bytes += result + progress;
     }
     if bytes > 0 {
-        quota::throttle(caller, Quota::Produce).await;
+        // `receive` applies the throttle time, because a lock would expire during a wait here.
         quota::charge(caller, Quota::Produce, bytes);
     }
     let lock_ms = settlement.delay_ms.filter(|_| settlement.ack_type == Some(AckType::Renew));

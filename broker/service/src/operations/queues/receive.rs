@@ -70,6 +70,10 @@ pub async fn receive(
     let (mut records, mut bytes_left) = (Vec::new(), options.max_bytes);
     let (budget, mut memory) = (caller.budget(), Vec::new());
     quota::throttle(caller, Quota::Fetch).await;
+    if caller.broker.partitions.topic(topic).is_some_and(|it| it.config.has_jobs) {
+        // For the results and progress of earlier jobs.
+        quota::throttle(caller, Quota::Produce).await;
+    }
     while may_continue() {
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
