@@ -1,11 +1,11 @@
 //! The states of a job, over HTTP.
 
-use std::thread;
+use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 
 use serde_json::{Value, json};
 
 use super::{
-    append, assert_rejected, get, receive, run, run_ok, settle, start, start_on, submit, take, when,
+    Worker, append, assert_rejected, get, receive, run, run_ok, settle, start, start_on, submit, take, when,
 };
 use crate::support::{
     http::{each, ok, send, send_json},
@@ -97,6 +97,67 @@ fn a_redrive_skips_a_job_that_has_been_retried() {
     assert!(run(at, "queue redrive q", "").stderr.contains("a job with this ID exists"));
     assert_eq!(get(base, "jobs/q/a")["state"], "completed");
     assert!(get(base, "jobs/q/b")["headers"].to_string().contains("alluvium-reuse"));
+}
+
+#[test]
+fn a_redrive_submits_the_last_run_of_a_job() {
+    let broker = start();
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true}));
+    let mut dead_letters = 0..;
+    for id in ["http", "cli"] {
+        for (payload, offset) in ["old", "new"].into_iter().zip(&mut dead_letters) {
+            submit(base, &format!("id={id}&reuse=true"), payload);
+            settle(base, "reject", &take(base, ""), json!({}));
+            get(base, &format!("topics/q.dead/records?wait=60&offset={offset}"));
+        }
+        match id {
+            "http" => assert_eq!(ok(base, "POST /v1/queues/q/redrive", Value::Null)["sent"], 1),
+            _ => drop(run(at, "queue redrive q", "")),
+        }
+        let record = take(base, "");
+        assert_eq!([&record["job"], &record["value"]], [id, "new"]);
+        settle(base, "ack", &record, json!({}));
+    }
+}
+
+#[test]
+fn jobs_that_expire_together_all_fail_and_their_dead_letters_do_not_expire() {
+    let broker = start();
+    let base = &broker.http;
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true}));
+    run_ok(&broker.bootstrap, "queue seek inspectors q.dead --to start", "");
+    // The queue expires them in the order of their priorities, not of their offsets.
+    let job = |n: u8| {
+        let headers = json!({"alluvium-ttl": "500", "alluvium-priority": (n % 3).to_string()});
+        json!({"key": n.to_string(), "value": "", "headers": headers})
+    };
+    assert_eq!(append(base, "q", (0..6).map(job).collect()).0, 200);
+    eventually("all jobs have failed", || counts(base) == json!([0, 0, 0, 6, 0]));
+    get(base, "topics/q.dead/records?wait=60&offset=5");
+    thread::sleep(Duration::from_millis(600));
+    let mut keys = BTreeSet::new();
+    eventually("all dead letters are delivered", || {
+        let received = ok(base, "POST /v1/queues/inspectors/receive?topic=q.dead&limit=9", Value::Null);
+        keys.extend(received["records"].as_array().into_iter().flatten().map(|it| it["key"].to_string()));
+        keys.len() == 6
+    });
+}
+
+#[test]
+fn a_produce_quota_delays_new_jobs_but_not_running_ones() {
+    let broker = start();
+    let base = &broker.http;
+    for id in ["large", "small", "next"] {
+        submit(base, &format!("id={id}"), "");
+    }
+    let [large, small] = [(); 2].map(|()| take(base, "lock=10s"));
+    run_ok(&broker.bootstrap, "quota set --for-user * producer_byte_rate=1000", "");
+    assert_eq!(settle(base, "ack", &large, json!({"result": "x".repeat(200_000)})).0, 200);
+    assert_eq!(settle(base, "renew", &small, json!({"progress": "half"})).0, 200);
+    assert_eq!(settle(base, "ack", &small, json!({"result": "done"})).0, 200);
+    let _worker = Worker::start(&broker.bootstrap, "q", Path::new("."), "true");
+    assert_eq!(get(base, "jobs/q/next?wait=2")["state"], "pending");
 }
 
 #[test]

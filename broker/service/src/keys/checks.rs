@@ -24,6 +24,7 @@ pub const EXPECT_END: &[u8] = b"alluvium-expect-end";
 /// The record is stored only once within `dedupe.window.ms`.
 pub const ID: &[u8] = b"alluvium-id";
 /// On a job topic: with `true`, the job may replace one that has ended, and with `failed` only one that has failed.
+/// With `failed@N`, only the one whose failure is at offset N.
 pub const REUSE: &[u8] = b"alluvium-reuse";
 /// The headers that only an indexed topic honours.
 pub(crate) const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
@@ -37,6 +38,8 @@ pub(crate) struct Check {
     pub(crate) expect_end: Option<i64>,
     /// Set for a job: the states in which it replaces a job with its ID.
     pub(crate) replaces: Option<&'static [State]>,
+    /// If set, the job replaces only the one whose last event has this offset.
+    pub(crate) replaces_offset: Option<i64>,
 }
 
 impl Check {
@@ -58,9 +61,11 @@ impl Check {
                 ID if value.is_empty() => return Err("the header alluvium-id is empty".to_owned()),
                 ID => check.id = Some(Term::Id(value).hash(topic.id())),
                 REUSE if has_jobs => {
+                    let failure = value.strip_prefix(b"failed@");
+                    check.replaces_offset = failure.map(|it| offset(name, it, 0)).transpose()?;
                     check.replaces = Some(match value {
                         b"true" => &[State::Completed, State::Failed, State::Cancelled],
-                        b"failed" => &[State::Failed],
+                        _ if value == b"failed" || failure.is_some() => &[State::Failed],
                         b"false" => &[],
                         _ => return Err("the header alluvium-reuse takes true, false or failed".to_owned()),
                     });

@@ -211,7 +211,10 @@ impl Writer {
         };
         let duplicate = |check: &Check| {
             let by_id = check.id.and_then(|id| last.get(&id)).filter(is_recent);
-            let is_taken = |it: &&Entry| check.replaces.is_some_and(|states| !states.contains(&it.state));
+            let is_taken = |it: &&Entry| {
+                check.replaces.is_some_and(|states| !states.contains(&it.state))
+                    || check.replaces_offset.is_some_and(|offset| offset != it.offset)
+            };
             let by_key = check.key.and_then(|key| last.get(&key)).filter(is_taken);
             by_id.or(by_key).map(|it| Duplicate { offset: it.offset, is_job: by_id.is_none() })
         };

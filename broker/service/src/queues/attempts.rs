@@ -97,7 +97,7 @@ fn detached<T: Send + 'static, F: Future<Output = Result<T, ServiceError>> + Sen
 }
 
 impl HostedQueue {
-    fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
+    pub(super) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
         let indexed = broker.keys.open(broker, self.id())?;
         if indexed.epoch == self.epoch { Ok(indexed) } else { Err(ErrorCode::NotLeaderOrFollower.into()) }
     }
@@ -150,9 +150,10 @@ impl HostedQueue {
     async fn advance(
         &self,
         broker: &Arc<Broker>,
-        records: Vec<(RecordMeta, i16)>,
+        mut records: Vec<(RecordMeta, i16)>,
         decide: impl Fn(&Status) -> Option<Event>,
     ) -> Result<AcquiredBatches, ServiceError> {
+        records.sort_unstable_by_key(|(record, _)| record.offset);
         let wanted = Vec::from_iter(records.iter().map(|(record, _)| *record));
         let started = async {
             let (batches, mut jobs) =

@@ -1,7 +1,7 @@
 //! Writes the records that a share group failed to process to the group's dead-letter topic, adding the KIP-1191
 //! headers. Also converts dead-letter records back for a redrive, which resends them to their source topic.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use alluvium_formats::{
     records,
@@ -17,7 +17,7 @@ use replication::Isolation;
 
 use super::{
     hosted::HostedQueue,
-    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, corrupt},
+    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, TIME_TO_LIVE, corrupt},
     settings::Settings,
 };
 use crate::{
@@ -25,6 +25,10 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     groups::settings::takes_dead_letters,
+    jobs::{
+        event::State,
+        store::{self, Tracked},
+    },
     keys::checks::{INDEX_HEADERS, REUSE},
 };
 
@@ -78,12 +82,13 @@ pub(super) async fn write(
         Ok((picked.records, picked.rest.unwrap_or(next)))
     })
     .await?;
+    let reuse = reuse_headers(broker, queue, &found).await?;
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
     let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
         let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
-        Some(dead_letter(queue, dead, record))
+        Some(dead_letter(queue, dead, record, reuse.get(&dead.offset)))
             .filter(|dead_letter| dead_letter.batch_bytes() <= max_bytes)
-            .unwrap_or_else(|| dead_letter(queue, dead, None))
+            .unwrap_or_else(|| dead_letter(queue, dead, None, None))
     });
     let dead_letters: Vec<_> = dead_letters.collect();
     let index = queue.id().1 % topic.info.partitions.len() as i32;
@@ -99,10 +104,36 @@ pub(super) async fn write(
     Ok(Some(written))
 }
 
+/// For each failed job, by offset, the `alluvium-reuse` header with which a redrive submits it again under its ID, unless
+/// the ID has been used for another run since.
+async fn reuse_headers(
+    broker: &Arc<Broker>,
+    queue: &HostedQueue,
+    records: &[ConsumedRecord],
+) -> Result<HashMap<i64, String>, ServiceError> {
+    if !queue.policy().runs_jobs {
+        return Ok(HashMap::new());
+    }
+    let mut jobs =
+        Vec::from_iter(records.iter().map(|it| Tracked::new(it.key.clone().unwrap_or_default(), None)));
+    store::refresh(&queue.indexed(broker)?, &mut Vec::from_iter(&mut jobs)).await?;
+    let header = |(record, job): (&ConsumedRecord, Tracked)| {
+        let value = match job.status.filter(|it| it.event.job == record.offset) {
+            Some(status) if status.event.state == State::Failed => format!("failed@{}", status.offset),
+            // The index has not reached the failure yet.
+            Some(_) => "failed".to_owned(),
+            None => "false".to_owned(),
+        };
+        (record.offset, value)
+    };
+    Ok(records.iter().zip(jobs).map(header).collect())
+}
+
 fn dead_letter(
     queue: &HostedQueue,
     Dead { offset, count, cause, reason }: &Dead,
     record: Option<ConsumedRecord>,
+    reuse: Option<&String>,
 ) -> ProducedRecord {
     let message = match cause {
         Cause::Rejected => "rejected by its reader",
@@ -121,10 +152,9 @@ fn dead_letter(
     ];
     let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
     let mut dead_letter = record.map(copy).unwrap_or_default();
-    if queue.policy().runs_jobs {
-        // A redrive submits the job again under its ID, unless it has been retried since.
+    if let Some(reuse) = reuse {
         dead_letter.headers.retain(|(name, _)| name != REUSE);
-        dead_letter.headers.push((REUSE.into(), Some("failed".into())));
+        dead_letter.headers.push((REUSE.into(), Some(reuse.clone().into())));
     }
     dead_letter
         .headers
@@ -133,12 +163,12 @@ fn dead_letter(
 }
 
 /// Copies a record. Drops the dead-letter headers, the headers that delay delivery or restrict it to one group, the
-/// conditions and the ID of its append, and any malformed delivery headers.
+/// time to live, the conditions and the ID of its append, and any malformed delivery headers.
 fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
     headers.retain(|(name, value)| {
         !name.starts_with(PREFIX.as_bytes())
             && reading::parse_delivery_header(name, value.as_deref().unwrap_or_default()).is_ok()
-            && ![DELAY, DELIVER_AT, ONLY_GROUP].contains(&&name[..])
+            && ![DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE].contains(&&name[..])
             && !INDEX_HEADERS.contains(&&name[..])
     });
     ProducedRecord { key, value, headers, ..ProducedRecord::default() }

@@ -24,7 +24,7 @@ pub(crate) const DELAY: &[u8] = b"alluvium-delay";
 pub(crate) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
 pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
 pub(crate) const PRIORITY: &[u8] = b"alluvium-priority";
-const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
+pub(super) const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
 
 /// The size of one log read.
 pub(crate) const READ_BYTES: usize = 256 << 10;
@@ -192,12 +192,13 @@ pub(crate) fn parse_delivery_header(
     .map(Some)
 }
 
-/// Reads the batches that contain the `wanted` records. Also returns the wanted offsets whose batches were removed by
-/// retention or compaction.
+/// Reads the batches that contain the `wanted` records, which must be in offset order. Also returns the wanted offsets
+/// whose batches were removed by retention or compaction.
 pub(super) fn batches_of(
     partition: &Arc<Partition>,
     mut wanted: &[RecordMeta],
 ) -> Result<(Vec<u8>, Vec<i64>), ServiceError> {
+    debug_assert!(wanted.is_sorted_by_key(|it| it.offset));
     let (mut bytes, mut gone) = (Vec::new(), Vec::new());
     while let Some(run) =
         wanted.chunk_by(|one, next| one.batch == next.batch || one.offset + 1 == next.offset).next()

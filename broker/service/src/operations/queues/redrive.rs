@@ -1,7 +1,11 @@
 //! Runs a redrive, which sends dead-lettered records back to their queue, inside the broker. Each step uses the
 //! caller's permissions and quotas.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::ErrorCode;
@@ -118,6 +122,12 @@ impl Transport for InBroker {
     async fn append(&self, topic: &str, mut records: Vec<ProducedRecord>) -> Result<usize, ServiceError> {
         let (topic, now_ms) = (find(&self.caller, topic, false).await?, self.caller.broker.clock.now_ms());
         records.retain(|it| validate_record(&topic, it, now_ms).is_ok());
+        if topic.config.has_jobs {
+            // An append keeps the first record with each ID, but only the last run of a job can be redriven.
+            let last: HashMap<_, _> = records.iter().map(|it| it.key.clone()).zip(0..).collect();
+            let mut positions = 0_usize..;
+            records.retain(|it| positions.next() == last.get(&it.key).copied());
+        }
         let appended = append(&self.caller, self.within_quota, &topic, &records, None).await?;
         appended.results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
         Ok(records.len() - appended.duplicates.len())
