@@ -804,7 +804,7 @@ fn a_cluster_loses_nothing() {
 
 /// Runs `a_cluster_loses_nothing` with more seeds.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run system"]
 fn more_seeds_lose_nothing() {
     // Each explicit seed is a regression test for a past bug:
     // - No replica took up a leadership transfer.

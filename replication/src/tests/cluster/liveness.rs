@@ -150,7 +150,7 @@ fn a_healthy_majority_keeps_serving() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run system"]
 fn more_seeds_keep_serving() {
     // Regression seeds:
     // - 202: a node failed to start after contacting a decommissioned node that was still running
