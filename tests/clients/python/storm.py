@@ -1,4 +1,5 @@
 """storm.py BOOTSTRAP TOPIC GROUP: 50 members of a group join, leave and fall silent for 25 seconds, while each commits what it reads."""
+import faulthandler
 import os
 import random
 import sys
@@ -10,6 +11,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 bootstrap, topic, group = sys.argv[1:]
 MEMBERS, PARTITIONS, SECONDS = 50, 12, 25
+faulthandler.dump_traceback_later(100)  # if the client hangs, show where before the test times out
 
 admin = AdminClient({"bootstrap.servers": bootstrap})
 admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(20)
