@@ -1,11 +1,11 @@
 //! Reads and parses the body of a request, within the memory budget.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use alluvium_formats::{records::json_errors::explain, text_input::decode_text};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    budget::{Budget, Share},
+    budget::{Budget, Share, exhausted},
     error::ServiceError,
 };
 use axum::{
@@ -78,8 +78,7 @@ impl UnreadBody {
         let (buffered, max_capacity) = (&self.buffered, self.length.map_or(max_bytes, |it| it as usize));
         let reading = async {
             while let Some(piece) = pieces.next().await {
-                let piece = piece
-                    .map_err(|_| ServiceError::invalid("the body is truncated or has malformed chunks"))?;
+                let piece = piece.map_err(|error| read_error(&error))?;
                 buffered.consumed();
                 let needed = bytes.len() + piece.len();
                 if needed > max_bytes {
@@ -100,6 +99,17 @@ impl UnreadBody {
         self.pieces = None;
         let work = budget.reserve(estimate_working_memory(&bytes)).await?;
         Ok((bytes.into(), vec![memory, work]))
+    }
+}
+
+/// A read also fails if the memory budget has no room for the connection's buffer. The client may retry that.
+fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
+    let mut causes = std::iter::successors(Some(error), |it| (*it).source());
+    match causes
+        .any(|it| it.downcast_ref().is_some_and(|it: &io::Error| it.kind() == io::ErrorKind::OutOfMemory))
+    {
+        true => exhausted(),
+        false => ServiceError::invalid("the body is truncated or has malformed chunks"),
     }
 }
 
