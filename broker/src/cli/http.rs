@@ -32,11 +32,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::Context;
+use super::{Context, settings::Settings};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// A broker that does not respond within this time, beyond the wait that a request asks for, counts as failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// While no broker responds, the brokers are asked for their URLs this often.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Args, Clone)]
@@ -86,7 +88,9 @@ impl Request {
 }
 
 pub(super) struct Api {
-    urls: Vec<Uri>,
+    urls: RefCell<Vec<Uri>>,
+    /// How to ask the brokers for their URLs, and when that was last done. `None` if the user gave the URLs.
+    discovery: Option<(Settings, Cell<Instant>)>,
     /// The index of the URL in use.
     current: Cell<usize>,
     /// Open connections to that URL.
@@ -104,7 +108,7 @@ fn is_loopback(host: &str) -> bool {
 impl Api {
     pub(super) async fn connect(context: &Context, arguments: &UrlArgs) -> Result<Self, Failure> {
         let settings = &context.settings;
-        let urls = if arguments.url.is_empty() { discover(context).await? } else { arguments.url.clone() };
+        let urls = if arguments.url.is_empty() { discover(settings).await? } else { arguments.url.clone() };
         let scheme = if settings.tls.is_some() { "https" } else { "http" };
         if let Some(url) = urls.iter().find(|it| it.scheme_str() != Some(scheme) || it.host().is_none()) {
             let hint = "a URL such as http://127.0.0.1:8082; with -X tls=true, it must start with https";
@@ -122,7 +126,8 @@ impl Api {
         }
         Ok(Self {
             current: Cell::new(alluvium_service::clock::entropy() as usize % urls.len()),
-            urls,
+            urls: urls.into(),
+            discovery: arguments.url.is_empty().then(|| (settings.clone(), Instant::now().into())),
             idle: RefCell::default(),
             tls: settings
                 .tls
@@ -148,7 +153,8 @@ impl Api {
         let (mut deadline, mut attempts) = (Instant::now() + self.timeout, 0);
         loop {
             let (at, connected) = (self.current.get(), Cell::new(None));
-            let reason = match timeout(request.timeout, self.attempt(at, request, &connected)).await {
+            let url = self.urls.borrow()[at].clone();
+            let reason = match timeout(request.timeout, self.attempt(&url, request, &connected)).await {
                 Ok(Ok((502..=504, body))) => {
                     body["message"].as_str().unwrap_or("the service is unavailable").to_owned()
                 }
@@ -162,13 +168,14 @@ impl Api {
                 }
                 Err(_) => "no response in time".to_owned(),
             };
-            if self.current.get() == at {
-                self.current.set((at + 1) % self.urls.len());
+            let count = self.urls.borrow().len();
+            if self.is_current(&url) {
+                self.current.set((self.current.get() + 1) % count);
                 self.idle.borrow_mut().clear();
             }
             attempts += 1;
-            if attempts >= self.urls.len() && Instant::now() >= deadline {
-                let url = self.urls[at].to_string();
+            if attempts >= count && Instant::now() >= deadline {
+                let url = url.to_string();
                 return Err(Failure::local(
                     Exit::Unreachable,
                     "UNREACHABLE",
@@ -176,19 +183,40 @@ impl Api {
                     format!("{url}: {reason}"),
                 ));
             }
-            if attempts >= self.urls.len() {
+            if attempts >= count {
                 sleep(RETRY_BACKOFF).await;
+                self.discover_again().await;
             }
+        }
+    }
+
+    fn is_current(&self, url: &Uri) -> bool {
+        self.urls.borrow()[self.current.get()] == *url
+    }
+
+    /// A worker runs for months, during which the nodes may be replaced.
+    async fn discover_again(&self) {
+        let Some((settings, last)) =
+            self.discovery.as_ref().filter(|it| it.1.get().elapsed() >= DISCOVERY_INTERVAL)
+        else {
+            return;
+        };
+        last.set(Instant::now());
+        let Ok(Ok(mut urls)) = timeout(DISCOVERY_INTERVAL, discover(settings)).await else { return };
+        urls.retain(|it| it.scheme() == self.urls.borrow()[0].scheme());
+        if !urls.is_empty() && urls != *self.urls.borrow() {
+            self.current.set(0);
+            self.urls.replace(urls);
+            self.idle.borrow_mut().clear();
         }
     }
 
     async fn attempt(
         &self,
-        at: usize,
+        url: &Uri,
         request: &Request,
         connected: &Cell<Option<Instant>>,
     ) -> Result<(u16, Value), String> {
-        let url = &self.urls[at];
         let idle = std::iter::from_fn(|| self.idle.borrow_mut().pop()).find(|it| !it.is_closed());
         let mut connection = match idle {
             Some(connection) => connection,
@@ -208,7 +236,7 @@ impl Api {
         let (head, body) = connection.send_request(sent).await.map_err(|it| it.to_string())?.into_parts();
         let body =
             Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|it| it.to_string())?.to_bytes();
-        if self.current.get() == at {
+        if self.is_current(url) {
             self.idle.borrow_mut().push(connection);
         }
         match serde_json::from_slice(&body) {
@@ -239,9 +267,9 @@ async fn start(
     Ok(sender)
 }
 
-async fn discover(context: &Context) -> Result<Vec<Uri>, Failure> {
+async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
     let request = DescribeClusterRequest { include_http_urls: true, ..Default::default() };
-    let brokers = Client::connect(&context.settings).await?.request(&request).await?.brokers;
+    let brokers = Client::connect(settings).await?.request(&request).await?.brokers;
     let urls = brokers.iter().filter_map(|broker| {
         let url: Uri = broker.http_url.parse().ok()?;
         // The loopback address of another machine would lead to a different server.
@@ -257,6 +285,11 @@ async fn discover(context: &Context) -> Result<Vec<Uri>, Failure> {
 /// The failure that an error response stands for.
 pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
     let message = body["message"].as_str().map_or_else(|| format!("HTTP status {status}"), str::to_owned);
+    if status == 404 && message.contains("/v1/openapi.json") {
+        let message = "the broker does not have this feature, or --url is not its HTTP address";
+        return Failure::local(Exit::Failed, "UNSUPPORTED_VERSION", item, message)
+            .hint("upgrade all nodes first");
+    }
     let name = body["error"].as_str().unwrap_or("HTTP");
     let code = (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name);
     let exit = match status {
