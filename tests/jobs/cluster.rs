@@ -249,8 +249,7 @@ fn a_rolling_restart_starts_no_running_job_again() {
     }
     // The workers have free slots, so they would take a job that is delivered again.
     let script = "echo $ALLUVIUM_JOB_QUEUE $ALLUVIUM_JOB_ID >>runs; until [ -e go ]; do sleep 0.2; done";
-    let _workers =
-        ["q -j 12", "plain -j 12 --lock 30s"].map(|line| Worker::start(brokers, line, folder.path(), script));
+    let _workers = ["q -j 12", "plain -j 12"].map(|line| Worker::start(brokers, line, folder.path(), script));
     let runs = || fs::read_to_string(folder.path().join("runs")).unwrap_or_default().lines().count();
     eventually("all jobs run", || runs() == 12);
     let mut waiting = Command::new(program());

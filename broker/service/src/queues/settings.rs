@@ -21,6 +21,7 @@ pub(super) struct Settings {
     pub(super) copies_records: bool,
     /// Whether the topic holds jobs, whose events are not delivered.
     pub(super) skips_events: bool,
+    is_named: bool,
 }
 
 impl Settings {
@@ -47,6 +48,7 @@ impl Settings {
                 orders_by_key: settings.text("share.order") == "key",
                 runs_jobs: group == topic && settings.kind == QueueKind::Jobs,
             },
+            is_named: settings.kind != QueueKind::Plain,
             skips_events: QueueKind::of(&image, topic) == QueueKind::Jobs,
             isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
             may_renew: settings.text("share.renew.acknowledge.enable") == "true",
@@ -58,7 +60,8 @@ impl Settings {
     /// Whether losing a lock in a failover would do enough harm that the consumer should wait until it is stored.
     pub(super) fn waits_for_store(&self, terms: LockTerms) -> bool {
         terms.is_stored
-            && (terms.duration_ms.is_some()
+            && (self.is_named
+                || terms.duration_ms.is_some()
                 || self.policy.orders_by_key
                 || self.policy.lock_ms > LONG_LOCK_MS)
     }
