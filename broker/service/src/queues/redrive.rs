@@ -72,22 +72,37 @@ pub async fn run<T: Transport>(
         while !unread.is_empty() {
             let (mut records, next) = transport.read(partition, unread.start).await?;
             unread.start = next.min(unread.end);
+            let mut partial = progress.clone();
             progress.choose(selection, &mut records, unread.start).map_err(|reason| {
                 transport.invalid(format!("after {} were sent back: {reason}", totals.sent))
             })?;
-            let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
             for record in records {
+                let offset = record.offset;
                 match redrive_action(group, record, |topic| transport.accepts(topic)) {
-                    RedriveAction::To(topic, record) => by_topic.entry(topic).or_default().push(record),
+                    RedriveAction::To(topic, record) => {
+                        by_partition.entry((topic, record.partition)).or_default().extend([(offset, record)])
+                    }
                     RedriveAction::Omitted => totals.omitted += 1,
                     RedriveAction::Rejected => totals.rejected += 1,
                     RedriveAction::Foreign => {}
                 }
             }
-            for (topic, records) in by_topic {
-                let (count, appended) = (records.len(), transport.append(&topic, records).await?);
-                totals.sent += appended;
-                totals.rejected += count - appended;
+            for ((topic, _), (offsets, records)) in by_partition {
+                match transport.append(&topic, records).await {
+                    Ok(appended) => {
+                        totals.sent += appended;
+                        totals.rejected += offsets.len() - appended;
+                        partial.add(offsets);
+                    }
+                    Err(error) => {
+                        // One partition may stay full. The next redrive must not repeat the records of the others.
+                        if partial.metadata().len() <= METADATA_BYTES {
+                            let _ = transport.commit(partition, &partial).await;
+                        }
+                        return Err(error);
+                    }
+                }
             }
             transport.commit(partition, &progress).await?;
         }
@@ -159,7 +174,7 @@ impl Selection {
 }
 
 /// The offsets already redriven from one dead-letter partition.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sent {
     /// Everything below this offset has been redriven.
     pub below: i64,
@@ -199,14 +214,7 @@ impl Sent {
             self.runs.retain(|run| run.end > next);
             return Ok(());
         }
-        self.runs.extend(dead_letters.iter().map(|it| it.offset..it.offset + 1));
-        self.runs.sort_by_key(|run| run.start);
-        self.runs.dedup_by(|later, run| {
-            later.start <= run.end && {
-                run.end = run.end.max(later.end);
-                true
-            }
-        });
+        self.add(dead_letters.iter().map(|it| it.offset));
         match self.metadata().len() <= METADATA_BYTES {
             true => Ok(()),
             false => Err(
@@ -214,6 +222,17 @@ impl Sent {
                     .to_owned(),
             ),
         }
+    }
+
+    fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {
+        self.runs.extend(offsets.into_iter().map(|it| it..it + 1));
+        self.runs.sort_by_key(|run| run.start);
+        self.runs.dedup_by(|later, run| {
+            later.start <= run.end && {
+                run.end = run.end.max(later.end);
+                true
+            }
+        });
     }
 
     pub fn metadata(&self) -> String {
