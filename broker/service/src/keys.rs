@@ -17,6 +17,7 @@ pub(crate) mod entry;
 pub(crate) mod file;
 pub(crate) mod inbox;
 pub(crate) mod index;
+mod memory;
 pub(crate) mod produce;
 mod tail;
 mod window;
@@ -32,7 +33,7 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
 use replication::metadata::features::JOBS;
 
-use self::{file::KeyFile, index::IndexedPartition};
+use self::{file::KeyFile, index::IndexedPartition, memory::Memory};
 use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic};
 
 /// How often a replica looks for newly sealed segments.
@@ -40,7 +41,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The indexes that are loaded on this node.
 #[derive(Default)]
-pub(crate) struct Keys(Mutex<HashMap<PartitionId, Arc<IndexedPartition>>>);
+pub(crate) struct Keys {
+    loaded: Mutex<HashMap<PartitionId, Arc<IndexedPartition>>>,
+    memory: Memory,
+}
 
 impl Keys {
     /// Returns the index of a partition that this node leads. It may still be loading.
@@ -53,7 +57,7 @@ impl Keys {
         require_index(&topic)?;
         let partition = broker.partitions.replica(&topic, id.1)?;
         // Read the epoch under the lock, so that an index is never replaced by one of an older epoch.
-        let mut loaded = lock(&self.0);
+        let mut loaded = lock(&self.loaded);
         let epoch = partition.offsets()?.epoch;
         let is_current =
             |it: &&Arc<IndexedPartition>| it.epoch == epoch && Arc::ptr_eq(&it.partition, &partition);
@@ -65,7 +69,7 @@ impl Keys {
         let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
         indexed.partition.runtime().spawn(async move {
             writer::serve(&broker, &own).await;
-            lock(&broker.keys.0).retain(|_, it| !Arc::ptr_eq(it, &own));
+            lock(&broker.keys.loaded).retain(|_, it| !Arc::ptr_eq(it, &own));
         });
         Ok(indexed)
     }
@@ -90,8 +94,8 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
         if !broker.node.metadata().features.levels.contains_key(JOBS) {
             continue;
         }
-        let loaded = lock(&broker.keys.0).clone();
-        broker.metrics.key_index_bytes.set(loaded.values().map(|it| it.memory() as i64).sum());
+        let loaded = lock(&broker.keys.loaded).clone();
+        broker.metrics.key_index_bytes.set(broker.keys.memory.used() as i64);
         let mut replicas = Vec::new();
         for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
             let indexes =

@@ -35,6 +35,11 @@ impl Partition {
         Ok((applied.start, sealed.collect()))
     }
 
+    /// Rolls the active segment, unless it is empty.
+    pub fn roll(&self) {
+        self.open_log().inspect(|log| log.roll());
+    }
+
     pub fn has_disk_space(&self) -> bool {
         self.space.admit().is_ok()
     }

@@ -67,7 +67,12 @@ impl Check {
                         b"true" => &[State::Completed, State::Failed, State::Cancelled],
                         _ if value == b"failed" || failure.is_some() => &[State::Failed],
                         b"false" => &[],
-                        _ => return Err("the header alluvium-reuse takes true, false or failed".to_owned()),
+                        _ => {
+                            return Err(
+                                "the header alluvium-reuse takes true, false, failed or failed@OFFSET"
+                                    .to_owned(),
+                            );
+                        }
                     });
                 }
                 _ if has_jobs && name.starts_with(STATE) => {

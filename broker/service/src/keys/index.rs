@@ -255,10 +255,10 @@ impl IndexedPartition {
         lock(&self.watchers).values().filter_map(Weak::upgrade).for_each(|it| it.notify_waiters());
     }
 
-    /// Estimated memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    /// The estimated memory use of the tail and of the files, in bytes.
+    pub(super) fn memory(&self) -> (usize, usize) {
         let entries = lock(&self.entries);
-        entries.tail.memory() + entries.files.iter().map(|it| it.memory()).sum::<usize>()
+        (entries.tail.memory(), entries.files.iter().map(|it| it.memory()).sum())
     }
 }
 

@@ -6,6 +6,7 @@
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     convert::Infallible,
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -25,6 +26,7 @@ use super::{
     entry::{Entry, Term},
     inbox::{Content, Decision, Duplicate, Request},
     index::{Indexed, IndexedPartition},
+    memory::Account,
     window::Window,
 };
 use crate::{
@@ -41,7 +43,6 @@ use crate::{
 
 /// The events of a round share one batch, which a status request reads whole.
 const MAX_EVENT_BYTES: usize = 64 << 10;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs the writer until the index is to be unloaded, and then fails the waiting requests.
 pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>) {
@@ -49,6 +50,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
     let writer = Writer {
         broker: Arc::clone(broker),
         indexed: Arc::clone(indexed),
+        account: Arc::new(Account::new(broker, indexed)),
         end: None,
         totals: Totals::default(),
         window: Window::default(),
@@ -67,6 +69,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
 struct Writer {
     broker: Arc<Broker>,
     indexed: Arc<IndexedPartition>,
+    account: Arc<Account>,
     /// The first offset that is not indexed; `None` before the index is loaded.
     end: Option<i64>,
     totals: Totals,
@@ -83,10 +86,10 @@ struct Round {
 
 impl Writer {
     async fn run(mut self) -> Result<Infallible, ServiceError> {
-        let (broker, indexed) = (Arc::clone(&self.broker), Arc::clone(&self.indexed));
+        let (broker, account) = (Arc::clone(&self.broker), Arc::clone(&self.account));
         tokio::select! {
             end = self.write() => end,
-            end = maintain(&indexed) => end,
+            end = maintain(&account) => end,
             () = broker.stopping.wait() => Err(ErrorCode::NotLeaderOrFollower.into()),
         }
     }
@@ -128,18 +131,32 @@ impl Writer {
                 sleep(Duration::from_millis(5)).await;
                 continue;
             }
-            let (indexed, from) = (Arc::clone(&self.indexed), self.end);
-            let read = run_blocking(&self.indexed.partition, move |_| {
-                let from = from.map_or_else(|| indexed.refresh(None), Ok)?;
-                indexed.read(from.max(offsets.log_start)..offsets.high_watermark)
-            });
-            read.await?;
+            match self.end {
+                Some(end) => {
+                    let (indexed, range) =
+                        (Arc::clone(&self.indexed), end.max(offsets.log_start)..offsets.high_watermark);
+                    run_blocking(&self.indexed.partition, move |_| indexed.read(range)).await?;
+                }
+                None => self.load(offsets.log_start..offsets.high_watermark).await?,
+            }
             if topic.config.has_jobs {
                 self.totals = store::last_totals(&self.indexed).await?;
             }
             self.end = Some(offsets.high_watermark);
             self.publish(topic);
         }
+    }
+
+    /// Opens the key files, and reads the part of `log` that they do not cover.
+    async fn load(&self, log: Range<i64>) -> Result<(), ServiceError> {
+        let account = Arc::clone(&self.account);
+        let load = run_blocking(&self.indexed.partition, move |_| {
+            account.indexed.read(account.indexed.refresh(None)?.max(log.start)..log.end)?;
+            // After a failover, many indexes load before `maintain` has run. It repeats this if it fails.
+            let _ = account.reduce();
+            Ok(())
+        });
+        load.await
     }
 
     fn publish(&mut self, topic: &Topic) {
@@ -317,16 +334,16 @@ impl Writer {
     }
 }
 
-/// Moves the entries of newly sealed segments into files. Ends when the index is idle or its epoch is over.
-async fn maintain(indexed: &Arc<IndexedPartition>) -> Result<Infallible, ServiceError> {
+/// Keeps the index's memory low. Ends when the index is idle or its epoch is over.
+async fn maintain(account: &Arc<Account>) -> Result<Infallible, ServiceError> {
     loop {
         sleep(REFRESH_INTERVAL / 5).await;
-        indexed.offsets()?;
-        if indexed.inbox.is_idle_for(IDLE_TIMEOUT) {
+        account.indexed.offsets()?;
+        if account.is_idle() {
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
-        let own = Arc::clone(indexed);
+        let own = Arc::clone(account);
         // A failure leaves the entries as they were. It is normal while retention or compaction replaces segments.
-        let _ = run_blocking(&indexed.partition, move |_| own.refresh(None)).await;
+        let _ = run_blocking(&account.indexed.partition, move |_| own.reduce()).await;
     }
 }
