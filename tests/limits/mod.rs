@@ -2,6 +2,7 @@
 
 mod coordinators;
 mod erasure;
+mod jobs;
 mod producers;
 
 use std::{
@@ -48,12 +49,13 @@ fn status(stream: &mut TcpStream) -> String {
         .unwrap_or_default()
 }
 
-fn memory_in_use(broker: &Broker) -> u64 {
+fn metric(broker: &Broker, name: &str) -> u64 {
     let metrics = http_get(&broker.admin, "/metrics");
-    metrics
-        .lines()
-        .find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok())
-        .expect("the metric")
+    metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).expect("the metric")
+}
+
+fn memory_in_use(broker: &Broker) -> u64 {
+    metric(broker, "alluvium_request_memory_bytes")
 }
 
 #[test]

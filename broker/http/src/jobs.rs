@@ -304,10 +304,14 @@ async fn cancel_job(user: User, Path((queue, id)): Path<(String, String)>) -> Re
 
 /// Submit a job that has ended again
 #[utoipa::path(post, path = "/v1/jobs/{queue}/{id}/retry",
+    params(("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not run the job once more")),
     responses((status = 200, body = Job), (status = "default", body = Failure)))]
-async fn retry_job(user: User, Path((queue, id)): Path<(String, String)>) -> Reply<Job> {
+async fn retry_job(user: User, Path((queue, id)): Path<(String, String)>, headers: HeaderMap) -> Reply<Job> {
     let topic = jobs::find(&user, &queue).await?;
-    jobs::retry(&user, &topic, &id).await?;
+    let key = headers.get("idempotency-key").filter(|it| !it.is_empty());
+    let producer =
+        key.map(|key| single_use_producer_id(&user, key.as_bytes(), [id.as_bytes()], Some("retry")));
+    jobs::retry(&user, &topic, &id, producer).await?;
     let job = jobs::get(&user, &topic, &id, Duration::ZERO, || false).await?;
     Ok(Json(Job::described(id, job)))
 }

@@ -23,12 +23,23 @@ use crate::{
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum JobCall {
-    /// Returns `Option<Job>`. Waits up to `wait` for the job to end.
+    /// For older nodes: `Read` without a limit. Returns `Option<Job>`.
     Get { id: Bytes, wait: Duration },
-    /// Cancels a job unless it has ended. Returns `Option<Job>`.
+    /// For older nodes: `Read` that cancels, without a limit. Returns `Option<Job>`.
     Cancel { id: Bytes },
     /// Returns `Listed`.
     List { state: Option<State>, before: i64, limit: usize },
+    /// Returns `Option<Result<Job, usize>>`, whose error is the size of a job that is larger than `max_bytes`.
+    Read { id: Bytes, action: Action, max_bytes: usize },
+}
+
+/// What happens before a job is read.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Action {
+    /// Waits this long at most for the job to end.
+    Wait(Duration),
+    /// Cancels the job unless it has ended.
+    Cancel,
 }
 
 impl JobCall {
@@ -39,14 +50,11 @@ impl JobCall {
     ) -> Result<Bytes, ServiceError> {
         let indexed = broker.keys.open(broker, partition)?;
         match self {
-            Self::Get { id, wait } => {
-                get(broker, &indexed, &id, wait.min(REQUEST_TIMEOUT / 2)).await.map(done)
-            }
-            Self::Cancel { id } => {
-                let mut jobs = [Tracked::new(id.clone(), None)];
-                store::update(broker, &indexed, &mut jobs, |_, status| cancellation(status)).await?;
-                attempts::cancelled(broker, &indexed.partition, &jobs);
-                get(broker, &indexed, &id, Duration::ZERO).await.map(done)
+            Self::Get { id, wait } => read(broker, &indexed, id, Action::Wait(wait)).await.map(done),
+            Self::Cancel { id } => read(broker, &indexed, id, Action::Cancel).await.map(done),
+            Self::Read { id, action, max_bytes } => {
+                let limited = |job: Job| if job.size() <= max_bytes { Ok(job) } else { Err(job.size()) };
+                Ok(done(read(broker, &indexed, id, action).await?.map(limited)))
             }
             Self::List { state, before, limit } => {
                 let mut listed = listing::list(&indexed, state, before, limit).await?;
@@ -61,13 +69,23 @@ impl JobCall {
     }
 }
 
-async fn get(
+async fn read(
     broker: &Broker,
     indexed: &Arc<IndexedPartition>,
-    id: &[u8],
-    wait: Duration,
+    id: Bytes,
+    action: Action,
 ) -> Result<Option<Job>, ServiceError> {
-    let (hash, deadline) = (indexed.hash(Term::Key(id)), Instant::now() + wait);
+    let hash = indexed.hash(Term::Key(&id));
+    let wait = match action {
+        Action::Wait(wait) => wait.min(REQUEST_TIMEOUT / 2),
+        Action::Cancel => {
+            let mut jobs = [Tracked::new(id, None)];
+            store::update(broker, indexed, &mut jobs, |_, status| cancellation(status)).await?;
+            attempts::cancelled(broker, &indexed.partition, &jobs);
+            Duration::ZERO
+        }
+    };
+    let deadline = Instant::now() + wait;
     let signal = indexed.watch(hash);
     let ended = signal.notified();
     indexed.synchronize().await?;

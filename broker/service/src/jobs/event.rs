@@ -103,6 +103,12 @@ impl Status {
         Self { offset: record.offset, time_ms: record.timestamp, event: event.unwrap_or_else(own) }
     }
 
+    /// The approximate size in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let Event { worker, progress, error, .. } = &self.event;
+        size_of::<Self>() + [worker, progress, error].into_iter().flatten().map(String::len).sum::<usize>()
+    }
+
     /// The start of an event that follows this one. It keeps what describes the job, and drops what describes a lock.
     pub(crate) fn next(&self, state: State) -> Event {
         let Event { job, previous, is_update, .. } = self.event;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::event::{Event, Status, Totals};
 use crate::{
     broker::Broker,
+    budget::Share,
     error::ServiceError,
     keys::{
         calls::WireRecord,
@@ -148,9 +149,20 @@ pub struct Job {
     pub history: Vec<Status>,
     /// `None` once retention has deleted it.
     pub(crate) record: Option<WireRecord>,
+    /// The reservation for a large job in the memory budget, released on drop.
+    #[serde(skip)]
+    pub memory: Option<Share>,
 }
 
 impl Job {
+    /// The approximate size in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let statuses: usize = self.history.iter().chain([&self.status]).map(Status::size).sum();
+        statuses
+            + self.record.as_ref().map_or(0, WireRecord::size)
+            + self.result.as_ref().map_or(0, Bytes::len)
+    }
+
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.record.iter().flat_map(|it| &it.headers).map(|(name, value)| (&name[..], value.as_deref()))
     }
@@ -173,7 +185,13 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
         };
         let Some((status, last)) = read(offset)? else { return Ok(None) };
         if status.event.job == offset {
-            return Ok(Some(Job { status, result: None, history: Vec::new(), record: Some(last) }));
+            return Ok(Some(Job {
+                status,
+                result: None,
+                history: Vec::new(),
+                record: Some(last),
+                memory: None,
+            }));
         }
         let mut history = Vec::from_iter((!status.event.is_update).then(|| status.clone()));
         let mut previous = status.event.previous;
@@ -185,7 +203,7 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
         }
         history.reverse();
         let record = read(status.event.job)?.map(|(_, record)| record);
-        Ok(Some(Job { status, result: last.value, history, record }))
+        Ok(Some(Job { status, result: last.value, history, record, memory: None }))
     })
     .await
 }

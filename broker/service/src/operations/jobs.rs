@@ -22,9 +22,14 @@ pub use crate::jobs::{
 };
 use crate::{
     access::AccessCheck,
+    budget::Share,
     caller::{Caller, RouteTarget},
     error::ServiceError,
-    jobs::{calls::JobCall, check_id, listing::Listed},
+    jobs::{
+        calls::{Action, JobCall},
+        check_id,
+        listing::Listed,
+    },
     keys::checks::{EXPECT, EXPECT_END, ID, REUSE},
     operations::{
         append::{
@@ -42,6 +47,12 @@ use crate::{
 };
 
 const CONCURRENT_CALLS: usize = 32;
+/// A job up to this size is read without a reservation in the memory budget.
+const SMALL_JOB_BYTES: usize = 16 << 10;
+/// A job exists this many times in memory on its way from the log into a response.
+const COPIES: usize = 4;
+/// The largest size of a listed job: its ID, progress and error, and the rest of its status.
+const LISTED_JOB_BYTES: usize = 2560;
 
 /// Looks up the topic of a job queue, requiring DESCRIBE on it.
 pub async fn find(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceError> {
@@ -151,17 +162,43 @@ async fn call<T: DeserializeOwned>(
     call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await
 }
 
-async fn call_for(
+/// Reads a large job a second time, after reserving its memory. The size is not known before, and thousands of requests
+/// may wait for the same job.
+async fn read_within_budget(
     caller: &Caller,
     topic: &Topic,
-    id: &str,
-    request: impl FnOnce(Bytes) -> JobCall,
-) -> Result<Job, ServiceError> {
+    id: Bytes,
+    mut action: Action,
+) -> Result<Option<Job>, ServiceError> {
+    let index = partition_of_key(&id, topic.partition_count()) as i32;
+    let (mut max_bytes, mut memory) = (SMALL_JOB_BYTES, None);
+    loop {
+        let read = JobCall::Read { id: id.clone(), action, max_bytes };
+        match call::<Option<Result<Job, usize>>>(caller, topic, index, read).await {
+            Ok(None) => return Ok(None),
+            Ok(Some(Ok(job))) => return Ok(Some(Job { memory, ..job })),
+            Ok(Some(Err(bytes))) => {
+                drop(memory);
+                (action, max_bytes) = (Action::Wait(Duration::ZERO), bytes + SMALL_JOB_BYTES);
+                memory = Some(caller.budget().reserve(COPIES * max_bytes).await?);
+            }
+            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {
+                let unlimited = match action {
+                    Action::Wait(wait) => JobCall::Get { id, wait },
+                    Action::Cancel => JobCall::Cancel { id },
+                };
+                return call(caller, topic, index, unlimited).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+async fn read(caller: &Caller, topic: &Topic, id: &str, action: Action) -> Result<Job, ServiceError> {
     authorize_read(caller, topic.name())?;
     check_id(id.as_bytes()).map_err(ServiceError::invalid)?;
     quota::throttle(caller, Quota::Fetch).await;
-    let index = partition_of_key(id.as_bytes(), topic.partition_count()) as i32;
-    let job: Option<Job> = call(caller, topic, index, request(id.to_owned().into())).await?;
+    let job = read_within_budget(caller, topic, id.to_owned().into(), action).await?;
     let job = job.ok_or_else(|| {
         ServiceError::new(ErrorCode::ResourceNotFound, format!("queue '{}' has no job '{id}'", topic.name()))
     })?;
@@ -181,8 +218,7 @@ pub async fn get(
 ) -> Result<Job, ServiceError> {
     let deadline = Instant::now() + wait;
     loop {
-        let job =
-            call_for(caller, topic, id, |id| JobCall::Get { id, wait: deadline - Instant::now() }).await?;
+        let job = read(caller, topic, id, Action::Wait(deadline - Instant::now())).await?;
         if job.status.event.state.is_final() || Instant::now() >= deadline || !may_continue() {
             return Ok(job);
         }
@@ -192,7 +228,7 @@ pub async fn get(
 /// Cancels a job. Fails with INVALID_RECORD_STATE if it has completed or failed.
 pub async fn cancel(caller: &Caller, topic: &Topic, id: &str) -> Result<Job, ServiceError> {
     authorize_append(caller, topic.name())?;
-    let job = call_for(caller, topic, id, |id| JobCall::Cancel { id }).await?;
+    let job = read(caller, topic, id, Action::Cancel).await?;
     match job.status.event.state {
         state @ (State::Completed | State::Failed) => Err(ServiceError::new(
             ErrorCode::InvalidRecordState,
@@ -202,12 +238,23 @@ pub async fn cancel(caller: &Caller, topic: &Topic, id: &str) -> Result<Job, Ser
     }
 }
 
-/// Submits a job that has ended again, with its payload and headers but without its delay.
-pub async fn retry(caller: &Caller, topic: &Topic, id: &str) -> Result<(), ServiceError> {
+/// Submits a job that has ended again, with its payload and headers but without its delay. A repetition with the same
+/// `producer` changes nothing.
+pub async fn retry(
+    caller: &Caller,
+    topic: &Topic,
+    id: &str,
+    producer: Option<i64>,
+) -> Result<(), ServiceError> {
     authorize_append(caller, topic.name())?;
-    let job = get(caller, topic, id, Duration::ZERO, || false).await?;
+    let request = generated_id(producer, 0);
+    let is_own = |job: &Job| job.headers().any(|it| it == (ID, Some(&request[..])));
+    let job = read(caller, topic, id, Action::Wait(Duration::ZERO)).await?;
     let conflict =
         |reason: &str| ServiceError::new(ErrorCode::InvalidRecordState, format!("job '{id}' {reason}"));
+    if is_own(&job) {
+        return Ok(());
+    }
     if !job.status.event.state.is_final() {
         return Err(conflict(&format!("is still {}", job.status.event.state.name())));
     }
@@ -217,13 +264,18 @@ pub async fn retry(caller: &Caller, topic: &Topic, id: &str) -> Result<(), Servi
     record
         .headers
         .retain(|(name, _)| ![DELAY, DELIVER_AT, EXPECT, EXPECT_END, ID, REUSE].contains(&&name[..]));
-    let added = [(REUSE, "true".to_owned()), (EXPECT, job.status.offset.to_string())];
-    record.headers.extend(added.map(|(name, value)| (name.into(), Some(value.into()))));
+    let added =
+        [(REUSE, "true".into()), (EXPECT, job.status.offset.to_string().into()), (ID, request.clone())];
+    record.headers.extend(added.map(|(name, value)| (name.into(), Some(value))));
     let appended = append(caller, wait_for_quota(caller).await, topic, &[record], None).await?;
-    if appended.conflict.is_some() || !appended.duplicates.is_empty() {
-        return Err(conflict("was submitted again in the meantime"));
+    drop(job.memory);
+    if appended.conflict.is_none() && appended.duplicates.is_empty() {
+        return appended.results.into_iter().try_for_each(|(_, result)| result.map(drop));
     }
-    appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))
+    match is_own(&read(caller, topic, id, Action::Wait(Duration::ZERO)).await?) {
+        true => Ok(()),
+        false => Err(conflict("was submitted again in the meantime")),
+    }
 }
 
 pub struct JobList {
@@ -232,6 +284,8 @@ pub struct JobList {
     pub jobs: Vec<(String, Status)>,
     /// For each partition that may have more jobs, the offset below which to continue.
     pub next: BTreeMap<i32, i64>,
+    /// The list's reservation in the memory budget, released on drop.
+    pub memory: Share,
 }
 
 async fn list_partitions(
@@ -257,12 +311,15 @@ pub async fn list(
     quota::throttle(caller, Quota::Fetch).await;
     // With many partitions, each contributes fewer jobs, which bounds the memory.
     let each = limit.min(10_000 / topic.partition_count()).max(1);
+    let memory = caller.budget().reserve(each * topic.partition_count() * LISTED_JOB_BYTES).await?;
     let before = |index| cursor.as_ref().map_or(i64::MAX, |it| it.get(&index).copied().unwrap_or(0));
     let listed =
         list_partitions(caller, topic, |index| JobCall::List { state, before: before(index), limit: each })
             .await?;
-    let (mut list, mut rest) =
-        (JobList { counts: JobCounts::default(), jobs: Vec::new(), next: BTreeMap::new() }, Vec::new());
+    let (mut list, mut rest) = (
+        JobList { counts: JobCounts::default(), jobs: Vec::new(), next: BTreeMap::new(), memory },
+        Vec::new(),
+    );
     for Listed { counts, jobs, searched } in listed {
         list.counts.add(counts);
         rest.push((jobs.into_iter().peekable(), searched.start));
@@ -278,7 +335,7 @@ pub async fn list(
     let next =
         rest.into_iter().map(|(mut jobs, start)| jobs.next().map_or(start, |(_, status)| status.offset + 1));
     list.next = (0..).zip(next).filter(|(_, offset)| *offset > 0).collect();
-    quota::charge(caller, Quota::Fetch, list.jobs.len() * size_of::<Status>());
+    quota::charge(caller, Quota::Fetch, list.jobs.iter().map(|(id, status)| id.len() + status.size()).sum());
     Ok(list)
 }
 
