@@ -2,17 +2,22 @@
 
 use std::{
     fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
     path::Path,
     process::{Command, Stdio},
+    thread,
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{Worker, append, command, get, run, run_ok, start, submit, when};
+use super::{SETTINGS, Worker, append, command, get, run, run_ok, start, submit, when};
 use crate::support::{
     broker::{Broker, program},
     http::{each, ok},
+    ports::free_addresses,
     toolchain::{self, run_checked},
     wait::{eventually, wait_for},
 };
@@ -178,6 +183,51 @@ fn a_blocked_standard_error_does_not_stop_renewals() {
     let _worker = Worker(command.stderr(Stdio::piped()).spawn().expect("a worker"));
     when(&broker.http, "a", "running");
     assert_eq!(get(&broker.http, "jobs/q/a?wait=4")["state"], "running");
+}
+
+/// Forwards connections to `base`, and delays each `ack` request. Returns its own URL.
+fn delay_acks(base: &str, delay: Duration) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let (url, target) =
+        (format!("http://{}", listener.local_addr().expect("an address")), base[7..].to_owned());
+    thread::spawn(move || {
+        for mut near in listener.incoming().flatten() {
+            let Ok(mut far) = TcpStream::connect(&target) else { return };
+            let [mut from, mut to] = [&far, &near].map(|it| it.try_clone().expect("a descriptor"));
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            thread::spawn(move || {
+                let mut bytes = [0; 4096];
+                while let Ok(count @ 1..) = near.read(&mut bytes) {
+                    if bytes[..count].starts_with(b"POST /v1/queues/q/ack") {
+                        thread::sleep(delay);
+                    }
+                    let _ = far.write_all(&bytes[..count]);
+                }
+            });
+        }
+    });
+    url
+}
+
+#[test]
+fn a_lock_is_renewed_until_the_outcome_is_stored() {
+    let broker = start();
+    ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true, "lock": "4s", "attempts": 1}));
+    submit(&broker.http, "id=a", "");
+    let url = delay_acks(&broker.http, Duration::from_secs(6));
+    let _worker = Worker::start(&broker.bootstrap, &format!("q --url {url}"), Path::new("/"), "true");
+    assert_eq!(get(&broker.http, "jobs/q/a?wait=60")["state"], "completed");
+}
+
+#[test]
+fn a_worker_follows_a_broker_to_its_new_http_address() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::restart(data.path(), &free_addresses(1)[0], &SETTINGS);
+    let _worker = Worker::start(&broker.bootstrap, "q", data.path(), "true");
+    assert_eq!(submit(&broker.http, "wait=60", "").1["state"], "completed");
+    broker.kill();
+    let broker = Broker::restart(data.path(), &broker.bootstrap, &SETTINGS);
+    assert_eq!(submit(&broker.http, "wait=60", "").1["state"], "completed");
 }
 
 #[test]

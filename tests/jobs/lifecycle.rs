@@ -83,6 +83,79 @@ fn a_job_that_fails_for_good_is_dead_lettered_and_can_run_again() {
 }
 
 #[test]
+fn a_retry_that_is_repeated_runs_the_job_once() {
+    let broker = start();
+    let base = &broker.http;
+    let retry =
+        |key| send(base, "POST /v1/jobs/q/a/retry", &[("Idempotency-Key", key)], b"").1["state"].take();
+    submit(base, "id=a", "");
+    settle(base, "ack", &take(base, ""), json!({}));
+    assert_eq!([retry("one"), retry("one")], ["pending", "pending"]);
+    settle(base, "ack", &take(base, ""), json!({}));
+    assert_eq!([retry("one"), retry("two")], ["completed", "pending"]);
+}
+
+#[test]
+fn cancelled_jobs_do_not_hold_up_later_ones() {
+    let broker = start();
+    let base = &broker.http;
+    ok(base, "PUT /v1/queues/q", json!({"jobs": true}));
+    // More than the queue reads ahead.
+    for _ in 0..3 {
+        let job = |at: usize| json!({"value": "", "headers": {"alluvium-priority": (at % 3).to_string()}});
+        append(base, "q", (0..4000).map(job).collect());
+    }
+    assert_eq!(
+        run_ok(&broker.bootstrap, "queue purge q --yes -O csv", ""),
+        "queue,purged,result\nq,12000,purged\n"
+    );
+    submit(base, "id=late&ttl=100ms", "");
+    when(base, "late", "failed");
+    eventually("the queue is empty", || get(base, "groups/q")["counts"]["ready"] == 0);
+}
+
+#[test]
+fn a_new_leader_ends_attempts_and_writes_dead_letters_without_a_worker() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = start_on(data.path());
+    ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true, "attempts": 1}));
+    let [rejected, _] = [("rejected", "1h"), ("abandoned", "3s")].map(|(id, lock)| {
+        submit(&broker.http, &format!("id={id}"), "");
+        take(&broker.http, &format!("lock={lock}"))
+    });
+    broker.kill();
+    let broker = start_on(data.path());
+    let base = &broker.http;
+    assert_eq!(settle(base, "reject", &rejected, json!({})).0, 200);
+    assert_eq!(when(base, "abandoned", "failed")["error"], "the worker did not renew its lock");
+    eventually("both jobs are dead-lettered", || {
+        let keys = each(&get(base, "topics/q.dead/records")["records"], "key");
+        ["abandoned", "rejected"].iter().all(|id| keys.as_array().is_some_and(|it| it.contains(&json!(id))))
+    });
+}
+
+#[test]
+fn a_delayed_job_that_was_cancelled_does_not_return_after_a_crash() {
+    for order in ["none", "key"] {
+        let data = tempfile::tempdir().expect("a directory");
+        let mut broker = start_on(data.path());
+        ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true, "order": order}));
+        submit(&broker.http, "id=a&delay=1h", "");
+        let start = |base: &str| run_ok(base, "queue describe q -O csv", "");
+        eventually("the job is read", || get(&broker.http, "groups/q")["counts"]["delayed"] == 1);
+        thread::sleep(Duration::from_millis(1100));
+        submit(&broker.http, "id=other", "");
+        settle(&broker.http, "ack", &take(&broker.http, ""), json!({}));
+        ok(&broker.http, "DELETE /v1/jobs/q/a", Value::Null);
+        broker.kill();
+        let broker = start_on(data.path());
+        ok(&broker.http, "POST /v1/jobs/q/a/retry", Value::Null);
+        assert_eq!(settle(&broker.http, "ack", &take(&broker.http, ""), json!({})).0, 200);
+        eventually("the queue is finished", || start(&broker.bootstrap).ends_with("\nq,0,8,0\n"));
+    }
+}
+
+#[test]
 fn a_redrive_skips_a_job_that_has_been_retried() {
     let broker = start();
     let (base, at) = (&broker.http, &broker.bootstrap);

@@ -66,6 +66,38 @@ fn locks_outlive_a_restart() {
 }
 
 #[test]
+fn a_short_lock_of_a_named_queue_is_stored_before_the_delivery() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = start_on(data.path());
+    create(&broker.http, json!({"lock": "1m"}));
+    append(&broker.http, "q", json!([{"value": "a"}, {"value": "b"}]));
+    settle(&broker.http, "ack", &take(&broker.http, ""), json!({}));
+    let held = take(&broker.http, "");
+    broker.kill();
+    let broker = start_on(data.path());
+    assert_eq!(settle(&broker.http, "ack", &held, json!({})).0, 200);
+}
+
+#[test]
+fn a_redrive_that_finds_a_partition_full_does_not_repeat_the_others() {
+    let broker = start();
+    let base = &broker.http;
+    let fill = |partition: i32| append(base, "q", json!([{"partition": partition, "value": partition}]));
+    create(base, json!({"partitions": 2, "max_records": 1}));
+    for partition in 0..2 {
+        eventually("the queue is loaded", || fill(partition).0 == 200);
+        settle(base, "reject", &take(base, ""), json!({}));
+    }
+    eventually("both are dead-lettered", || get(base, "topics/q.dead/records")["records"][1].is_object());
+    eventually("the second partition has room", || fill(1).0 == 200);
+    let redrive = || send_json(base, "POST /v1/queues/q/redrive", Value::Null);
+    assert_rejected(redrive(), 429, "is full");
+    let taken = [take(base, ""), take(base, "")];
+    taken.iter().for_each(|record| _ = settle(base, "ack", record, json!({})));
+    assert_eq!((redrive().1["sent"].take(), take(base, "")["value"].take()), (json!(1), json!("1")));
+}
+
+#[test]
 fn retention_waits_for_share_groups_and_consumer_groups() {
     let broker = start();
     let (base, at) = (&broker.http, &broker.bootstrap);
@@ -132,6 +164,28 @@ fn a_full_queue_rejects_appends_until_it_is_purged() {
     assert_eq!(append(base, "q", json!([{"value": "e"}])).0, 200);
     assert_eq!(values(&receive(base, "limit=9&wait=20")), json!(["e"]));
     assert_eq!(settle(base, "ack", &held, json!({})).0, 200);
+}
+
+#[test]
+fn a_purge_that_is_repeated_or_delayed_spares_newer_records() {
+    for jobs in [false, true] {
+        let broker = start();
+        let base = &broker.http;
+        let purge =
+            |cursor: &str| send_json(base, &format!("POST /v1/queues/q/purge?cursor={cursor}"), Value::Null);
+        create(base, json!({"jobs": jobs}));
+        append(base, "q", json!([{"value": "a"}, {"value": "b"}]));
+        let begun = purge("start").1;
+        append(base, "q", json!([{"value": "newer"}]));
+        let next = begun["next"].as_str().expect("a cursor");
+        assert_eq!(
+            [purge(next).1, purge(next).1],
+            [2, 0].map(|count| json!({"purged": count, "next": null}))
+        );
+        assert_rejected(purge("0:1"), 400, "cursor=0:1");
+        assert_eq!(purge("7:0-1").0, 404);
+        assert_eq!(values(&receive(base, "limit=9&wait=20")), json!(["newer"]));
+    }
 }
 
 #[test]

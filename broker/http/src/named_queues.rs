@@ -1,17 +1,23 @@
 //! Creates named queues, and purges queues.
 
+use std::time::Duration;
+
 use alluvium_service::{
     error::ServiceError,
-    operations::queues::{self, QueueSpec},
+    operations::queues::{self, PurgeRanges, QueueSpec},
 };
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent, failure::HttpError};
 use crate::parameters::{Path, Query, duration_ms};
+
+/// How long a purge with a cursor works in one request.
+const PURGE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(create_queue)).routes(routes!(purge))
@@ -96,16 +102,46 @@ async fn create_queue(
 struct PurgeParams {
     /// The default is the topic that is named like the queue.
     topic: Option<String>,
+    /// Purges in short requests that are safe to repeat. `start` purges nothing, and returns a `next` that covers the
+    /// records that exist now. Pass each `next` until it is null.
+    cursor: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct Purged {
     purged: u64,
+    next: Option<String>,
 }
 
 /// Drop the records that wait in a queue, or cancel its pending jobs
 #[utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
     responses((status = 200, body = Purged), (status = "default", body = Failure)))]
 async fn purge(user: User, Path(group): Path<String>, Query(query): Query<PurgeParams>) -> Reply<Purged> {
-    Ok(Json(Purged { purged: queues::purge(&user, &group, query.topic.as_ref().unwrap_or(&group)).await? }))
+    let topic = query.topic.as_ref().unwrap_or(&group);
+    let mut ranges = match query.cursor.as_deref() {
+        None | Some("start") => queues::purge_ranges(&user, &group, topic).await?,
+        Some(text) => parse_ranges(text).ok_or_else(|| {
+            ServiceError::invalid(format!(
+                "cursor={text:.100} is neither start nor the next of an earlier response"
+            ))
+        })?,
+    };
+    let purged = match query.cursor.as_deref() {
+        Some("start") => 0,
+        cursor => {
+            queues::purge(&user, (&group, topic), &mut ranges, cursor.map(|_| Instant::now() + PURGE_TIME))
+                .await?
+        }
+    };
+    let next = Vec::from_iter(ranges.iter().map(|(index, it)| format!("{index}:{}-{}", it.start, it.end)));
+    Ok(Json(Purged { purged, next: (!next.is_empty()).then(|| next.join(",")) }))
+}
+
+fn parse_ranges(text: &str) -> Option<PurgeRanges> {
+    let range = |text: &str| {
+        let (index, (start, end)) =
+            text.split_once(':').and_then(|(index, it)| Some((index, it.split_once('-')?)))?;
+        Some((index.parse().ok()?, start.parse().ok()?..end.parse().ok()?))
+    };
+    text.split(',').map(range).collect()
 }

@@ -302,25 +302,25 @@ impl Queues {
         named::open(broker, &topic, id.1)?.settle_jobs(broker, member, reports, settlement).await
     }
 
-    /// Purges a part of a queue. `rest` is `None` in the first call, and then what the previous call returned.
+    /// Purges the first part of `offsets`, and returns the number of records and the rest. `None` means all offsets.
     async fn purge(
         &self,
         broker: &Arc<Broker>,
         (group, id): (&str, PartitionId),
         consumer: Consumer<'_>,
-        rest: Option<Range<i64>>,
+        offsets: Option<Range<i64>>,
     ) -> Result<(u64, Range<i64>), ServiceError> {
         let queue =
             self.open(broker, group, id, Absent::Begin(consumer))?.ok_or(ErrorCode::NotLeaderOrFollower)?;
         queue.loaded(broker).await?;
-        let offsets = queue.offsets()?;
+        let (log, Range { start, end }) = (queue.offsets()?, offsets.unwrap_or(0..i64::MAX));
         if queue.policy().runs_jobs {
-            let start = queue.with(broker, |queue, _, _| queue.start())?.unwrap_or_default();
-            let mut rest = rest.unwrap_or(start.max(offsets.log_start)..offsets.high_watermark);
+            let unfinished = queue.with(broker, |queue, _, _| queue.start())?.unwrap_or_default();
+            let mut rest = start.max(unfinished).max(log.log_start)..end.min(log.high_watermark);
             return Ok((queue.purge_jobs(broker, &mut rest).await?, rest));
         }
         let purged = queue.change(broker, |queue, settings, _| {
-            queue.purge(offsets.log_start..offsets.visible_to(settings.isolation))
+            queue.purge(log.log_start..end.min(log.visible_to(settings.isolation)).max(log.log_start))
         })?;
         queue.stored().await.map(|()| (purged.unwrap_or_default(), 0..0))
     }

@@ -30,7 +30,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{backlog::Backlog, locks::LockTerms, order::KeyOrder, pages::Pages};
+use self::{backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages};
 use super::{Cause, FailedDeliveries, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
 
@@ -114,6 +114,9 @@ pub struct RecordMeta {
     /// A hash of the key, or 0 if the record has no key or the queue does not order by key.
     #[serde(skip)]
     pub key_hash: u64,
+    /// Whether the record is a job that is running or has failed. It is not delivered; see [`Queue::take_held_jobs`].
+    #[serde(skip)]
+    pub is_started: bool,
 }
 
 /// How a consumer acknowledges a record.
@@ -167,8 +170,7 @@ pub struct Queue {
     ttl_check_ms: i64,
     /// Set if the queue orders by key.
     order: Option<KeyOrder>,
-    /// See [`Queue::take_expired_jobs`].
-    expired_jobs: Vec<RecordMeta>,
+    held_jobs: HeldJobs,
     tried: BTreeMap<i64, FailedDeliveries>,
     dead: BTreeSet<i64>,
     dead_lettered: u64,
@@ -202,7 +204,7 @@ impl Queue {
             expiry_ms: i64::MAX,
             ttl_check_ms: i64::MAX,
             order: None,
-            expired_jobs: Vec::new(),
+            held_jobs: HeldJobs::default(),
             dead: tried
                 .iter()
                 .filter(|(_, tried)| tried.cause.is_some())
@@ -271,7 +273,7 @@ impl Queue {
     /// read must cover every offset that `unfinished` returns for the range.
     pub fn wanted(&self, log_end: i64, now_ms: i64) -> Option<Range<i64>> {
         match self.pages.next_due() {
-            _ if self.ready.len() >= self.policy.lookahead => None,
+            _ if self.ready.len() + self.held_jobs.len() >= self.policy.lookahead => None,
             Some((due_ms, base)) if due_ms <= now_ms => Some(base..self.end.min(base + PAGE)),
             _ if self.pages.len() >= MAX_PAGES || self.tried.len() >= MAX_FAILED_RECORDS => None,
             _ if self
@@ -612,7 +614,10 @@ impl Queue {
     fn offer(&mut self, mut record: RecordMeta, now_ms: i64) {
         record.due_ms = self.tried.get(&record.offset).map_or(record.due_ms, |tried| tried.due_ms);
         let ready_key = (Reverse(record.priority), record.offset);
-        if record.has_expired(now_ms) {
+        if std::mem::take(&mut record.is_started) {
+            self.ready.remove(&ready_key);
+            self.hold(record, now_ms).started.push(record);
+        } else if record.has_expired(now_ms) {
             self.ready.remove(&ready_key);
             self.expire(record, now_ms);
         } else if record.due_ms <= now_ms {

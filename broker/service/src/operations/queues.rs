@@ -11,7 +11,7 @@ mod session;
 mod sessionless;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
-pub use manage::{CreatedQueue, QueueSpec, create, purge};
+pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 

@@ -2,7 +2,8 @@
 //!
 //! The queue only decides which job is looked at next. Each step first commits an event through `jobs::store`, and then
 //! `follow` makes the queue agree with the log. A job that is running under an earlier leader's event is adopted, not
-//! delivered. If the queue is behind the log, it offers a job once too often, and that offer changes nothing.
+//! delivered, and one that has ended is dropped when the queue reads it.
+//! If the queue is behind the log, it offers a job once too often, and that offer changes nothing.
 //!
 //! Invariant: a record that is locked in the queue has an `Attempt`, whose lock will expire, or a task that will call
 //! `follow` for it. These tasks are spawned, so that a client that disconnects does not cancel them.
@@ -66,9 +67,28 @@ pub(super) struct Attempts {
     running: BTreeMap<i64, Attempt>,
     /// No lock expires before this time.
     next_expiry: Option<Instant>,
+    /// Only the jobs below this offset can have an event that the queue does not know.
+    changed_below: i64,
+    /// While the queue reads the log, the jobs that were cancelled since it began.
+    cancelled_during_scan: Option<Vec<i64>>,
 }
 
 impl Attempts {
+    pub(super) fn note_change_below(&mut self, offset: i64) {
+        self.changed_below = self.changed_below.max(offset);
+    }
+
+    /// Returns the offset below which the scan must check its jobs. `HostedQueue::end_scan` must follow.
+    pub(super) fn begin_scan(&mut self) -> i64 {
+        self.cancelled_during_scan = Some(Vec::new());
+        self.changed_below
+    }
+
+    fn note_cancellation(&mut self, offset: i64) {
+        self.note_change_below(offset + 1);
+        self.cancelled_during_scan.iter_mut().for_each(|it| it.push(offset));
+    }
+
     fn expire_at(&mut self, time: Instant) {
         self.next_expiry = Some(self.next_expiry.map_or(time, |it| it.min(time)));
     }
@@ -100,6 +120,36 @@ impl HostedQueue {
     pub(super) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
         let indexed = broker.keys.open(broker, self.id())?;
         if indexed.epoch == self.epoch { Ok(indexed) } else { Err(ErrorCode::NotLeaderOrFollower.into()) }
+    }
+
+    /// Removes the completed and cancelled jobs from `records`, which were just read, and marks the running and failed
+    /// ones. `key_hashes` belongs to the first records.
+    pub(super) async fn check_jobs(
+        &self,
+        broker: &Arc<Broker>,
+        records: &mut Vec<RecordMeta>,
+        key_hashes: &[u128],
+    ) -> Result<(), ServiceError> {
+        if key_hashes.is_empty() {
+            return Ok(());
+        }
+        let indexed = self.indexed(broker)?;
+        indexed.reach(0).await?;
+        let mut last = indexed.last(key_hashes).await?.into_iter();
+        records.retain_mut(|record| {
+            let state = last.next().flatten().filter(|it| it.offset > record.offset).map(|it| it.state);
+            record.is_started = matches!(state, Some(State::Running | State::Failed));
+            !matches!(state, Some(State::Completed | State::Cancelled))
+        });
+        Ok(())
+    }
+
+    /// Removes the jobs that were cancelled after the scan had checked them.
+    pub(super) fn end_scan(&self, broker: &Broker) {
+        let Some(cancelled) = lock(&self.attempts).cancelled_during_scan.take() else { return };
+        let _ = self.with(broker, |queue, _, now_ms| {
+            cancelled.into_iter().for_each(|offset| queue.resolve(offset, Outcome::Finished, now_ms))
+        });
     }
 
     /// Makes the attempts and the queue agree with the status of the job at `offset`.
@@ -343,7 +393,8 @@ impl HostedQueue {
         attempts.expire_at(Instant::now());
     }
 
-    /// Ends the attempts whose locks have expired, and fails the jobs whose time to live has ended.
+    /// Ends the attempts whose locks have expired, fails the jobs whose time to live has ended, and takes over those that
+    /// an earlier leader started.
     pub(super) async fn expire_jobs(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         if !self.policy().runs_jobs {
             return std::future::pending().await;
@@ -351,11 +402,14 @@ impl HostedQueue {
         loop {
             sleep(EXPIRY_CHECK_INTERVAL).await;
             let (policy, now_ms) = (self.policy(), broker.clock.now_ms());
-            let outlived = self.with(broker, |queue, _, _| queue.take_expired_jobs())?.unwrap_or_default();
-            for records in outlived.chunks(256) {
-                let fail = |status: &Status| Some(failure(status, &policy, Cause::TimeToLive, None, now_ms));
-                // After an error, the queue offers the jobs again.
-                let _ = self.advance(broker, records.iter().map(|it| (*it, 1)).collect(), fail).await;
+            let held = self.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
+            for (records, has_expired) in [(held.started, false), (held.expired, true)] {
+                let decide =
+                    |it: &Status| has_expired.then(|| failure(it, &policy, Cause::TimeToLive, None, now_ms));
+                for records in records.chunks(256) {
+                    // After an error, the queue offers the jobs again.
+                    let _ = self.advance(broker, records.iter().map(|it| (*it, 1)).collect(), decide).await;
+                }
             }
             let (expired, mut jobs) = self.expired_attempts();
             if jobs.is_empty() {
@@ -398,7 +452,7 @@ impl HostedQueue {
         broker: &Arc<Broker>,
         offsets: &mut Range<i64>,
     ) -> Result<u64, ServiceError> {
-        let step = offsets.start..offsets.end.min(offsets.start + PURGE_STEP);
+        let step = offsets.start..offsets.end.min(offsets.start.saturating_add(PURGE_STEP));
         let read = store::read(&self.partition, step.clone().collect(), Tracked::of).await?;
         let is_job =
             |(offset, job): &(i64, Tracked)| job.status.as_ref().is_some_and(|it| it.event.job == *offset);
@@ -445,7 +499,9 @@ fn loaded(broker: &Broker, partition: &Partition) -> Option<Arc<HostedQueue>> {
 pub(crate) fn cancelled(broker: &Broker, partition: &Partition, jobs: &[Tracked]) {
     let Some(queue) = loaded(broker, partition) else { return };
     for job in jobs.iter().filter(|it| it.is_changed) {
-        job.status.iter().for_each(|status| queue.follow(broker, status.event.job, job));
+        let Some(offset) = job.status.as_ref().map(|it| it.event.job) else { continue };
+        lock(&queue.attempts).note_cancellation(offset);
+        queue.follow(broker, offset, job);
     }
 }
 

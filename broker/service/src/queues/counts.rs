@@ -80,6 +80,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
                 unfinished: None,
                 group: hosted.group.clone(),
                 settings: settings.clone(),
+                hash_below: 0,
             })
         });
         scan.ok()??
@@ -92,7 +93,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
     // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_guard, before) = (guard, scan.settings.clone());
-        let (range, records) = scan.run(&hosted.partition).ok()?;
+        let reading::Scanned { range, records, .. } = scan.run(&hosted.partition).ok()?;
         hosted
             .change(&broker, |queue, settings, now_ms| {
                 (*settings == before).then(|| queue.counted(range, &records, now_ms))

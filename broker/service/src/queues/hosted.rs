@@ -18,7 +18,7 @@ use consumer_groups::{
     share::{
         Progress,
         ledger::Lease,
-        queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, locks::LockTerms},
+        queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, jobs::Outcome, locks::LockTerms},
     },
 };
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
@@ -413,7 +413,8 @@ impl HostedQueue {
         broker: Arc<Broker>,
         unset: Option<Reset>,
     ) -> Result<Infallible, ServiceError> {
-        self.offsets()?;
+        let log_end = self.offsets()?.log_end;
+        lock(&self.attempts).note_change_below(log_end);
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
         let for_consumers = |error: ServiceError| match error.error {
@@ -443,7 +444,7 @@ impl HostedQueue {
 
     /// Reads record metadata from the log into the queue. Wakes waiting consumers, and this queue's other background
     /// tasks, when they have work.
-    async fn feed(&self, broker: &Broker) -> Result<Infallible, ServiceError> {
+    async fn feed(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         self.partition.wait(&self.feeding);
         let (mut log_start, mut has_read) = (0, true);
         loop {
@@ -474,6 +475,7 @@ impl HostedQueue {
                     range,
                     group: self.group.clone(),
                     settings: settings.clone(),
+                    hash_below: 0,
                 });
                 (used.elapsed() < IDLE_TIMEOUT || queue.is_busy() || queue.is_changed())
                     .then_some((scan, pause.min(due_in)))
@@ -519,16 +521,23 @@ impl HostedQueue {
         }
     }
 
-    async fn read(&self, broker: &Broker, scan: reading::Scan) -> Result<(), ServiceError> {
+    async fn read(&self, broker: &Arc<Broker>, mut scan: reading::Scan) -> Result<(), ServiceError> {
+        if scan.settings.policy.runs_jobs {
+            scan.hash_below = lock(&self.attempts).begin_scan();
+        }
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
         let read = reading::run_blocking(&self.partition, move |partition| scan.run(partition)).await;
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
-            (Ok((range, records)), _) => {
+            (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {
+                // After an error, the jobs are checked when a worker acquires them.
+                let _ = self.check_jobs(broker, &mut records, &key_hashes).await;
                 _ = self.with(broker, |queue, settings, now_ms| {
                     // A purge may have moved the queue's end past the range.
                     let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
-                    is_current.then(|| queue.seen(range, &records, now_ms))
+                    is_current.then(|| queue.seen(range, &records, now_ms));
+                    // An earlier leader may not have stored that a delayed job is finished.
+                    cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?
             }
             (Err(ServiceError { reason, .. }), Some(offset)) => {
@@ -544,6 +553,7 @@ impl HostedQueue {
             }
             (Err(_), None) => sleep(STORE_DELAY).await,
         }
+        self.end_scan(broker);
         Ok(())
     }
 

@@ -17,7 +17,11 @@ use replication::{Isolation, Partition, ReplicationError};
 use siphasher::sip::SipHasher13;
 
 use super::settings::Settings;
-use crate::{error::ServiceError, jobs::event::STATE};
+use crate::{
+    error::ServiceError,
+    jobs::event::{STATE, State, Status},
+    keys::entry::Term,
+};
 
 /// The record headers that control queue delivery.
 pub(crate) const DELAY: &[u8] = b"alluvium-delay";
@@ -78,14 +82,23 @@ pub(super) struct Scan {
     pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,
+    /// The scan hashes the keys of the records below this offset, for a lookup in the key index.
+    pub(super) hash_below: i64,
+}
+
+pub(super) struct Scanned {
+    /// The offsets that were actually scanned.
+    pub(super) range: Range<i64>,
+    /// The group's records, in offset order.
+    pub(super) records: Vec<RecordMeta>,
+    /// For each record below `Scan::hash_below`.
+    pub(super) key_hashes: Vec<u128>,
+    /// The offsets of the jobs that events in the range have cancelled.
+    pub(super) cancelled: Vec<i64>,
 }
 
 impl Scan {
-    /// Returns the range that was actually scanned, and the metadata of the group's records in it.
-    pub(super) fn run(
-        self,
-        partition: &Arc<Partition>,
-    ) -> Result<(Range<i64>, Vec<RecordMeta>), ServiceError> {
+    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<Scanned, ServiceError> {
         let Range { start, mut end } = self.range;
         let isolation = self.settings.isolation;
         end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
@@ -93,7 +106,8 @@ impl Scan {
             Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
             None => offset,
         };
-        let (mut offset, mut seen) = (needed_from(start), Vec::new());
+        let (mut offset, mut records, mut key_hashes) = (needed_from(start), Vec::new(), Vec::new());
+        let mut cancelled = Vec::new();
         while offset < end {
             let (batches, next) = read(partition, offset, READ_BYTES, isolation)?;
             if self.unfinished.is_none() {
@@ -102,8 +116,18 @@ impl Scan {
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
-                    if (offset..end).contains(&at) {
-                        seen.extend(self.record_meta(batch, record));
+                    if let Ok(event) = &record
+                        && self.settings.policy.runs_jobs
+                        && State::of(event) == State::Cancelled
+                    {
+                        cancelled.push(Status::of(event).event.job);
+                    }
+                    let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
+                    if (offset..end).contains(&at)
+                        && let Some(meta) = self.record_meta(batch, record)
+                    {
+                        records.push(meta);
+                        key_hashes.extend((at < self.hash_below).then(|| key.hash(partition.topic_id())));
                     }
                     if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
@@ -111,7 +135,7 @@ impl Scan {
             }
             offset = needed_from(next);
         }
-        Ok((start..end, seen))
+        Ok(Scanned { range: start..end, records, key_hashes, cancelled })
     }
 
     /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or is a job's event. Malformed
@@ -148,6 +172,7 @@ impl Scan {
             batch_bytes: batch.size() as u32,
             expires_ms: if ttl_ms > 0 && timestamp >= 0 { timestamp.saturating_add(ttl_ms) } else { 0 },
             key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
+            is_started: false,
         })
     }
 }

@@ -81,12 +81,15 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     let api = Api::connect(context, &it.urls).await?;
     let mut row = json!({"queue": it.group, "purged": null, "result": "would be purged"});
     if it.consent.allows("Purge", vec![it.group.clone()], "queue").await? {
-        let mut request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
-            .with("topic", it.topic);
-        // Each pending job gets an event, which takes a while for millions.
-        request.timeout *= 360;
-        (row["purged"], row["result"]) =
-            (api.call(&it.group, request).await?["purged"].take(), "purged".into());
+        let (mut purged, mut cursor) = (0, Some("start".to_owned()));
+        while cursor.is_some() {
+            let request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)));
+            let step =
+                api.call(&it.group, request.with("topic", it.topic.as_ref()).with("cursor", cursor)).await?;
+            purged += step["purged"].as_u64().unwrap_or_default();
+            cursor = step["next"].as_str().map(str::to_owned);
+        }
+        (row["purged"], row["result"]) = (purged.into(), "purged".into());
     }
     let columns =
         [Column::left("QUEUE", "queue"), Column::right("PURGED", "purged"), Column::left("RESULT", "result")];

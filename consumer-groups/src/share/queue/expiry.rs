@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Lock, Queue, RecordMeta, backlog::Backlog, locks::LockTerms};
+use super::{Queue, RecordMeta, backlog::Backlog};
 use crate::share::{Cause, FailedDeliveries, TIME_TO_LIVE};
 
 /// The due records are scanned for expiry at most this often. `Queue::acquire` checks each record exactly.
@@ -39,9 +39,7 @@ impl Queue {
     pub(super) fn expire(&mut self, record: RecordMeta, now_ms: i64) {
         self.order.iter_mut().for_each(|order| _ = order.blocked.remove(&record.offset));
         if self.policy.runs_jobs {
-            let (owner, terms) = ("".into(), LockTerms::default());
-            self.lock(Lock { record, owner, until_ms: 0, terms, is_stale: false }, now_ms);
-            return self.expired_jobs.push(record);
+            return self.hold(record, now_ms).expired.push(record);
         }
         let count = self.tried.get(&record.offset).map_or(0, |tried| tried.count);
         let failed = FailedDeliveries { count, due_ms: TIME_TO_LIVE, cause: Some(Cause::Expired) };

@@ -1,7 +1,9 @@
 //! A queue of jobs only schedules them. The state of a job is in its last event in the log, so the caller first commits an
 //! event, and then tells the queue the outcome. Until then, the record stays locked: these locks do not expire.
 
-use super::{Queue, RecordMeta};
+use std::cmp::Reverse;
+
+use super::{Lock, Queue, RecordMeta, locks::LockTerms};
 use crate::share::{Cause, FailedDeliveries};
 
 /// What a job's last event says about its delivery.
@@ -21,12 +23,32 @@ pub enum Outcome {
     Finished,
 }
 
+/// The jobs that the queue has locked without a consumer, because their state must change or is not known.
+#[derive(Debug, Default)]
+pub struct HeldJobs {
+    /// Their time to live has ended.
+    pub expired: Vec<RecordMeta>,
+    /// They were running or had failed when the queue read them.
+    pub started: Vec<RecordMeta>,
+}
+
+impl HeldJobs {
+    pub(super) fn len(&self) -> usize {
+        self.expired.len() + self.started.len()
+    }
+}
+
 impl Queue {
     /// Applies the outcome of the job at `offset`. Only `Finished` affects a record that is not locked. The caller finds
     /// the other outcomes in the log when it next acquires the record.
     pub fn resolve(&mut self, offset: i64, outcome: Outcome, now_ms: i64) {
         match (self.locked.remove(&offset), outcome) {
-            (_, Outcome::Finished) if self.pages.is_open(offset) => self.finish(offset),
+            (lock, Outcome::Finished) if self.pages.is_open(offset) => {
+                if lock.is_none() {
+                    self.remove_ready(offset);
+                }
+                self.finish(offset);
+            }
             (Some(lock), Outcome::Retry { attempts: count, due_ms }) => {
                 self.tried.insert(offset, FailedDeliveries { count, due_ms, cause: None });
                 self.pages.touch(offset);
@@ -47,8 +69,23 @@ impl Queue {
         }
     }
 
-    /// Returns the jobs whose time to live has ended. They are locked for the consumer with the empty name.
-    pub fn take_expired_jobs(&mut self) -> Vec<RecordMeta> {
-        std::mem::take(&mut self.expired_jobs)
+    /// Frees the job's place in the read-ahead window. Its priority is unknown, so this tries each one that is in use.
+    fn remove_ready(&mut self, offset: i64) {
+        let mut next = self.ready.keys().next().map(|(Reverse(priority), _)| *priority);
+        while let Some(priority) = next.filter(|it| self.ready.remove(&(Reverse(*it), offset)).is_none()) {
+            next = self.ready.range((Reverse(priority), i64::MAX)..).next().map(|(_, it)| it.priority);
+        }
+    }
+
+    /// Locks a job for the consumer with the empty name. The caller adds it to one of the lists.
+    pub(super) fn hold(&mut self, record: RecordMeta, now_ms: i64) -> &mut HeldJobs {
+        let (owner, terms) = ("".into(), LockTerms::default());
+        self.lock(Lock { record, owner, until_ms: 0, terms, is_stale: false }, now_ms);
+        &mut self.held_jobs
+    }
+
+    /// The caller must `resolve` each of these jobs.
+    pub fn take_held_jobs(&mut self) -> HeldJobs {
+        std::mem::take(&mut self.held_jobs)
     }
 }

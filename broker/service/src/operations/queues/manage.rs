@@ -1,6 +1,6 @@
 //! Creates and purges queues.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::metadata::{
@@ -9,10 +9,12 @@ use replication::metadata::{
     features::JOBS,
 };
 
+use tokio::time::Instant;
+
 use super::sessionless::authorize;
 use crate::{
     access::AccessCheck,
-    caller::{Caller, RouteTarget},
+    caller::{Caller, END, RetryBackoff, RouteTarget},
     error::ServiceError,
     features,
     groups::settings::{self, DEAD_LETTERS, QueueKind},
@@ -20,6 +22,7 @@ use crate::{
         configs::{self, GROUP, TOPIC},
         topics::{self, TopicSpec},
     },
+    partitions::Topic,
     queues::{calls::Call, named},
 };
 
@@ -165,24 +168,53 @@ async fn create_topic(
     }
 }
 
-/// Finishes the records of a queue that no consumer holds, and cancels its pending jobs. Returns their number. The records
-/// stay in the topic. Requires what receiving does, and for jobs also WRITE on the topic.
-pub async fn purge(caller: &Caller, group: &str, topic: &str) -> Result<u64, ServiceError> {
+/// The offsets that a purge has yet to handle, by partition.
+pub type PurgeRanges = BTreeMap<i32, Range<i64>>;
+
+/// Returns the offsets that a purge covers if it begins now.
+pub async fn purge_ranges(caller: &Caller, group: &str, topic: &str) -> Result<PurgeRanges, ServiceError> {
+    let (topic, retries) = (authorize_purge(caller, group, topic).await?, RetryBackoff::new());
+    loop {
+        let indexes = Vec::from_iter(0..topic.partition_count() as i32);
+        let ends = Caller::of(&caller.broker).list_offsets(&topic.info, indexes, END, false).await;
+        if ends.len() == topic.partition_count() {
+            return Ok(ends.into_iter().map(|(index, end)| (index, 0..end)).collect());
+        }
+        retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
+    }
+}
+
+/// Finishes the records in `ranges` that no consumer holds, cancels the pending jobs, and returns their number. The records
+/// stay in the topic. Stops at `deadline`, and leaves in `ranges` what is not done. Requires what receiving does, and for
+/// jobs also WRITE on the topic.
+pub async fn purge(
+    caller: &Caller,
+    (group, topic): (&str, &str),
+    ranges: &mut PurgeRanges,
+    deadline: Option<Instant>,
+) -> Result<u64, ServiceError> {
+    let topic = authorize_purge(caller, group, topic).await?;
+    ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+    features::raise(&caller.broker, (JOBS, 1)).await?;
+    let mut total = 0;
+    while let Some((index, range)) = ranges.pop_first() {
+        let call = Call::Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };
+        let (purged, rest): (u64, Range<i64>) =
+            call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await?;
+        total += purged;
+        ranges.extend((!rest.is_empty()).then_some((index, rest)));
+        if deadline.is_some_and(|it| it <= Instant::now()) {
+            break;
+        }
+    }
+    Ok(total)
+}
+
+async fn authorize_purge(caller: &Caller, group: &str, topic: &str) -> Result<Arc<Topic>, ServiceError> {
     let topic = topics::find(caller, topic, false).await?;
     authorize(caller, group, topic.id()).await?;
     if topic.config.has_jobs && *group == **topic.name() {
         AccessCheck::new(&caller.broker, &caller.context).writes(group)?;
     }
-    features::raise(&caller.broker, (JOBS, 1)).await?;
-    let mut total = 0;
-    for index in 0..topic.partition_count() as i32 {
-        let mut rest: Option<Range<i64>> = None;
-        while rest.as_ref().is_none_or(|it| !it.is_empty()) {
-            let call = Call::Purge { group: group.to_owned(), partition: (topic.id(), index), rest };
-            let (purged, left): (u64, _) =
-                call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await?;
-            (total, rest) = (total + purged, Some(left));
-        }
-    }
-    Ok(total)
+    Ok(topic)
 }
