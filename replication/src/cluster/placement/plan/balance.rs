@@ -7,9 +7,11 @@
 //! | bytes | produce traffic |
 //!
 //! In each of these six dimensions, a node may deviate 10% from the mean at no cost. Beyond that, the cost is the
-//! square of the relative excess. Every move must lower the total cost, so balancing always converges. Bytes and
+//! square of the relative excess. Every round must lower the total cost, so balancing always converges. Bytes and
 //! traffic fluctuate, so an improvement in those two dimensions counts only above a threshold (`FRICTION`). Partitions
 //! of internal topics count only toward bytes and traffic.
+
+mod lookahead;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -252,6 +254,9 @@ impl Plan {
             if kind == Kind::Leader && self.records.is_empty() {
                 self.swap_leaders(&items, &leaders);
             }
+            if kind == Kind::ReplicaToLead && self.records.is_empty() {
+                self.trade_leaders(&items, &replicas, &mut leaders);
+            }
             if !self.records.is_empty() {
                 return Some(if kind == Kind::Replica { "balancing replicas" } else { "balancing leaders" });
             }
@@ -282,18 +287,22 @@ impl Plan {
         }
     }
 
+    /// The nodes that can take over the replica on `from`.
+    fn targets(&self, nodes: &[i32], from: i32) -> impl Iterator<Item = i32> {
+        let stay = without(nodes, Some(from));
+        self.load.keys().copied().filter(move |to| {
+            !nodes.contains(to)
+                && self.has_room(*to)
+                && (!self.shares_rack(*to, &stay) || self.shares_rack(from, &stay))
+        })
+    }
+
     /// The most beneficial change of this kind for a partition, if any lowers the cost.
     fn best(&self, kind: Kind, item: &Item<'_>, replicas: &Side, leaders: &Side) -> Option<Change> {
         let (nodes, leader) = (&item.nodes, *item.nodes.first()?);
         let mut ways = Vec::new();
         for from in nodes.iter().filter(|_| kind != Kind::Leader) {
-            let stay = without(nodes, Some(*from));
-            let takes = |to: &&i32| {
-                !nodes.contains(to)
-                    && self.has_room(**to)
-                    && (!self.shares_rack(**to, &stay) || self.shares_rack(*from, &stay))
-            };
-            ways.extend(self.load.keys().filter(takes).map(|to| (*from, *to)));
+            ways.extend(self.targets(nodes, *from).map(|to| (*from, to)));
         }
         ways.extend((kind == Kind::Leader).then_some((leader, leader)));
         let mut best: Option<Change> = None;
@@ -391,6 +400,19 @@ mod tests {
             assert!(deviation(&placed, &sizes, 3) < 0.12, "{placed:?}");
             assert!(deviation(&placed, &sizes, 1) <= if partitions == 12 { 0.25 } else { 0.0 }, "{placed:?}");
         }
+    }
+
+    /// Node 5 leads two busy partitions and node 2 none. No single move or swap improves that.
+    #[test]
+    fn a_busy_partition_is_traded_for_several_quiet_ones() {
+        let stuck = "513 432 452 423 315 241 541 235 354 341 251 243 125 251 134".split(' ');
+        let stuck = stuck.map(|nodes| nodes.bytes().map(|it| i32::from(it - b'0')).collect()).collect();
+        let sizes = [4, 1, 1].repeat(5);
+        let (placed, copied) = converged("     ", stuck, &sizes, &[]);
+        assert!(
+            copied <= 3 && deviation(&placed, &sizes, 1) <= 0.2 && deviation(&placed, &sizes, 3) <= 0.2,
+            "{placed:?}"
+        );
     }
 
     #[test]

@@ -1,0 +1,72 @@
+//! Finds a better assignment of leaders where every single change makes it worse. A node that leads two busy partitions
+//! can only hand one to a node that leads many quiet ones if those move on at the same time.
+
+use super::{Change, Item, Kind, MIN_GAIN, Plan, Side, led_by, replaced};
+
+/// The number of the busiest node's partitions that are tried.
+const CANDIDATES: usize = 4;
+/// The number of partitions that the receiving node may pass on.
+const FOLLOW_UPS: usize = 6;
+
+type Trade<'a> = Vec<(&'a Item<'a>, Change)>;
+
+fn gain(trade: &Trade<'_>) -> f64 {
+    trade.iter().map(|(_, change)| change.gain).sum()
+}
+
+impl Plan {
+    /// Moves a busy partition's leader off the busiest node, together with the leaders that its new node passes on, if
+    /// all that lowers the cost. Only the first change may move a replica.
+    pub(super) fn trade_leaders(&mut self, items: &[Item<'_>], replicas: &Side, leaders: &mut Side) {
+        let busiest = leaders.amount.loads.iter().max_by(|one, other| one.1.total_cmp(other.1));
+        let Some(from) = busiest.map(|(node, _)| *node).filter(|_| !leaders.amount.is_even()) else { return };
+        let mut led = Vec::from_iter(items.iter().filter(|it| it.nodes.first() == Some(&from)));
+        led.sort_by(|one, other| other.of_leader.amount.total_cmp(&one.of_leader.amount));
+        let mut best = Trade::new();
+        for item in led.into_iter().take(CANDIDATES) {
+            let followers = item.nodes[1..].iter().map(|to| ((from, from), *to));
+            for (replica, leader) in
+                followers.chain(self.targets(&item.nodes, from).map(|to| ((from, to), to)))
+            {
+                let own =
+                    replicas.gain(replica, item.of_replica) + leaders.gain((from, leader), item.of_leader);
+                let trade =
+                    self.follow_up(items, (item, Change { gain: own, replica, leader }), replicas, leaders);
+                if gain(&trade) > gain(&best) + MIN_GAIN {
+                    best = trade;
+                }
+            }
+        }
+        for (item, Change { replica, leader, .. }) in best {
+            let wanted = led_by(replaced(&item.nodes, replica.0, replica.1), leader);
+            if !self.try_move(item.topic, item.index, &item.nodes, &wanted) {
+                return;
+            }
+        }
+    }
+
+    /// Adds the best leader changes that `first` makes possible. Leaves `leaders` as it was.
+    fn follow_up<'a>(
+        &self,
+        items: &'a [Item<'a>],
+        first: (&'a Item<'a>, Change),
+        replicas: &Side,
+        leaders: &mut Side,
+    ) -> Trade<'a> {
+        let receiver = first.1.leader;
+        let mut led = Vec::from_iter(items.iter().filter(|it| it.nodes.first() == Some(&receiver)));
+        let (mut trade, mut next) = (Trade::new(), Some(first));
+        while let Some((item, change)) = next.filter(|_| trade.len() <= FOLLOW_UPS) {
+            leaders.transfer((item.nodes[0], change.leader), item.of_leader);
+            led.retain(|it| !std::ptr::eq(*it, item));
+            trade.push((item, change));
+            let changes =
+                led.iter().filter_map(|it| Some((*it, self.best(Kind::Leader, it, replicas, leaders)?)));
+            next = changes.max_by(|one, other| one.1.gain.total_cmp(&other.1.gain));
+        }
+        trade
+            .iter()
+            .for_each(|(item, change)| leaders.transfer((change.leader, item.nodes[0]), item.of_leader));
+        trade
+    }
+}
