@@ -16,12 +16,14 @@
 //! the same with ten topics as with ten thousand.
 //!
 //! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
-//! reaches it from any node. [`access`] has users, ACLs and quotas, [`catalog`] schedules, and [`features`] the feature levels.
+//! reaches it from any node. [`access`] has users, ACLs and quotas, [`catalog`] schedules,
+//! [`definitions`] the objects of AMQP, and [`features`] the feature levels.
 
 pub mod access;
 pub mod catalog;
 pub(crate) mod controller;
 pub(crate) mod controller_client;
+pub mod definitions;
 mod delta;
 pub mod features;
 mod record;
@@ -338,6 +340,7 @@ pub struct MetadataImage {
     /// Config overrides by group ID.
     pub group_configs: imbl::OrdMap<String, Configs>,
     pub catalog: catalog::Catalog,
+    pub definitions: definitions::Definitions,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
     /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
@@ -438,6 +441,8 @@ impl MetadataImage {
                 self.catalog.remove_topic(id);
             }
             MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
+            MetadataRecord::Definition { key, value: Some(value) } => _ = self.definitions.insert(key, value),
+            MetadataRecord::Definition { key, value: None } => _ = self.definitions.remove(&key),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
@@ -555,6 +560,7 @@ impl MetadataImage {
             + self.access.count()
             + self.group_configs.len()
             + self.catalog.iter().len()
+            + self.definitions.len()
     }
 
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
@@ -594,6 +600,9 @@ impl MetadataImage {
             name: name.to_owned(),
             value: Some(value.clone()),
         }));
+        let definitions = self.definitions.clone().into_iter();
+        records
+            .extend(definitions.map(|(key, value)| MetadataRecord::Definition { key, value: Some(value) }));
         records
     }
 
@@ -697,6 +706,8 @@ mod tests {
                 gone: Gone { node: 3, replica: ReplicaId(4) },
             },
             MetadataRecord::TopicDeleted { id: Uuid::from_u128(5) },
+            MetadataRecord::Definition { key: "k".into(), value: None },
+            MetadataRecord::Definition { key: "k".into(), value: Some("v".into()) },
             MetadataRecord::CatalogEntry { topic: Uuid::max(), name: "n".to_owned(), value: None },
             MetadataRecord::CatalogEntry {
                 topic: Uuid::max(),
@@ -807,6 +818,7 @@ mod tests {
         Alter(sample::Index, Configs),
         Brokers(Option<i32>, Configs),
         Catalog(sample::Index, String, Option<String>),
+        Definition(String, Option<String>),
         ProducerIds,
     }
 
@@ -827,6 +839,7 @@ mod tests {
                 1 => (index(), configs()).prop_map(|(topic, configs)| Change::Alter(topic, configs)),
                 1 => (option::of(1..3), configs()).prop_map(|(broker, configs)| Change::Brokers(broker, configs)),
                 2 => (index(), "[ab]", option::of("[0-9]")).prop_map(|(topic, name, value)| Change::Catalog(topic, name, value)),
+                2 => ("[ab]", option::of("[0-9]")).prop_map(|(key, value)| Change::Definition(key, value)),
                 1 => Just(Change::ProducerIds),
             ],
             0..40,
@@ -860,6 +873,9 @@ mod tests {
             Change::Brokers(broker, configs) => MetadataRecord::BrokerConfigs { broker, configs },
             Change::Catalog(index, name, value) => {
                 MetadataRecord::CatalogEntry { topic: pick(index)?.id, name, value: value.map(Bytes::from) }
+            }
+            Change::Definition(key, value) => {
+                MetadataRecord::Definition { key: key.into(), value: value.map(Bytes::from) }
             }
             Change::ProducerIds => {
                 MetadataRecord::ProducerIds { next: image.next_producer_id + PRODUCER_ID_BLOCK }

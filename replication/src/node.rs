@@ -331,6 +331,13 @@ impl Node {
         self.controller.set_catalog_entry(topic, name, value).await
     }
 
+    pub async fn change_definitions<T: Send + 'static>(
+        &self,
+        plan: impl FnOnce(&MetadataImage) -> (crate::metadata::definitions::Edits, T) + Send + 'static,
+    ) -> Result<T, MetadataError> {
+        self.controller.change_definitions(plan).await
+    }
+
     pub async fn add_partitions(
         &self,
         topic: Uuid,

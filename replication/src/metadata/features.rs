@@ -37,6 +37,9 @@ pub const JOBS: &str = "jobs.version";
 /// The group settings that need [`JOBS`]. An older version would ignore them.
 pub const JOB_GROUP_SETTINGS: [&str; 3] = ["share.order", "share.record.ttl.ms", "share.max.records"];
 
+/// Enables the definitions that hold AMQP's exchanges, queues, bindings and consumers.
+pub const AMQP: &str = "amqp.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -75,6 +78,7 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: the key index, jobs, schedules, named queues and long locks; set on first use",
     },
+    Feature { name: AMQP, newest: 1, meaning: "1: AMQP exchanges, queues and bindings; set on first use" },
 ];
 
 /// A cluster's finalized feature levels.

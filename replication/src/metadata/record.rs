@@ -26,6 +26,7 @@
 //! 16 topic changed    0  id 16, partitions { u32 index, replicas { i32 node, u64 replica } }, configs { text, text },
 //!                        the fields after the configs of topic version 3 with what the lists gain, the same with what they lose
 //! 17 catalog entry    0  topic id 16, text name, u8 exists, bytes value
+//! 18 definition       0  bytes key, u8 exists, bytes value
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -45,7 +46,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 17 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 18 also does.
 
 mod access;
 
@@ -93,6 +94,8 @@ pub(crate) enum MetadataRecord {
     GroupConfigs { group: String, configs: Configs },
     /// Stores an entry of the catalog, or deletes it if `value` is `None`.
     CatalogEntry { topic: Uuid, name: String, value: Option<Bytes> },
+    /// Stores a definition, or deletes it if `value` is `None`.
+    Definition { key: Bytes, value: Option<Bytes> },
 }
 
 /// The broker ID that encodes cluster-wide configs.
@@ -144,6 +147,7 @@ impl MetadataRecord {
             Self::Features(_) => (9, 0),
             Self::GroupConfigs { .. } => (15, 0),
             Self::CatalogEntry { .. } => (17, 0),
+            Self::Definition { .. } => (18, 0),
             Self::Access(change) => (access::kind(change), 0),
         }
     }
@@ -188,6 +192,11 @@ impl MetadataRecord {
             Self::CatalogEntry { topic, name, value } => {
                 out.put_slice(topic.as_bytes());
                 put_text(&mut out, name);
+                out.put_u8(value.is_some().into());
+                put_bytes(&mut out, value.as_deref().unwrap_or_default());
+            }
+            Self::Definition { key, value } => {
+                put_bytes(&mut out, key);
                 out.put_u8(value.is_some().into());
                 put_bytes(&mut out, value.as_deref().unwrap_or_default());
             }
@@ -254,6 +263,10 @@ impl MetadataRecord {
             (17, 0) => {
                 let (topic, name, exists) = (get_uuid(bytes)?, get_text(bytes)?, bytes.try_get_u8()? != 0);
                 Self::CatalogEntry { topic, name, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
+            }
+            (18, 0) => {
+                let (key, exists) = (get_bytes(bytes)?.into(), bytes.try_get_u8()? != 0);
+                Self::Definition { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
             }
             (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
