@@ -100,7 +100,7 @@ impl From<ProgressWithLocks> for Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FailedDeliveries {
     count: i16,
-    /// When the record is due for redelivery, or `TIME_TO_LIVE`.
+    /// When the record is due for redelivery, or `TIME_TO_LIVE` or `OVERFLOW`.
     due_ms: i64,
     /// The cause of the final failure, if the record is waiting to be dead-lettered.
     cause: Option<Cause>,
@@ -120,9 +120,12 @@ pub enum Cause {
     /// The record's time to live (TTL) has passed. Stored as `Expired` with the due time `TIME_TO_LIVE`, which older
     /// versions can read.
     TimeToLive,
+    /// The record was the oldest in a queue that is too long. Stored as `Expired` with the due time `OVERFLOW`.
+    Overflow,
 }
 
 const TIME_TO_LIVE: i64 = -1;
+const OVERFLOW: i64 = -2;
 
 /// The persisted delivery state of a queue, or an incremental update to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

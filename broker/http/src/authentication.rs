@@ -1,18 +1,13 @@
 //! Authenticates HTTP requests by their `Authorization` header.
 
 use alluvium_protocol::ErrorCode;
-use alluvium_security::{
-    Principal, sasl,
-    sasl::{Expected, Mechanism},
-};
+use alluvium_security::sasl::Mechanism;
 use alluvium_service::{
-    access::{audit, connections::UserConnectionSlot, listener, listener::Authenticator},
-    caller::Caller,
+    access::{audit, connections::UserConnectionSlot},
     error::ServiceError,
     lock,
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
-use tokio::time::{Instant, sleep_until};
 
 use super::guard::{Guard, User};
 
@@ -49,7 +44,8 @@ impl Guard {
         user: &mut User,
         authorization: &str,
     ) -> Result<(), ServiceError> {
-        let Some(authenticator @ Authenticator { sasl: Some(sasl), .. }) = self.authenticator.as_deref()
+        let Some((authenticator, sasl)) =
+            self.authenticator.as_ref().and_then(|it| Some((it, it.sasl.as_ref()?)))
         else {
             return user.acquire_user_slot().map(drop);
         };
@@ -68,43 +64,10 @@ impl Guard {
             }
             _ => return Err(rejected("authenticate with the header Authorization: Basic or Bearer")),
         };
-        let Caller { broker, context } = &mut user.caller;
-        let (credentials, arrived) = (listener::Credentials::of(broker), Instant::now());
-        let (own, users, address) = (self.authenticator.clone(), credentials.clone(), context.peer.ip());
-        let mut check = tokio::task::JoinSet::new();
-        check.spawn_on(
-            async move {
-                Some(
-                    users
-                        .step(own?.sasl.as_ref()?, address, Expected::First(mechanism), message.as_bytes())
-                        .await,
-                )
-            },
-            &authenticator.runtime,
-        );
-        match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
-            // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
-            Ok((_, sasl::Next::Done(known)))
-                if known.is_stored || sasl.settings.mechanisms.contains(&mechanism) =>
-            {
-                context.principal = Principal::user(&known.user);
-                context.stored_user = credentials.user(&known.user).filter(|_| known.is_stored);
-                user.expires_ms = known.expires_ms;
-                if user.acquire_user_slot()? {
-                    audit::authenticated(&user.broker, &user.context, mechanism.name());
-                }
-                Ok(())
-            }
-            failed => {
-                audit::rejected(
-                    broker,
-                    context,
-                    mechanism.name(),
-                    failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
-                );
-                sleep_until(arrived + sasl.settings.failure_delay).await;
-                Err(rejected("invalid credentials"))
-            }
+        user.expires_ms = authenticator.authenticate(&mut user.caller, mechanism, message.into()).await?;
+        if user.acquire_user_slot()? {
+            audit::authenticated(&user.broker, &user.context, mechanism.name());
         }
+        Ok(())
     }
 }

@@ -18,9 +18,10 @@ pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
 use crate::{
-    access::quotas::Quotas, budget::Budget, clock::Clock, config::Config, coordinators::memory::StateMemory,
-    groups::Groups, keys::Keys, limits::Limits, metrics::Metrics, monitoring::Monitor,
-    partitions::Partitions, queues::Queues, stopping::Stopping, transactions::Transactions,
+    access::quotas::Quotas, amqp::Amqp, budget::Budget, clock::Clock, config::Config,
+    coordinators::memory::StateMemory, groups::Groups, keys::Keys, limits::Limits, metrics::Metrics,
+    monitoring::Monitor, partitions::Partitions, queues::Queues, stopping::Stopping,
+    transactions::Transactions,
 };
 
 /// State shared by all request handlers. There is one per server.
@@ -58,6 +59,8 @@ pub struct Broker {
     pub(crate) queues: Queues,
     /// The key indexes of the partitions that this node leads.
     pub(crate) keys: Keys,
+    /// The state that the AMQP connections of this node share.
+    pub(crate) amqp: Amqp,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
     /// Counts the calls of [`Broker::worker`].
@@ -89,6 +92,7 @@ impl Broker {
             groups: Groups::new(&config, &clock, &node),
             queues: Queues::default(),
             keys: Keys::default(),
+            amqp: Amqp::default(),
             transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),
             quotas: Quotas::new(config.security.quota_burst),

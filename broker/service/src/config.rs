@@ -209,6 +209,16 @@ impl Config {
             || self.listeners.iter().any(|listener| !listener.security.is_open())
     }
 
+    /// The index of the listener whose TLS and SASL settings apply to another protocol. `setting` may name it. The default
+    /// is the first one with SASL, or else with TLS.
+    pub fn listener_for(&self, setting: &str) -> usize {
+        let (name, _) = &self.values[setting];
+        let ranks = self.listeners.iter().map(|it| {
+            (!it.name.eq_ignore_ascii_case(name), it.security.sasl.is_none(), it.security.tls.is_none())
+        });
+        ranks.zip(0..).min().map_or(0, |(_, at)| at)
+    }
+
     /// Lists every setting, including per-listener overrides, with its value and origin. Secrets are redacted.
     pub fn shown(&self) -> impl Iterator<Item = (String, &str, &Origin)> {
         let own = self

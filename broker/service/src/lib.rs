@@ -10,6 +10,7 @@
 //! ```
 
 pub mod access;
+mod amqp;
 pub mod broker;
 pub mod budget;
 pub mod caller;

@@ -63,6 +63,10 @@ pub struct Metrics {
     pub retained_bytes: IntGaugeVec,
     /// The memory of the loaded key indexes.
     pub key_index_bytes: IntGauge,
+    /// AMQP messages that were routed to at least one queue.
+    pub amqp_routed: IntCounter,
+    /// AMQP messages that matched no queue.
+    pub amqp_unroutable: IntCounter,
     /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
     /// Closed connections, by reason.
@@ -201,6 +205,14 @@ impl Metrics {
             )?,
             retained_bytes,
             key_index_bytes: gauge("alluvium_key_index_bytes", "Estimated memory of the loaded key indexes")?,
+            amqp_routed: counter(
+                "alluvium_amqp_routed_total",
+                "AMQP messages that were routed to at least one queue",
+            )?,
+            amqp_unroutable: counter(
+                "alluvium_amqp_unroutable_total",
+                "AMQP messages that matched no queue",
+            )?,
             http_requests: counters(
                 "alluvium_http_requests_total",
                 "HTTP requests received on http.listen",

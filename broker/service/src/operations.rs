@@ -11,6 +11,7 @@
 //!
 //! Between nodes, operations travel as Kafka requests. The `remote` modules convert them.
 
+pub mod amqp;
 pub mod append;
 pub mod cluster;
 pub mod configs;

@@ -192,6 +192,12 @@ impl Queues {
         }
     }
 
+    /// The number of records that a consumer could acquire now.
+    fn ready_count(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> usize {
+        let queue = self.open(broker, group, id, Absent::Leave).ok().flatten();
+        queue.and_then(|it| it.with(broker, |queue, _, _| queue.ready_count()).ok()?).unwrap_or(0)
+    }
+
     /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are
     /// omitted.
     pub(crate) async fn take(

@@ -31,7 +31,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages};
-use super::{Cause, FailedDeliveries, PAGE, Progress, TIME_TO_LIVE};
+use super::{Cause, FailedDeliveries, OVERFLOW, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
 
 /// Limits on what a queue tracks: `MAX_PAGES` ranges of 1,024 offsets, and `MAX_FAILED_RECORDS` records with failed
@@ -557,11 +557,12 @@ impl Queue {
     pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
         self.dead.iter().filter_map(|offset| {
             let tried = self.tried.get(offset)?;
-            Some((
-                *offset,
-                tried.count,
-                if tried.due_ms == TIME_TO_LIVE { Cause::TimeToLive } else { tried.cause? },
-            ))
+            let cause = match tried.due_ms {
+                TIME_TO_LIVE => Cause::TimeToLive,
+                OVERFLOW => Cause::Overflow,
+                _ => tried.cause?,
+            };
+            Some((*offset, tried.count, cause))
         })
     }
 

@@ -2,19 +2,27 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     Principal, StoredUser,
-    sasl::{Expected, Next, Sasl},
+    sasl::{Expected, Mechanism, Next, Sasl},
     socket::Socket,
     tls,
     tls::{HANDSHAKE_TIME, Tls},
 };
 use replication::metadata::access::Access;
-use tokio::{net::TcpStream, runtime::Handle, time::timeout};
+use tokio::{
+    net::TcpStream,
+    runtime::Handle,
+    task::JoinSet,
+    time::{Instant, sleep_until, timeout},
+};
 
 use crate::{
     access::audit,
     broker::{Broker, Context},
+    caller::Caller,
+    error::ServiceError,
 };
 
 /// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
@@ -59,6 +67,42 @@ impl Authenticator {
             audit::authenticated(broker, context, "SSL");
         }
         Ok(Socket::Tls(Box::new(stream)))
+    }
+
+    /// Verifies a SASL PLAIN or OAUTHBEARER message for a protocol other than Kafka's, and sets the caller's user. Returns
+    /// when the credentials expire. A failure is written to the audit log, and returned after the configured delay.
+    pub async fn authenticate(
+        self: &Arc<Self>,
+        Caller { broker, context }: &mut Caller,
+        mechanism: Mechanism,
+        message: Vec<u8>,
+    ) -> Result<Option<i64>, ServiceError> {
+        let settings = &self.sasl.as_ref().ok_or(ErrorCode::UnsupportedSaslMechanism)?.settings;
+        let (credentials, arrived) = (Credentials::of(broker), Instant::now());
+        let (own, users, address) = (Arc::clone(self), credentials.clone(), context.peer.ip());
+        let mut check = JoinSet::new();
+        let step = async move {
+            Some(users.step(own.sasl.as_ref()?, address, Expected::First(mechanism), &message).await)
+        };
+        check.spawn_on(step, &self.runtime);
+        match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
+            // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
+            Ok((_, Next::Done(known))) if known.is_stored || settings.mechanisms.contains(&mechanism) => {
+                context.principal = Principal::user(&known.user);
+                context.stored_user = credentials.user(&known.user).filter(|_| known.is_stored);
+                Ok(known.expires_ms)
+            }
+            failed => {
+                audit::rejected(
+                    broker,
+                    context,
+                    mechanism.name(),
+                    failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
+                );
+                sleep_until(arrived + settings.failure_delay).await;
+                Err(ServiceError::new(ErrorCode::SaslAuthenticationFailed, "invalid credentials"))
+            }
+        }
     }
 }
 

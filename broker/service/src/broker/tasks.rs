@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use replication::supervise;
 
 use super::Broker;
-use crate::{groups, jobs, keys, producer_memory, queues, transactions};
+use crate::{amqp, groups, jobs, keys, producer_memory, queues, transactions};
 
 impl Broker {
     /// Loads the coordinators and starts the background tasks, which end when the broker is dropped.
@@ -17,6 +17,8 @@ impl Broker {
         spawn_loop(self, "key files", keys::build_files);
         spawn_loop(self, "named queues", queues::named::keep_loaded);
         spawn_loop(self, "schedules", jobs::schedules::run);
+        spawn_loop(self, "AMQP sessions", amqp::sessions::watch);
+        spawn_loop(self, "AMQP cleanup", amqp::cleanup::run);
         if self.config.peers.is_some() {
             spawn_loop(self, "coordinator loading", groups::follow_cluster);
             spawn_loop(self, "offsets of deleted topics", groups::forget_deleted_topics);

@@ -417,6 +417,19 @@ pub const SETTINGS: &[Setting] = &[
         "The address that serves /metrics, /livez, /readyz and /healthz. An empty value disables it. Port 0 picks a free port.",
     ),
     setting(
+        "amqp.listen",
+        Kind::Text,
+        "",
+        "The address for AMQP 0-9-1 clients, such as 127.0.0.1:5672. If empty, AMQP is disabled.",
+    ),
+    setting(
+        "amqp.listener.name",
+        Kind::Text,
+        "",
+        "The listener whose TLS and authentication settings also apply to AMQP. If empty, it is chosen as for \
+         http.listener.name.",
+    ),
+    setting(
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",

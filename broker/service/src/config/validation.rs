@@ -94,10 +94,12 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
             "expected http://HOST:PORT or https://HOST:PORT, without a path".to_owned(),
         ));
     }
-    let like = text("http.listener.name");
-    let mut listeners = text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
-    if !like.is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(like)) {
-        problems.push(("http.listener.name", "no listener has this name".to_owned()));
+    for setting in ["amqp.listener.name", "http.listener.name"] {
+        let mut listeners =
+            text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
+        if !text(setting).is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(text(setting))) {
+            problems.push((setting, "no listener has this name".to_owned()));
+        }
     }
     let (policy, policies) =
         ("group.consumer.migration.policy", ["bidirectional", "upgrade", "downgrade", "disabled"]);

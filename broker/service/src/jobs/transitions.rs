@@ -64,6 +64,7 @@ pub(crate) fn failure(
         Cause::Expired => "the worker did not renew its lock",
         Cause::Abandoned => "the worker disconnected",
         Cause::TimeToLive => "the job's time to live ended",
+        Cause::Overflow => "the queue was too long",
     });
     Event {
         due_at: (!is_last).then(|| now_ms.saturating_add(pause_ms)),

@@ -11,7 +11,9 @@ mod session;
 mod sessionless;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
 pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
+pub(crate) use receive::deliveries;
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 

@@ -1,4 +1,4 @@
-//! Inter-node RPCs for queues, the key index and jobs, which are accepted only on the peer port. The `operations` module checks permissions on
+//! Inter-node RPCs for queues, the key index, jobs and AMQP, which are accepted only on the peer port. The `operations` module checks permissions on
 //! the sending node, so the receiving node does not check them.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
@@ -29,6 +29,7 @@ use uuid::Uuid;
 
 use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
+    amqp::calls::AmqpCall,
     broker::Broker,
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_runtime},
     error::ServiceError,
@@ -178,6 +179,20 @@ pub(crate) enum Call {
         name: String,
         value: Option<Bytes>,
     },
+    /// Like `TakeFor`, but leaves an equal part of the ready records to each of the queue's other `consumers`.
+    TakeShare {
+        consumer: ShareConsumer,
+        partitions: Vec<PartitionId>,
+        limit: FetchLimit,
+        lock_ms: i64,
+        consumers: usize,
+    },
+    /// Asks the partition leader for the number of records that are ready, and fails if that is unknown.
+    CountReady {
+        group: String,
+        partition: PartitionId,
+    },
+    Amqp(AmqpCall),
 }
 
 impl Call {
@@ -231,7 +246,10 @@ impl Call {
     }
 
     /// Sends the call to the controller, and waits until the local metadata reflects the change.
-    pub(crate) async fn send_to_controller(self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+    pub(crate) async fn send_to_controller<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+    ) -> Result<T, ServiceError> {
         let retries = RetryBackoff::new();
         loop {
             let sent = match broker.node.handles_metadata_changes() {
@@ -339,6 +357,19 @@ impl Call {
                     .collect::<Result<Vec<_>, _>>()
                     .map(done);
             }
+            Self::TakeShare { consumer, partitions, mut limit, lock_ms, consumers } => {
+                if consumers > 1 {
+                    let ready: usize =
+                        partitions.iter().map(|id| queues.ready_count(broker, &consumer.group, *id)).sum();
+                    limit.records = limit.records.min(ready.div_ceil(consumers).max(1));
+                }
+                let take = Self::TakeFor { consumer, partitions, limit, lock_ms: Some(lock_ms) };
+                return Box::pin(take.handle(broker, user)).await;
+            }
+            Self::CountReady { group, partition } => {
+                return counts::ready(broker, &group, partition, consumer).await.map(done);
+            }
+            Self::Amqp(call) => return Box::pin(call.handle(broker)).await,
             Self::Acknowledge { consumer: member, partition, acks } => {
                 queues.acknowledge(broker, &member, partition, &acks)?.await?
             }

@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_protocol::ErrorCode;
 use consumer_groups::{assigned::PartitionId, share::queue::Counts};
 use futures_util::future::join_all;
 use replication::metadata::TopicInfo;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Absent, calls::Call, hosted::HostedQueue, reading};
-use crate::{broker::Broker, caller::by_leader};
+use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, reading};
+use crate::{broker::Broker, caller::by_leader, error::ServiceError};
 
 /// How long a request for record counts waits for queues to load and scan their new records.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,6 +66,32 @@ pub(super) async fn local(
         counted.extend(queue.count(broker).await.map(|it| (queue.id().1, it)));
     }
     counted
+}
+
+/// Counts the ready records of a partition that this node leads. Offsets beyond the read-ahead window count as ready.
+pub(super) async fn ready(
+    broker: &Arc<Broker>,
+    group: &str,
+    id: PartitionId,
+    consumer: Consumer<'_>,
+) -> Result<u64, ServiceError> {
+    let queue = broker
+        .queues
+        .open(broker, group, id, Absent::Begin(consumer))?
+        .ok_or(ErrorCode::NotLeaderOrFollower)?;
+    queue.loaded(broker).await?;
+    let (offsets, deadline) = (queue.offsets()?, Instant::now() + LOAD_TIMEOUT);
+    loop {
+        let changed = queue.readers.notified();
+        let counted = queue.change(broker, |queue, settings, now_ms| {
+            let log = offsets.log_start..offsets.visible_to(settings.isolation);
+            (queue.wanted(log.end, now_ms).is_some(), queue.counts(log, now_ms).ready)
+        });
+        let (is_behind, ready) = counted?.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        if !is_behind || timeout_at(deadline, changed).await.is_err() {
+            return Ok(ready);
+        }
+    }
 }
 
 /// Counts the records in the next chunk of the backlog, which is the part of the log that the queue has not yet read

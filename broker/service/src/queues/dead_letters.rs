@@ -21,6 +21,7 @@ use super::{
     settings::Settings,
 };
 use crate::{
+    amqp,
     broker::Broker,
     caller::Caller,
     error::ServiceError,
@@ -58,6 +59,13 @@ pub(super) async fn write(
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Option<usize>, ServiceError> {
+    if let Some(declared) = settings.amqp.as_ref().filter(|it| it.options.dead_letter_exchange.is_some()) {
+        let (found, next) = read(queue, dead).await?;
+        let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
+        let causes = Vec::from_iter(found.iter().map(|record| cause(record.offset)));
+        amqp::dead_letters::write(broker, declared, found.into_iter().zip(causes)).await?;
+        return Ok(Some(dead.partition_point(|it| it.offset < next)));
+    }
     if settings.dead_letters.is_empty() {
         return Ok(None);
     }
@@ -72,16 +80,7 @@ pub(super) async fn write(
     if topic.info.id == queue.id().0 {
         return Ok(None);
     }
-    let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
-    let (found, next) = reading::run_blocking(&queue.partition, move |partition| {
-        let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
-        let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
-        let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
-        let picked = bounded::pick(bytes, position, &mut limit, |it| offsets.binary_search(&it).is_ok())
-            .map_err(corrupt)?;
-        Ok((picked.records, picked.rest.unwrap_or(next)))
-    })
-    .await?;
+    let (found, next) = read(queue, dead).await?;
     let reuse = reuse_headers(broker, queue, &found).await?;
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
     let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
@@ -102,6 +101,20 @@ pub(super) async fn write(
     }
     broker.metrics.dead_letters.inc_by(written as u64);
     Ok(Some(written))
+}
+
+/// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.
+async fn read(queue: &HostedQueue, dead: &[Dead]) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
+    let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
+    reading::run_blocking(&queue.partition, move |partition| {
+        let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
+        let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
+        let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
+        let picked = bounded::pick(bytes, position, &mut limit, |it| offsets.binary_search(&it).is_ok())
+            .map_err(corrupt)?;
+        Ok((picked.records, picked.rest.unwrap_or(next)))
+    })
+    .await
 }
 
 /// For each failed job, by offset, the `alluvium-reuse` header with which a redrive submits it again under its ID, unless
@@ -141,6 +154,7 @@ fn dead_letter(
         Cause::Expired => "delivery limit reached: its lock ran out",
         Cause::Abandoned => "delivery limit reached: its reader left",
         Cause::TimeToLive => "its time to live ended",
+        Cause::Overflow => "its queue was too long",
     };
     let facts = [
         ("topic", queue.partition.topic().to_string()),

@@ -455,7 +455,10 @@ impl HostedQueue {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
                     self.report_expired(broker, queue.discard(removed));
                 }
-                self.report_dropped(broker, queue.take_dropped());
+                if let Some(max) = settings.max_ready() {
+                    queue.drop_head(offsets.log_start..offsets.visible_to(settings.isolation), max, now_ms);
+                }
+                self.report_dropped(broker, queue.take_dropped(), settings);
                 if std::mem::take(&mut has_read) || queue.has_ready() {
                     self.readers.notify_waiters();
                 }
@@ -503,10 +506,12 @@ impl HostedQueue {
         }
     }
 
-    fn report_dropped(&self, broker: &Broker, records: u64) {
+    fn report_dropped(&self, broker: &Broker, records: u64, settings: &Settings) {
         static LINES: LineLimit = LineLimit::new(5);
         broker.metrics.queue_dropped.inc_by(records);
+        // AMQP clients drop messages on purpose, with a reject or a time to live.
         if records > 0
+            && settings.amqp.is_none()
             && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
         {
             let (group, partition) = (&self.group, &self.partition);
@@ -536,6 +541,7 @@ impl HostedQueue {
                     // A purge may have moved the queue's end past the range.
                     let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
                     is_current.then(|| queue.seen(range, &records, now_ms));
+                    settings.max_ready().inspect(|max| queue.drop_head(0..0, *max, now_ms));
                     // An earlier leader may not have stored that a delayed job is finished.
                     cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?

@@ -76,17 +76,23 @@ fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>
     topics.filter(|(_, indexes)| !indexes.is_empty()).collect()
 }
 
-/// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, or a length limit.
+/// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, a length limit, or
+/// a dead-letter exchange.
 pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
+        let topology = broker.amqp.topology_of(&image);
         let has_work = |topic: &Topic| {
             let ttl_ms = || {
                 GroupSettings::of(&broker.config, &image, topic.name()).number::<i64>("share.record.ttl.ms")
             };
+            let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
             topic.config.has_jobs
+                || options.is_some_and(|it| {
+                    it.dead_letter_exchange.is_some() || it.ttl_ms.is_some() || it.max_length.is_some()
+                })
                 || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {

@@ -28,7 +28,7 @@ pub(crate) const DELAY: &[u8] = b"alluvium-delay";
 pub(crate) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
 pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
 pub(crate) const PRIORITY: &[u8] = b"alluvium-priority";
-pub(super) const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
+pub(crate) const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
 
 /// The size of one log read.
 pub(crate) const READ_BYTES: usize = 256 << 10;

@@ -1,15 +1,21 @@
 //! The settings that a loaded queue works with.
 
+use std::sync::Arc;
+
 use consumer_groups::share::queue::{Policy, locks::LockTerms};
 use replication::Isolation;
 
 use crate::{
+    amqp,
     broker::Broker,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
 };
 
 /// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
 const LONG_LOCK_MS: i64 = 60_000;
+
+const AMQP_MAX_LOCKS: usize = 120_000;
+const AMQP_PRIORITY_LOOKAHEAD: usize = 100_000;
 
 /// A queue's effective settings, derived from the group and topic configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,6 +28,8 @@ pub(super) struct Settings {
     /// Whether the topic holds jobs, whose events are not delivered.
     pub(super) skips_events: bool,
     is_named: bool,
+    /// The AMQP queue that this group serves.
+    pub(super) amqp: Option<Arc<amqp::topology::Queue>>,
 }
 
 impl Settings {
@@ -30,7 +38,9 @@ impl Settings {
         let settings = GroupSettings::of(&broker.config, &image, group);
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let reads_committed = settings.text("share.isolation.level") == "read_committed";
-        Self {
+        let amqp = broker.amqp.topology_of(&image).by_topic.get(topic).filter(|_| group == topic).cloned();
+        let mut own = Self {
+            amqp,
             policy: Policy {
                 reads_committed,
                 lock_ms: settings.number("share.record.lock.duration.ms"),
@@ -54,7 +64,34 @@ impl Settings {
             may_renew: settings.text("share.renew.acknowledge.enable") == "true",
             dead_letters: settings.text(DEAD_LETTERS).to_owned(),
             copies_records: settings.text(COPIES_RECORDS) == "true",
+        };
+        own.apply_amqp_arguments(settings);
+        own
+    }
+
+    /// An AMQP queue's arguments take precedence over the group's settings, and its defaults over the broker's.
+    fn apply_amqp_arguments(&mut self, group: GroupSettings<'_>) {
+        let (Some(options), policy) = (self.amqp.as_ref().map(|it| &it.options), &mut self.policy) else {
+            return;
+        };
+        match options.delivery_limit {
+            Some(returns) => policy.delivery_limit = returns as i16 + 1,
+            None if !group.is_set("share.delivery.count.limit") => policy.delivery_limit = i16::MAX,
+            None => {}
         }
+        if !group.is_set("share.partition.max.record.locks") {
+            policy.max_locks = AMQP_MAX_LOCKS;
+        }
+        if options.max_priority > 0 && !group.is_set("share.lookahead.records") {
+            policy.lookahead = AMQP_PRIORITY_LOOKAHEAD;
+        }
+        policy.ttl_ms = options.ttl_ms.map_or(policy.ttl_ms, |ms| ms.max(1));
+        policy.has_dead_letters |= options.dead_letter_exchange.is_some();
+    }
+
+    /// The number of ready records above which the queue drops its oldest.
+    pub(super) fn max_ready(&self) -> Option<u64> {
+        self.amqp.as_ref().map(|it| &it.options).filter(|it| !it.rejects_overflow)?.max_length
     }
 
     /// Whether losing a lock in a failover would do enough harm that the consumer should wait until it is stored.

@@ -124,7 +124,13 @@ pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>
     let (group_ids, denied) = authorize_each(group_ids, |id| access.require(Delete, (Group, id)));
     let mut results = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        let code = code_of(&delete_group(broker, &group_id).await);
+        // An AMQP queue would deliver its acknowledged messages again. Its group is deleted together with the queue.
+        let code = match !context.is_broker_request
+            && crate::amqp::topology(broker).by_topic.contains_key(&*group_id)
+        {
+            true => ErrorCode::NonEmptyGroup,
+            false => code_of(&delete_group(broker, &group_id).await),
+        };
         results.push((group_id, code));
     }
     results.extend(denied);

@@ -26,9 +26,9 @@ use crate::{
     queues::{calls::Call, named},
 };
 
-const AWAITED_GROUPS: &str = "retention.wait.for.groups";
+pub(crate) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
 /// Finished records can be replayed for a while, and then their space is free.
-const QUEUE_TOPIC: [(&str, &str); 4] = [
+pub(crate) const QUEUE_TOPIC: [(&str, &str); 4] = [
     ("retention.ms", "3600000"),
     ("retention.bytes", "67108864"),
     ("segment.bytes", "33554432"),

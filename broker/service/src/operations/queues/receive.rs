@@ -165,7 +165,7 @@ pub async fn receive(
 }
 
 /// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
-async fn deliveries(
+pub(crate) async fn deliveries(
     caller: &Caller,
     consumer: &ShareConsumer,
     (topic, index): (&Topic, i32),

@@ -1,0 +1,63 @@
+//! AMQP's exchanges and queues, on topics and share groups.
+//!
+//! ```text
+//!  declare, bind, consume ──> `controller`: plans the `changes` ──> definitions in the metadata ──> `topology` on each node
+//!  publish ──> `routing` on the publisher's node ──> `lanes`: one copy per queue ──> the queue's topic
+//!  deliver, acknowledge ──> `reader`: holds and renews locks ──> the share group's queue ──> `dead_letters`
+//! ```
+//! A queue is a topic with a share group of the same name. An exchange stores nothing.
+//!
+//! Invariants:
+//! 1. A publish succeeds only after each of its copies is committed. The copies that one node sends to a queue are stored
+//!    once and in order, also across failovers.
+//! 2. A change is answered only when every node has applied it, or can no longer use its older topology (see `sessions`).
+//! 3. A lock is stored before its message is delivered, so a message that may have been delivered is marked as redelivered.
+
+pub(crate) mod arguments;
+pub(crate) mod calls;
+pub(crate) mod changes;
+pub(crate) mod cleanup;
+pub(crate) mod controller;
+pub(crate) mod dead_letters;
+pub(crate) mod error;
+pub(crate) mod lanes;
+mod rates;
+pub(crate) mod reader;
+pub(crate) mod replies;
+pub(crate) mod routing;
+pub(crate) mod sessions;
+pub(crate) mod topology;
+
+use std::sync::{Arc, Mutex};
+
+use replication::metadata::{MetadataImage, definitions::Definitions};
+
+use self::topology::Topology;
+use crate::{broker::Broker, lock};
+
+#[derive(Default)]
+pub(crate) struct Amqp {
+    /// The definitions that were decoded last, and the result.
+    decoded: Mutex<(Definitions, Arc<Topology>)>,
+    pub(crate) sessions: sessions::Sessions,
+    pub(crate) lanes: lanes::Lanes,
+    pub(crate) replies: replies::Replies,
+    pub(crate) rates: rates::Rates,
+    controller: controller::State,
+}
+
+impl Amqp {
+    pub(crate) fn topology_of(&self, image: &MetadataImage) -> Arc<Topology> {
+        let (definitions, topology) = &mut *lock(&self.decoded);
+        if !definitions.ptr_eq(&image.definitions) {
+            Arc::make_mut(topology).follow(definitions, &image.definitions);
+            *definitions = image.definitions.clone();
+        }
+        Arc::clone(topology)
+    }
+}
+
+/// This node's view, which may be stale. `sessions::current_topology` returns one that is not.
+pub(crate) fn topology(broker: &Broker) -> Arc<Topology> {
+    broker.amqp.topology_of(&broker.node.metadata())
+}

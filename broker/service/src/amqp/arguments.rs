@@ -1,0 +1,136 @@
+//! The arguments of queues, exchanges and bindings. Those that are not named here are stored, and have no effect.
+
+use alluvium_formats::amqp::table::{Table, Value};
+
+use super::topology::Exchange;
+
+pub(crate) const ALTERNATE_EXCHANGE: &str = "alternate-exchange";
+pub(crate) const DELAYED: &str = "x-delayed-message";
+const DELAYED_TYPE: &str = "x-delayed-type";
+const ROUTING_TYPES: [&str; 4] = ["direct", "fanout", "headers", "topic"];
+/// Ten years, as in RabbitMQ.
+pub(crate) const MAX_TTL_MS: i64 = 315_360_000_000;
+const QUORUM_DELIVERY_LIMIT: i64 = 20;
+
+/// A second declaration must repeat these arguments.
+pub(super) const COMPARED_EXCHANGE_ARGUMENTS: [&str; 2] = [ALTERNATE_EXCHANGE, DELAYED_TYPE];
+pub(super) const COMPARED_QUEUE_ARGUMENTS: [&str; 9] = [
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-delivery-limit",
+    "x-expires",
+    "x-max-length",
+    "x-max-priority",
+    "x-message-ttl",
+    "x-overflow",
+    "x-single-active-consumer",
+];
+/// Ignoring one of these would break what its user relies on.
+const UNSUPPORTED: [&str; 2] = ["x-max-length-bytes", "x-consumer-timeout"];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QueueOptions {
+    pub(crate) ttl_ms: Option<i64>,
+    pub(crate) expires_ms: Option<i64>,
+    pub(crate) max_length: Option<u64>,
+    /// Whether a full queue rejects new messages. Otherwise it drops its oldest.
+    pub(crate) rejects_overflow: bool,
+    pub(crate) dead_letter_exchange: Option<String>,
+    pub(crate) dead_letter_key: Option<String>,
+    pub(crate) max_priority: u8,
+    /// How often a message may be returned to the queue.
+    pub(crate) delivery_limit: Option<i64>,
+    pub(crate) has_single_active_consumer: bool,
+}
+
+/// An argument's name, and what is wrong with it.
+pub(crate) type Invalid = (&'static str, String);
+
+fn integer(table: &Table, name: &'static str, min: i64, max: i64) -> Result<Option<i64>, Invalid> {
+    let checked = |value: &Value| value.as_integer().filter(|it| (min..=max).contains(it));
+    let invalid = |value| (name, format!("expected an integer from {min} to {max}, not '{value}'"));
+    table.get(name).map(|value| checked(value).ok_or_else(|| invalid(value))).transpose()
+}
+
+fn text<'a>(table: &'a Table, name: &'static str) -> Result<Option<&'a str>, Invalid> {
+    let invalid = |value| (name, format!("expected a string of at most 255 bytes, not '{value}'"));
+    table
+        .get(name)
+        .map(|value| value.as_str().filter(|it| it.len() <= 255).ok_or_else(|| invalid(value)))
+        .transpose()
+}
+
+/// The value of an argument that is one of `allowed`. The first is the default.
+fn choice(table: &Table, name: &'static str, allowed: &[&'static str]) -> Result<&'static str, Invalid> {
+    let given = text(table, name)?.unwrap_or(allowed[0]);
+    let invalid = || (name, format!("expected one of {}, not '{given}'", allowed.join(", ")));
+    allowed.iter().copied().find(|it| *it == given).ok_or_else(invalid)
+}
+
+pub(super) fn queue_type(table: &Table) -> Result<&'static str, Invalid> {
+    choice(table, "x-queue-type", &["classic", "quorum"])
+}
+
+impl QueueOptions {
+    pub(crate) fn parse(table: &Table) -> Result<Self, Invalid> {
+        if let Some(name) = UNSUPPORTED.into_iter().find(|name| table.get(name).is_some()) {
+            return Err((name, "Alluvium does not support it".to_owned()));
+        }
+        let default_limit = (queue_type(table)? == "quorum").then_some(QUORUM_DELIVERY_LIMIT);
+        let options = Self {
+            ttl_ms: integer(table, "x-message-ttl", 0, MAX_TTL_MS)?,
+            expires_ms: integer(table, "x-expires", 1, MAX_TTL_MS)?,
+            max_length: integer(table, "x-max-length", 0, i64::MAX)?.map(i64::unsigned_abs),
+            rejects_overflow: choice(table, "x-overflow", &["drop-head", "reject-publish"])?
+                == "reject-publish",
+            dead_letter_exchange: text(table, "x-dead-letter-exchange")?.map(str::to_owned),
+            dead_letter_key: text(table, "x-dead-letter-routing-key")?.map(str::to_owned),
+            max_priority: integer(table, "x-max-priority", 0, 255)?.unwrap_or(0) as u8,
+            delivery_limit: integer(table, "x-delivery-limit", -1, 32_765)?
+                .or(default_limit)
+                .filter(|it| *it >= 0),
+            has_single_active_consumer: match table.get("x-single-active-consumer") {
+                None => false,
+                Some(Value::Bool(is_set)) => *is_set,
+                Some(other) => {
+                    return Err(("x-single-active-consumer", format!("expected a boolean, not '{other}'")));
+                }
+            },
+        };
+        match options.dead_letter_key.is_some() && options.dead_letter_exchange.is_none() {
+            true => Err(("x-dead-letter-routing-key", "it needs x-dead-letter-exchange".to_owned())),
+            false => Ok(options),
+        }
+    }
+}
+
+impl Exchange {
+    pub(crate) fn has_known_type(&self) -> bool {
+        self.kind == DELAYED || ROUTING_TYPES.contains(&&*self.kind)
+    }
+
+    /// The type by which the exchange routes.
+    pub(crate) fn routing_type(&self) -> &str {
+        match &*self.kind {
+            DELAYED => self.arguments.get(DELAYED_TYPE).and_then(Value::as_str).unwrap_or_default(),
+            kind => kind,
+        }
+    }
+
+    pub(crate) fn alternate(&self) -> Option<&str> {
+        self.arguments.get(ALTERNATE_EXCHANGE)?.as_str()
+    }
+
+    pub(crate) fn check_arguments(&self) -> Result<(), Invalid> {
+        text(&self.arguments, ALTERNATE_EXCHANGE)?;
+        match ROUTING_TYPES.contains(&self.routing_type()) {
+            true => Ok(()),
+            false => Err((DELAYED_TYPE, format!("expected one of {}", ROUTING_TYPES.join(", ")))),
+        }
+    }
+}
+
+/// How a binding of a headers exchange combines its arguments.
+pub(super) fn match_mode(arguments: &Table) -> Result<&'static str, Invalid> {
+    choice(arguments, "x-match", &["all", "any", "all-with-x", "any-with-x"])
+}

@@ -1,0 +1,101 @@
+//! On the controller, removes what nobody else will: the consumers and exclusive queues of dead nodes, queues that have
+//! expired or lost their topic, and loose topics.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    changes::Change,
+    controller::{commit, try_delete_loose_topic},
+    sessions::NODE_TIMEOUT,
+    topology,
+};
+use crate::{broker::Broker, lock};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Each round visits all queues, so changes do not start one more often than this.
+const MIN_INTERVAL: Duration = Duration::from_millis(25);
+const CONCURRENT_DELETIONS: usize = 8;
+
+pub(crate) async fn run(broker: Weak<Broker>) {
+    let mut silent_since = HashMap::new();
+    loop {
+        sleep(MIN_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let is_used = !broker.node.metadata().definitions.is_empty();
+        if is_used && broker.node.handles_metadata_changes() && !broker.stopping.is_set() {
+            clean(&broker, &mut silent_since).await;
+        } else {
+            silent_since.clear();
+            lock(&broker.amqp.controller.used).clear();
+        }
+        let pause = if is_used { INTERVAL } else { 8 * INTERVAL };
+        tokio::select! {
+            _ = timeout(pause, broker.amqp.controller.changed.notified()) => {}
+            () = broker.stopping.wait() => return,
+        }
+    }
+}
+
+/// What fails is tried again in the next round.
+async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
+    let changes = Vec::from_iter(of_dead_nodes(broker, silent_since).into_iter().chain(ended_queues(broker)));
+    if !changes.is_empty() {
+        let _ = commit(broker, |plan, _| {
+            // Only a queue that has got a consumer meanwhile fails, and it does so before any edit.
+            changes.into_iter().for_each(|change| _ = plan.apply(change));
+            Ok(())
+        })
+        .await;
+    }
+    let loose = Vec::from_iter(topology(broker).loose_topics.keys().cloned());
+    let delete = |topic: String| async move { _ = try_delete_loose_topic(broker, &topic).await };
+    stream::iter(loose).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
+}
+
+fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
+    let topology = topology(broker);
+    let mut silent = BTreeSet::from_iter(topology.owned.keys().map(|it| it.node));
+    silent.retain(|node| !broker.node.is_alive(*node));
+    silent_since.retain(|node, _| silent.contains(node));
+    silent.retain(|node| {
+        let since = silent_since.entry(*node).or_insert_with(Instant::now);
+        broker.node.ended_ago(*node).is_some() || since.elapsed() > NODE_TIMEOUT
+    });
+    let owners = topology.owned.keys().filter(|it| silent.contains(&it.node)).copied();
+    (!silent.is_empty()).then(|| Change::Release(owners.collect()))
+}
+
+/// Restarts the time after which a queue expires. A consumer that ends before the next round counts as lasting until then.
+pub(super) fn touch(broker: &Broker, topic_id: uuid::Uuid) {
+    lock(&broker.amqp.controller.used).insert(topic_id, Instant::now() + INTERVAL);
+}
+
+fn ended_queues(broker: &Broker) -> Vec<Change> {
+    let (image, now) = (broker.node.metadata(), Instant::now());
+    let (topology, mut used) = (broker.amqp.topology_of(&image), lock(&broker.amqp.controller.used));
+    used.retain(|id, _| image.topics_by_id.contains_key(id));
+    let ended = topology.queues.values().filter_map(|queue| {
+        let topic_id = queue.storage.topic_id;
+        let has_expired = queue.options.expires_ms.is_some_and(|ms| {
+            let used = used.entry(topic_id).or_insert(now);
+            if topology.consumer_count(&queue.name) > 0 {
+                *used = now + INTERVAL;
+            }
+            now - *used >= Duration::from_millis(ms.unsigned_abs())
+        });
+        let has_topic = image.topics_by_id.contains_key(&topic_id);
+        (has_expired || !has_topic).then(|| Change::DeleteQueue {
+            name: queue.name.clone(),
+            topic_id,
+            if_unused: has_topic,
+        })
+    });
+    ended.collect()
+}

@@ -1,0 +1,231 @@
+//! Appends messages to queues. A lane serves one partition, for all connections of this node, and has one batch in flight.
+//! What arrives meanwhile forms the next batch. Each lane is an idempotent producer, so its retries add no duplicates.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_formats::{
+    amqp::message::Message,
+    records::{json::ProducedRecord, partition_of_key},
+};
+use consumer_groups::assigned::PartitionId;
+use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
+use tokio::{
+    sync::{Notify, SetOnce},
+    time::{sleep, timeout},
+};
+
+use super::{
+    arguments::MAX_TTL_MS,
+    error::{AmqpError, ReplyCode::PreconditionFailed},
+    reader::count_ready,
+    topology::{Queue, Topology},
+};
+use crate::{
+    broker::Broker,
+    caller::Caller,
+    clock::entropy,
+    error::ServiceError,
+    lock,
+    operations::append::validate_record,
+    queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
+};
+
+/// A message is read with its whole batch, so batches are kept small.
+const BATCH_BYTES: usize = 128 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
+const IMMEDIATE_TTL_MS: i64 = 1000;
+
+/// How many records of a batch were stored. The others exceeded the queue's length limit.
+type Outcome = SetOnce<Result<usize, ServiceError>>;
+
+#[derive(Default)]
+struct Batch {
+    records: Vec<ProducedRecord>,
+    bytes: usize,
+    outcome: Arc<Outcome>,
+}
+
+#[derive(Default)]
+struct Lane {
+    waiting: VecDeque<Batch>,
+    arrived: Arc<Notify>,
+}
+
+#[derive(Default)]
+pub(crate) struct Lanes(Mutex<HashMap<PartitionId, Lane>>);
+
+/// A copy of a message that is on its way into a queue.
+pub(crate) struct Ticket {
+    outcome: Arc<Outcome>,
+    position: usize,
+}
+
+impl Ticket {
+    /// Whether the copy was stored, or `None` while that is open. `Ok(false)` means that the queue is full.
+    pub(crate) fn result(&self) -> Option<Result<bool, ServiceError>> {
+        Some(self.outcome.get()?.clone().map(|stored| self.position < stored))
+    }
+
+    pub(crate) async fn wait(&self) -> Result<bool, ServiceError> {
+        self.outcome.wait().await.clone().map(|stored| self.position < stored)
+    }
+}
+
+pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
+    let parse = |bytes: &bytes::Bytes| {
+        let text = String::from_utf8_lossy(bytes);
+        let invalid =
+            || PreconditionFailed.because(format!("invalid expiration '{text}': expected milliseconds"));
+        text.parse().ok().filter(|ms| (0..=MAX_TTL_MS).contains(ms)).ok_or_else(invalid)
+    };
+    message.properties.expiration.as_ref().map(parse).transpose()
+}
+
+/// Queues a copy of the message for each queue. If one is invalid for its topic, queues none.
+pub(crate) fn append(
+    broker: &Arc<Broker>,
+    topology: &Topology,
+    queues: &[Arc<Queue>],
+    (message, delay_ms): (&Message, i64),
+) -> Result<Vec<Ticket>, AmqpError> {
+    let (record, expiration_ms, mut copies) = (message.to_record(), expiration_ms(message)?, Vec::new());
+    for queue in queues {
+        // A queue whose topic was deleted is about to be deleted too.
+        let Some(topic) = broker.partitions.topic_by_id(queue.storage.topic_id) else { continue };
+        let ttl_ms = expiration_ms.into_iter().chain(queue.options.ttl_ms).min().map(|ms| match ms {
+            0 if topology.consumer_count(&queue.name) > 0 => IMMEDIATE_TTL_MS,
+            ms => ms.max(1),
+        });
+        let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
+        let options = [
+            (DELAY, delay_ms),
+            (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
+            (PRIORITY, priority.into()),
+        ];
+        let mut copy = record.clone();
+        let set = options.into_iter().filter(|(_, value)| *value > 0);
+        copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
+        validate_record(&topic, &copy, broker.clock.now_ms())
+            .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+        let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
+        copies.push((queue, index, copy, BATCH_BYTES.min(topic.config.max_message_bytes as usize)));
+    }
+    let mut lanes = lock(&broker.amqp.lanes.0);
+    let tickets = copies.into_iter().map(|(queue, index, record, max_bytes)| {
+        let id = (queue.storage.topic_id, index);
+        let lane = lanes.entry(id).or_insert_with(|| {
+            let lane = Lane::default();
+            broker.worker().spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
+            lane
+        });
+        lane.push(record, max_bytes)
+    });
+    Ok(tickets.collect())
+}
+
+impl Lane {
+    fn push(&mut self, record: ProducedRecord, max_bytes: usize) -> Ticket {
+        let bytes = record.batch_bytes();
+        if self.waiting.back().is_none_or(|last| last.bytes + bytes > max_bytes) {
+            self.waiting.push_back(Batch::default());
+            self.arrived.notify_one();
+        }
+        let batch = self.waiting.back_mut().expect("there is a batch");
+        batch.bytes += bytes;
+        batch.records.push(record);
+        Ticket { outcome: Arc::clone(&batch.outcome), position: batch.records.len() - 1 }
+    }
+}
+
+struct Producer {
+    id: i64,
+    sequence: i32,
+}
+
+impl Producer {
+    fn new() -> Self {
+        Self { id: entropy().cast_signed() & i64::MAX | FIRST_SINGLE_USE, sequence: 0 }
+    }
+
+    fn pack(&mut self, records: &[ProducedRecord], now_ms: i64) -> RecordBatch {
+        let mut batch = BatchBuilder::default().producer(self.id, 0, self.sequence);
+        for record in records {
+            let headers =
+                Vec::from_iter(record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
+            batch.append(now_ms, record.key.as_deref(), record.value.as_deref(), &headers);
+        }
+        self.sequence = self.sequence.wrapping_add(records.len() as i32) & i32::MAX;
+        batch.build()
+    }
+}
+
+/// Runs a lane until it is idle.
+async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
+    let (mut producer, mut is_idle, lanes) = (Producer::new(), false, &broker.amqp.lanes.0);
+    loop {
+        let next = {
+            let mut lanes = lock(lanes);
+            match lanes.get_mut(&id).and_then(|lane| lane.waiting.pop_front()) {
+                None if is_idle => return drop(lanes.remove(&id)),
+                next => next,
+            }
+        };
+        let Some(Batch { records, outcome, .. }) = next else {
+            is_idle = tokio::select! {
+                waited = timeout(IDLE_TIMEOUT, arrived.notified()) => waited.is_err(),
+                () = broker.stopping.wait() => true,
+            };
+            continue;
+        };
+        let deleted = async {
+            while broker.partitions.topic_by_id(id.0).is_some() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = write(&broker, id, &mut producer, &records) => result,
+            // The messages share the fate of the queue's other messages.
+            () = deleted => Ok(records.len()),
+        };
+        if result.is_err() {
+            // The batch may or may not have been stored, so the next sequence number is unknown.
+            producer = Producer::new();
+        }
+        if result.as_ref().is_err_and(|it| it.error.is_retriable()) {
+            // The partition is unavailable. Each of the waiting batches would otherwise wait for its own timeout.
+            let waiting = lock(lanes).get_mut(&id).map(|lane| std::mem::take(&mut lane.waiting));
+            waiting.into_iter().flatten().for_each(|batch| _ = batch.outcome.set(result.clone()));
+        }
+        (_, is_idle) = (outcome.set(result), false);
+    }
+}
+
+async fn write(
+    broker: &Arc<Broker>,
+    (topic_id, index): PartitionId,
+    producer: &mut Producer,
+    mut records: &[ProducedRecord],
+) -> Result<usize, ServiceError> {
+    let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(records.len()) };
+    let queue = super::topology(broker)
+        .by_topic
+        .get(&**topic.name())
+        .filter(|it| it.options.rejects_overflow)
+        .cloned();
+    if let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) {
+        let room = max.saturating_sub(count_ready(broker, queue).await?);
+        records = &records[..room.min(records.len() as u64) as usize];
+    }
+    if !records.is_empty() {
+        Caller::of(broker)
+            .produce(&topic.info, index, &producer.pack(records, broker.clock.now_ms()))
+            .await?;
+    }
+    Ok(records.len())
+}

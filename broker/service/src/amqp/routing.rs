@@ -1,0 +1,157 @@
+//! Finds the queues that a message goes to.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+use alluvium_formats::amqp::{
+    message::Message,
+    table::{Table, Value},
+};
+use imbl::OrdMap;
+
+use super::{
+    arguments::match_mode,
+    topology::{Binding, Bindings, Destination, Name, Queue, Topology},
+};
+
+/// Each queue appears once. The message follows bindings between exchanges and alternate exchanges, and visits each
+/// exchange once.
+pub(crate) fn route(topology: &Topology, exchange: &Name, message: &Message) -> Vec<Arc<Queue>> {
+    let keys = BTreeSet::from_iter(routing_keys(message));
+    let (mut queues, mut visited, mut unvisited) = (BTreeMap::new(), BTreeSet::new(), vec![exchange.clone()]);
+    let mut add = |name: &Name| queues.extend(topology.queues.get(name).map(|it| (&it.name, it)));
+    while let Some(name) = unvisited.pop() {
+        if name.name.is_empty() {
+            keys.iter().for_each(|key| add(&name.sibling(key)));
+            continue;
+        }
+        let Some(exchange) = topology.exchange(&name).filter(|_| visited.insert(name.clone())) else {
+            continue;
+        };
+        let by_key = topology.outbound.get(&name);
+        let matches =
+            by_key.map(|it| matching(it, exchange.routing_type(), &keys, message)).unwrap_or_default();
+        if matches.is_empty() {
+            unvisited.extend(exchange.alternate().map(|it| name.sibling(it)));
+        }
+        for binding in matches {
+            match &binding.destination {
+                Destination::Queue(queue) => add(queue),
+                Destination::Exchange(next) => unvisited.push(next.clone()),
+            }
+        }
+    }
+    queues.into_values().cloned().collect()
+}
+
+/// The routing key, and those in the headers `CC` and `BCC`.
+pub(crate) fn routing_keys(message: &Message) -> impl Iterator<Item = &str> {
+    let listed = |name| match message.properties.header(name) {
+        Some(Value::Array(keys)) => &keys[..],
+        _ => &[],
+    };
+    [&*message.routing_key]
+        .into_iter()
+        .chain(listed("CC").iter().chain(listed("BCC")).filter_map(Value::as_str))
+}
+
+fn matching<'a>(
+    by_key: &'a OrdMap<String, Bindings>,
+    kind: &str,
+    keys: &BTreeSet<&str>,
+    message: &Message,
+) -> Vec<&'a Arc<Binding>> {
+    let all = by_key.values().flatten();
+    match kind {
+        "direct" => keys.iter().filter_map(|key| by_key.get(*key)).flatten().collect(),
+        "topic" => keys.iter().flat_map(|key| matching_patterns(by_key, key)).flatten().collect(),
+        "headers" => all.filter(|it| has_headers(message, &it.arguments)).collect(),
+        _ => all.collect(),
+    }
+}
+
+/// The values of the patterns that match `key`, in which `*` stands for one word and `#` for any number.
+///
+/// The sorted patterns serve as a trie: a state is a prefix of whole words that some pattern has, and the number of the
+/// key's words that it has matched. Each state is visited once, so `#` causes no exponential backtracking.
+fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -> Vec<&'a T> {
+    if key.len() > 255 {
+        return Vec::new();
+    }
+    let words = if key.is_empty() { Vec::new() } else { Vec::from_iter(key.split('.')) };
+    let mut found = Vec::from_iter(patterns.get("").filter(|_| key.is_empty()));
+    // A prefix is empty or ends with a dot.
+    let (mut states, mut visited) = (vec![(String::new(), 0)], HashSet::new());
+    while let Some((prefix, at)) = states.pop() {
+        let next = words.get(at).map(|word| [(*word, at + 1..at + 2), ("*", at + 1..at + 2)]);
+        for (word, ends) in next.into_iter().flatten().chain([("#", at..words.len() + 1)]) {
+            let mut longer = [&prefix, word].concat();
+            found.extend(patterns.get(&longer).filter(|_| ends.end > words.len() && !longer.is_empty()));
+            longer.push('.');
+            let following = patterns.range::<_, str>((Bound::Included(&*longer), Bound::Unbounded)).next();
+            if following.is_some_and(|(pattern, _)| pattern.starts_with(&longer)) {
+                // A `#` that has reached one end has reached all later ones too.
+                let new =
+                    ends.map(|end| (longer.clone(), end)).take_while(|state| visited.insert(state.clone()));
+                states.extend(new);
+            }
+        }
+    }
+    found
+}
+
+fn has_headers(message: &Message, arguments: &Table) -> bool {
+    let mode = match_mode(arguments).unwrap_or_default();
+    let is_compared =
+        |name: &[u8]| !name.starts_with(b"x-") || mode.ends_with("-with-x") && name != b"x-match";
+    let mut results = arguments.0.iter().filter(|(name, _)| is_compared(name)).map(|(name, wanted)| {
+        let value = message.properties.headers.as_ref().and_then(|it| it.get(name));
+        value.is_some_and(|value| *wanted == Value::Void || wanted.is_equivalent(value))
+    });
+    if mode.starts_with("any") { results.any(|it| it) } else { results.all(|it| it) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    fn matches(pattern: &[&str], key: &[&str]) -> bool {
+        match (pattern, key) {
+            (["#", rest @ ..], _) => (0..=key.len()).any(|skipped| matches(rest, &key[skipped..])),
+            ([first, pattern @ ..], [word, key @ ..]) => {
+                (*first == "*" || first == word) && matches(pattern, key)
+            }
+            _ => pattern.is_empty() && key.is_empty(),
+        }
+    }
+
+    fn words(text: &str) -> Vec<&str> {
+        text.split('.').filter(|_| !text.is_empty()).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_trie_finds_what_backtracking_finds(
+            patterns in vec("(a|ab|\\*|#|)(\\.(a|ab|\\*|#|)){0,3}", 0..12),
+            key in "(a|ab|#|)(\\.(a|ab|\\*|)){0,4}",
+        ) {
+            let by_pattern: OrdMap<String, String> = patterns.iter().map(|it| (it.clone(), it.clone())).collect();
+            let expected = BTreeSet::from_iter(patterns.iter().filter(|it| matches(&words(it), &words(&key))));
+            prop_assert_eq!(BTreeSet::from_iter(matching_patterns(&by_pattern, &key)), expected);
+        }
+    }
+
+    #[test]
+    fn many_hashes_do_not_take_exponential_time() {
+        let patterns = OrdMap::unit(format!("{}b", "#.a.".repeat(60)), ());
+        assert_eq!(
+            [".b", ".c"].map(|end| matching_patterns(&patterns, &(["a"; 120].join(".") + end)).is_empty()),
+            [false, true]
+        );
+    }
+}

@@ -1,0 +1,85 @@
+//! The operations of an AMQP connection. `broker/AMQP.md` lists the permissions that each one requires.
+
+mod access;
+mod consume;
+mod declare;
+mod listing;
+mod publish;
+
+use std::sync::Arc;
+
+pub use consume::{Reader, Subscription, SubscriptionState};
+pub use declare::{QueueFlags, QueueState};
+pub use listing::{ListedBinding, ListedExchange, list_exchanges};
+pub use publish::Publication;
+use tokio::sync::watch;
+
+pub use crate::amqp::{
+    error::{AmqpError, ReplyCode},
+    reader::{Delivery, Position, Taken, Verdict},
+    replies::{Mailbox, REPLY_QUEUE},
+    topology::{Binding, Destination, Exchange, Name},
+};
+use crate::{
+    amqp::{
+        changes::{Change, not_found},
+        sessions::{self, CUT_OFF_TIMEOUT, Token, current_topology},
+        topology::{Queue, Topology},
+    },
+    caller::Caller,
+};
+
+/// A connection to a virtual host. Its exclusive queues end with it.
+pub struct Session {
+    pub caller: Caller,
+    vhost: String,
+    token: Token,
+}
+
+impl Session {
+    pub async fn open(caller: Caller, vhost: String) -> Result<Self, AmqpError> {
+        let token = Token::new(&caller.broker);
+        current_topology(&caller.broker).await?;
+        Ok(Self { caller, vhost, token })
+    }
+
+    /// Deletes the connection's exclusive queues. If this is not called or fails, that happens in the background.
+    pub async fn close(&self) -> Result<(), AmqpError> {
+        sessions::change(&self.caller.broker, Change::Release(vec![self.token.owner])).await
+    }
+
+    /// Fails if the connection must end. Call this about once a second.
+    pub fn check(&self) -> Result<(), AmqpError> {
+        let Caller { broker, context } = &self.caller;
+        if context.is_deleted(broker) {
+            return Err(ReplyCode::ConnectionForced.because("the user was deleted"));
+        }
+        if broker.amqp.sessions.is_confirmed_within(CUT_OFF_TIMEOUT) {
+            Ok(())
+        } else {
+            Err(sessions::cut_off())
+        }
+    }
+
+    /// Signals when `Subscription::state` may have changed.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.caller.broker.amqp.sessions.changes.subscribe()
+    }
+
+    pub fn name(&self, name: &str) -> Name {
+        Name { vhost: self.vhost.clone(), name: name.to_owned() }
+    }
+
+    async fn topology(&self) -> Result<Arc<Topology>, AmqpError> {
+        current_topology(&self.caller.broker).await
+    }
+
+    /// Looks up a queue that this connection may use for `operation`.
+    async fn queue(&self, name: &str, operation: access::Operation) -> Result<Arc<Queue>, AmqpError> {
+        let name = self.name(name);
+        let queue = self.topology().await?.queues.get(&name).cloned();
+        access::require_queue(&self.caller, operation, &name, queue.as_deref())?;
+        let queue = queue.ok_or_else(|| not_found("queue", &name))?;
+        queue.check_owner(self.token.owner).map(|()| queue)
+    }
+}

@@ -1,0 +1,82 @@
+//! ACLs for AMQP. A queue is checked as the topic and the group of its name, and an exchange as the topic `exchange/NAME`.
+
+pub(super) use replication::metadata::access::acl::Operation;
+use replication::metadata::access::acl::ResourceType::{Group, Topic};
+
+use crate::{
+    access::AccessCheck,
+    amqp::{
+        error::{AmqpError, ReplyCode},
+        topology::{Destination, Name, Queue},
+    },
+    caller::Caller,
+};
+
+fn refused(caller: &Caller, operation: Operation, kind: &str, name: &Name) -> AmqpError {
+    let (user, operation) = (caller.context.principal.name(), format!("{operation:?}").to_lowercase());
+    ReplyCode::AccessRefused.because(format!("{operation} access to {kind} {name} refused for user '{user}'"))
+}
+
+fn require(access: &AccessCheck<'_>, operation: Operation, topic: &str) -> bool {
+    match operation {
+        Operation::Create | Operation::Delete => {
+            access.require_or_cluster(operation, (Topic, topic), operation).is_ok()
+        }
+        _ => access.require(operation, (Topic, topic)).is_ok(),
+    }
+}
+
+fn exchange_resource(name: &Name) -> String {
+    let qualified =
+        if name.name.is_empty() { name.sibling("amq.default").qualified() } else { name.qualified() };
+    format!("exchange/{qualified}")
+}
+
+/// Writes no audit log.
+pub(super) fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool {
+    !access.is_checked()
+        || access.may_describe_topic(&match destination {
+            Destination::Queue(name) => name.qualified(),
+            Destination::Exchange(name) => exchange_resource(name),
+        })
+}
+
+pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Name) -> Result<(), AmqpError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    match !access.is_checked() || require(&access, operation, &exchange_resource(name)) {
+        true => Ok(()),
+        false => Err(refused(caller, operation, "exchange", name)),
+    }
+}
+
+/// Nobody can guess the name of a server-named queue, so its creator needs no ACL.
+pub(super) fn require_queue(
+    caller: &Caller,
+    operation: Operation,
+    name: &Name,
+    queue: Option<&Queue>,
+) -> Result<(), AmqpError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let creator = queue.and_then(|it| it.declaration.creator.as_deref());
+    if !access.is_checked() || creator == Some(caller.context.principal.as_str()) {
+        return Ok(());
+    }
+    let topic = name.qualified();
+    let may_join = || operation != Operation::Read || access.require(operation, (Group, &topic)).is_ok();
+    if require(&access, operation, &topic) && may_join() {
+        Ok(())
+    } else {
+        Err(refused(caller, operation, "queue", name))
+    }
+}
+
+/// Whether the caller may create a queue's topic, and whether it may make a queue of one that exists. If that queue
+/// `affects_others` who use the topic, reading it is not enough. Writes no audit log.
+pub(super) fn may_create_and_adopt(caller: &Caller, name: &Name, affects_others: bool) -> (bool, bool) {
+    let (access, topic) = (AccessCheck::new(&caller.broker, &caller.context), name.qualified());
+    let may = |operation, kind| access.is_allowed(operation, (kind, &topic));
+    let may_create =
+        may(Operation::Create, Topic) || access.is_allowed(Operation::Create, crate::access::CLUSTER);
+    let may_read = may(Operation::Read, Topic) && may(Operation::Read, Group);
+    (may_create, may_read && (!affects_others || may(Operation::AlterConfigs, Topic)))
+}

@@ -1,0 +1,78 @@
+//! Lists exchanges and their bindings, for operators.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::{Binding, Destination, Exchange, Name, access::may_describe};
+use crate::{
+    access::AccessCheck,
+    amqp::{calls::AmqpCall, topology::BUILT_IN},
+    caller::Caller,
+    queues::calls::Call,
+};
+
+const RATE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct ListedExchange {
+    pub name: Name,
+    pub exchange: Arc<Exchange>,
+    /// Messages per second that clients publish to it, on the nodes that respond.
+    pub rate: f64,
+    pub bindings: Vec<ListedBinding>,
+}
+
+pub struct ListedBinding {
+    pub binding: Arc<Binding>,
+    /// The topic, if the destination is a queue.
+    pub topic: Option<String>,
+}
+
+/// The exchanges and bindings whose ends the caller may describe, by virtual host and name. A built-in exchange is listed
+/// only while it has bindings or traffic.
+pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedExchange> {
+    let image = broker.node.metadata();
+    let calls = image.brokers.keys().filter(|node| broker.node.is_alive(**node)).map(|node| {
+        timeout(RATE_TIMEOUT, Call::Amqp(AmqpCall::Rates).send::<Vec<(Name, f64)>>(broker, *node))
+    });
+    let mut rates = BTreeMap::new();
+    for (name, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten() {
+        *rates.entry(name).or_insert(0.0) += rate;
+    }
+    let (topology, access) = (broker.amqp.topology_of(&image), AccessCheck::new(broker, context));
+    let used = topology
+        .outbound
+        .keys()
+        .chain(rates.keys())
+        .filter(|name| BUILT_IN.iter().any(|it| it.0 == name.name));
+    let names = BTreeSet::from_iter(topology.exchanges.keys().chain(used)).into_iter();
+    let listed = names
+        .filter(|name| may_describe(&access, &Destination::Exchange((*name).clone())))
+        .filter_map(|name| {
+            let bindings = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());
+            let bindings = bindings.filter(|it| may_describe(&access, &it.destination)).map(|binding| {
+                let queue = if let Destination::Queue(name) = &binding.destination {
+                    topology.queues.get(name)
+                } else {
+                    None
+                };
+                ListedBinding {
+                    binding: Arc::clone(binding),
+                    topic: queue.map(|it| it.storage.topic.clone()),
+                }
+            });
+            let rate = rates.get(name).copied().unwrap_or(0.0);
+            Some(ListedExchange {
+                name: name.clone(),
+                exchange: topology.exchange(name)?,
+                rate,
+                bindings: bindings.collect(),
+            })
+        });
+    listed.collect()
+}
