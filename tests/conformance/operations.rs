@@ -327,13 +327,13 @@ impl Drop for Starting {
 #[test]
 fn shutdown_completes_pending_fetches() {
     let data = tempfile::tempdir().expect("a data directory");
-    let mut broker = Broker::on(data.path(), &[]);
+    let mut broker = Broker::on(data.path(), &["--set=node.threads=1"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "stopping", 1, &[]);
     assert_eq!(produce(&mut wire, 9, "stopping", id, 0, batch(&["kept"])).error_code, 0);
     let correlation = wire.send(&fetch_from(id, 0, 1, 25_000), 13);
-    // Complete a round trip on a second connection, so that the long-poll fetch above has reached the broker before
-    // SIGTERM.
+    // Complete a round trip on a second connection, so that the long-poll fetch above has been read before SIGTERM.
+    // That holds only if one thread serves both.
     Wire::open(&broker.bootstrap).call(&fetch_from(id, 0, 0, 0), 13);
     broker.terminate();
     wire.receive::<FetchRequest>(13, correlation);
