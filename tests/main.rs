@@ -6,6 +6,7 @@
 #[macro_use]
 mod support;
 
+mod amqp;
 mod cli;
 mod clients;
 mod conformance;

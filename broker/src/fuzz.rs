@@ -3,6 +3,7 @@
 use std::io::Cursor;
 
 use alluvium_formats::{
+    amqp::message::Message,
     records::{has_text, json::JsonReader, json_text::canonical_with_numbers},
     text_input::TextInput,
 };
@@ -22,7 +23,15 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
+    Target {
+        name: "amqp",
+        parse: amqp_frames,
+        seeds: &[
+            b"\x01\0\x01\0\0\0\x18\0\x32\0\x0a\0\0\x01q\x02\0\0\0\x0b\x01aA\0\0\0\x04t\x01b\x07\xce",
+            b"\x02\0\x01\0\0\0\x18\0\x3c\0\0\0\0\0\0\0\0\0\x01\xa0\0\x01t\0\0\0\x04\x01at\x01\xce\x03\0\x01\0\0\0\x01x\xce",
+        ],
+    },
     Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
     Target { name: "peers", parse: replication::fuzz_peer_frames, seeds: &[&[4; 64]] },
     Target {
@@ -37,6 +46,13 @@ pub const TARGETS: [Target; 5] = [
 /// Decodes a request and encodes the matching error response.
 fn kafka_request(frame: &[u8]) {
     drop(api::error_response(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
+}
+
+/// Also reads the input as the `amqp` header of a record, which a Kafka producer can set to anything.
+fn amqp_frames(input: &[u8]) {
+    alluvium_amqp::decode_all(input);
+    Message::of_parts(None, None, vec![("amqp".into(), Some(Bytes::copy_from_slice(input)))], "q")
+        .to_record();
 }
 
 fn cron_schedule(input: &[u8]) {

@@ -196,12 +196,13 @@ pub(crate) fn run_on_until(
             });
         }
     }
-    let result = main.block_on(serve(config, limits, disk, given, stopping, &threads, |addresses| {
+    let result = main.block_on(serve(config, limits, disk, given, stopping, &threads, |addresses, amqp| {
         if print_ready {
             let line = json!({
                 "bootstrap": addresses.bootstrap,
                 "admin": addresses.admin,
                 "http": addresses.http,
+                "amqp": amqp,
                 "pid": std::process::id(),
                 "node_id": addresses.node_id,
             });
@@ -250,7 +251,7 @@ async fn serve(
     given: Option<Arc<Sockets>>,
     stop_requested: Arc<Stopping>,
     threads: &Threads,
-    ready: impl FnOnce(&Addresses),
+    ready: impl FnOnce(&Addresses, Option<String>),
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
     let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
@@ -275,6 +276,8 @@ async fn serve(
         None => None,
     };
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
+    let amqp = alluvium_amqp::Port::bind(&config, given.as_ref().map(|given| &given.amqp), &authenticators)?;
+    let amqp_url = amqp.as_ref().map(alluvium_amqp::Port::url);
     // The listeners use duplicates of the pre-bound sockets. Drop the originals, or the ports would stay open during
     // shutdown.
     drop(given);
@@ -332,6 +335,11 @@ async fn serve(
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
+    if let Some(port) = amqp {
+        let balancer = Arc::clone(&balancer);
+        let spawn = move |connection| balancer.spawn(connection);
+        accepting.push(tokio::spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), spawn)));
+    }
     for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
         let (kafka, by_address, balancer) =
@@ -367,13 +375,14 @@ async fn serve(
         bootstrap = %addresses.bootstrap,
         admin = addresses.admin.as_deref().unwrap_or("none"),
         http = addresses.http.as_deref().unwrap_or("none"),
+        amqp = amqp_url,
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
         threads = node.workers().len(),
         open_to,
         "ready"
     );
-    ready(&addresses);
+    ready(&addresses, amqp_url);
 
     let mut removal_reason = None;
     tokio::select! {

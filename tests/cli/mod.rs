@@ -5,6 +5,7 @@ mod bench;
 mod consume;
 mod demo;
 mod dump;
+mod exchanges;
 mod flags;
 mod generate;
 mod groups;
@@ -266,7 +267,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
     "generate man",
 ];
 
-/// Every CLI command must be listed in `PRINT_ROWS`, `jobs::COMMANDS` or `PRINT_OTHERWISE`.
+/// Every CLI command must be listed in `PRINT_ROWS`, `jobs::COMMANDS`, `exchanges::COMMANDS` or `PRINT_OTHERWISE`.
 #[test]
 fn no_command_is_left_out() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -277,7 +278,12 @@ fn no_command_is_left_out() {
         .collect();
     let is_of = |line: &str, command: &str| line == command || line.starts_with(&format!("{command} "));
     let is_leaf = |command: &&&str| !commands.iter().any(|other| other != *command && is_of(other, command));
-    let mut lines = PRINT_ROWS.iter().chain(&jobs::COMMANDS).map(|(line, _)| *line).chain(PRINT_OTHERWISE);
+    let mut lines = PRINT_ROWS
+        .iter()
+        .chain(&jobs::COMMANDS)
+        .chain(&exchanges::COMMANDS)
+        .map(|(line, _)| *line)
+        .chain(PRINT_OTHERWISE);
     for command in commands.iter().filter(is_leaf) {
         assert!(lines.clone().any(|line| is_of(line, command)), "{command} is in no list");
     }

@@ -120,6 +120,19 @@ fn topics_records_groups_and_dead_letters_are_managed_by_keyboard() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn a_binding_leads_from_its_exchange_to_its_queue() {
+    let broker = crate::support::broker::Broker::ephemeral_with(&crate::amqp::SETTINGS);
+    let mut client = crate::amqp::client::Client::open_as(&broker.amqp, "", "", "eu").expect("a connection");
+    client.queue("billing", []);
+    client
+        .exchange("<b>shop</b>", "topic", 0, [])
+        .and(client.bind("billing", "<b>shop</b>", "order.#", []))
+        .expect("a binding");
+    browse("followBinding", &broker.http, &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn a_job_is_followed_rerun_and_scheduled() {
     browse("followJob", &start(&[]).http, &[]);
 }

@@ -3,80 +3,23 @@
 use std::{
     collections::BTreeMap,
     fs,
-    hash::{DefaultHasher, Hash, Hasher},
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{Worker, append, get, keys::CREATE, run_ok, when};
 use crate::support::{
     broker::program,
-    cluster::{Cluster, StopMode},
+    cluster::StopMode,
     http::{ok, send_within},
-    ports::free_addresses,
+    nodes::{Nodes, random},
     seed::seed,
     wait::{eventually, wait_for},
 };
-
-/// A cluster whose nodes keep their HTTP addresses across restarts.
-struct Nodes {
-    cluster: Cluster,
-    addresses: Vec<String>,
-}
-
-fn settings(address: &str) -> Vec<String> {
-    vec!["--set=offsets.topic.num.partitions=3".to_owned(), format!("--set=http.listen={address}")]
-}
-
-impl Nodes {
-    /// Also returns the nodes' HTTP URLs.
-    fn start() -> (Self, Vec<String>) {
-        let addresses = free_addresses(3);
-        let mut each = addresses.iter();
-        let cluster = Cluster::behind_gates(&mut || settings(each.next().expect("an address")));
-        let bases = addresses.iter().map(|it| format!("http://{it}")).collect();
-        (Self { cluster, addresses }, bases)
-    }
-
-    fn restart(&mut self, at: usize, mode: StopMode, pause: Duration) {
-        self.cluster.end(at, mode);
-        thread::sleep(pause);
-        self.cluster.start_all(&mut || settings(&self.addresses[at]));
-    }
-
-    fn inject(&mut self, choice: u64) {
-        let (at, pause) = ((choice % 3) as usize, Duration::from_millis(1000 + choice / 12 % 2500));
-        match choice / 3 % 4 {
-            0 | 1 => self.restart(at, StopMode::Killed, pause),
-            2 => {
-                let node = self.cluster.nodes[at].as_ref().expect("a node");
-                node.signal(Signal::STOP);
-                thread::sleep(pause);
-                node.signal(Signal::CONT);
-            }
-            _ => {
-                let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();
-                self.cluster.gates[at].shut(true);
-                self.cluster.gates.iter().for_each(|gate| gate.block(pid));
-                thread::sleep(pause);
-                self.cluster.gates.iter().for_each(|gate| gate.unblock());
-                self.cluster.gates[at].shut(false);
-            }
-        }
-        thread::sleep(Duration::from_millis(1500));
-    }
-}
-
-fn random(parts: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    parts.hash(&mut hasher);
-    hasher.finish()
-}
 
 /// Sends a request to one node after the other, until one gives a final response.
 fn insist(bases: &[String], first: usize, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
@@ -140,7 +83,7 @@ impl Drop for Done<'_> {
 fn jobs_counters_and_ticks_survive_the_faults_of_nodes_and_workers() {
     let (seed, rounds) =
         (seed(), std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(5, |it| it.parse().expect("a number")));
-    let ((mut nodes, bases), folder) = (Nodes::start(), tempfile::tempdir().expect("a directory"));
+    let ((mut nodes, bases), folder) = (Nodes::start("http"), tempfile::tempdir().expect("a directory"));
     let (brokers, base, bases, is_done) =
         (&nodes.cluster.brokers(), &bases[0], &bases, &AtomicBool::new(false));
     run_ok(brokers, &format!("{CREATE} -p 3 -c segment.bytes=1048576"), "");
@@ -237,7 +180,7 @@ fn jobs_counters_and_ticks_survive_the_faults_of_nodes_and_workers() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_rolling_restart_starts_no_running_job_again() {
-    let ((mut nodes, bases), folder) = (Nodes::start(), tempfile::tempdir().expect("a directory"));
+    let ((mut nodes, bases), folder) = (Nodes::start("http"), tempfile::tempdir().expect("a directory"));
     let (brokers, base) = (&nodes.cluster.brokers(), &bases[0]);
     run_ok(brokers, "queue create q --jobs -p 3 --lock 10s", "");
     run_ok(brokers, "queue create plain -p 3", "");

@@ -2,6 +2,7 @@
 //! clients.
 
 mod administration;
+mod amqp;
 mod cluster;
 mod commands;
 mod http;

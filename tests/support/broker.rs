@@ -57,6 +57,8 @@ pub(crate) struct Broker {
     pub(crate) admin: String,
     /// The base URL of the broker's HTTP API (the `http.listen` setting).
     pub(crate) http: String,
+    /// The URL for AMQP clients, or empty.
+    pub(crate) amqp: String,
     log: Arc<Mutex<String>>,
     peak: AtomicU64,
 }
@@ -234,6 +236,7 @@ impl Broker {
             bootstrap: text("bootstrap"),
             admin: text("admin"),
             http: text("http"),
+            amqp: text("amqp"),
             log,
             peak: AtomicU64::new(0),
         })

@@ -84,6 +84,18 @@ pub(crate) fn requests() -> PathBuf {
     python_with(&CELL, "requests", &[])
 }
 
+/// The path of a Python interpreter with the AMQP client `pika` installed.
+pub(crate) fn pika() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "pika", &[])
+}
+
+/// The path of a Python interpreter with Celery installed.
+pub(crate) fn celery() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "celery", &[])
+}
+
 /// Installs `package` and the additional PyPI packages in `extras` into a virtual environment, and returns the path of
 /// its Python interpreter.
 fn python_with(cell: &Fetched, package: &str, extras: &[&str]) -> PathBuf {

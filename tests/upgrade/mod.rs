@@ -22,6 +22,7 @@ use kafka_protocol::{
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, batch::record::Record};
 use serde_json::{Value, json};
 
+use crate::amqp::client::Client;
 use crate::support::{
     broker::Broker,
     cluster::{Cluster, StopMode},
@@ -29,6 +30,7 @@ use crate::support::{
     peer::{self, Connection},
     wait::eventually,
 };
+use alluvium_formats::amqp::table::Value as Field;
 
 /// A record's CRC as stored in `NAME.json`. It covers offset, timestamp type, timestamp, key, value and headers, with
 /// length prefixes and -1 for null.
@@ -422,6 +424,35 @@ fn format_12_of_a_killed_node_opens_intact() {
     assert_eq!(get("jobs/reports/schedules/far")["time_zone"], "Europe/Berlin");
     assert_eq!(each(&get("topics/accounts/records?key=ann")["records"], "value"), json!(["100", "-30"]));
     eventually("the lock is restored", || get("groups/mail")["counts"]["in_flight"] == 1);
+}
+
+/// The fixture has exchanges, bindings, a queue with a held and a waiting message, and a dead consumer.
+#[test]
+fn format_13_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-13", "killed");
+    let (temporary, _) = unpack("format-13", "killed");
+    let settings = [
+        "--set=log.retention.ms=-1",
+        "--set=offsets.retention.minutes=2147483647",
+        "--set=amqp.listen=127.0.0.1:0",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    let mut client = Client::open(&broker.amqp);
+    client.queue("billing", [("x-max-priority", 5.into())]);
+    client.publish(["shop", "order.new"], "routed");
+    let waiting = client.get("billing");
+    assert_eq!((&*waiting.body, &*waiting.route[1], waiting.flag), ("waiting", "order.paid", false));
+    assert_eq!(
+        (waiting.properties.header("size"), waiting.properties.priority),
+        (Some(&Field::Integer { tag: b'I', value: 2 }), Some(3))
+    );
+    let mut others = Vec::new();
+    eventually("the held message returns", || {
+        others.extend(client.try_get("billing", true).expect("an answer").map(|it| (it.body, it.flag)));
+        others.len() == 2
+    });
+    others.sort();
+    assert_eq!(others, [("held".to_owned(), true), ("routed".to_owned(), false)]);
 }
 
 /// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their

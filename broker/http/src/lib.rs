@@ -13,6 +13,7 @@ mod authentication;
 mod body;
 mod brokers;
 mod console;
+mod exchanges;
 mod failure;
 mod groups;
 mod guard;
@@ -103,11 +104,7 @@ impl Port {
         let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
         let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;
         socket.set_nonblocking(true)?;
-        let (name, _) = &config.values["http.listener.name"];
-        let ranks = config.listeners.iter().map(|it| {
-            (!it.name.eq_ignore_ascii_case(name), it.security.sasl.is_none(), it.security.tls.is_none())
-        });
-        let (address, listener) = (socket.local_addr()?, ranks.zip(0..).min().map_or(0, |(_, at)| at));
+        let (address, listener) = (socket.local_addr()?, config.listener_for("http.listener.name"));
         if authenticators[listener].is_none() && !address.ip().is_loopback() {
             tracing::warn!("http.listen has no TLS and no authentication: keep it on a private network");
         }
@@ -216,6 +213,7 @@ fn router(guard: Arc<Guard>) -> Router {
         redrive::routes(),
         jobs::routes(),
         schedules::routes(),
+        exchanges::routes(),
         settings::routes(),
         search::routes(),
         stats::routes(),

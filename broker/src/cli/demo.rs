@@ -78,7 +78,7 @@ pub(super) struct DemoArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ReadyFormat {
-    /// {"bootstrap", "brokers", "admin", "http", "http_urls", "pid", "topic", "queue"}
+    /// {"bootstrap", "brokers", "admin", "http", "http_urls", "amqp_urls", "pid", "topic", "queue"}
     Json,
 }
 
@@ -114,6 +114,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         addresses = try_join_all(ready) => addresses,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
     };
+    let amqp_urls = brokers.amqp_urls();
     let addresses = match addresses {
         Ok(addresses) => addresses,
         Err(index) => {
@@ -127,7 +128,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         // Check for Ctrl-C first. It also stops the child processes, and their exit must not be reported as a failure.
         biased;
         () = interrupted() => Ok(Exit::Interrupted),
-        result = run_workload(context, &arguments, &addresses, &counters) => result,
+        result = run_workload(context, &arguments, (&addresses, &amqp_urls), &counters) => result,
         result = run_chaos(&mut brokers, &addresses, &counters), if arguments.chaos => result,
     };
     if io::stdout().is_terminal() {
@@ -170,7 +171,7 @@ async fn run_chaos(
 async fn run_workload(
     context: &Context,
     arguments: &DemoArgs,
-    addresses: &[Addresses],
+    (addresses, amqp_urls): (&[Addresses], &[String]),
     counters: &Arc<Counters>,
 ) -> Result<Exit, CommandError> {
     let settings = Settings {
@@ -234,11 +235,12 @@ async fn run_workload(
             "pid": std::process::id(),
             "topic": TOPIC,
             "http_urls": urls,
+            "amqp_urls": amqp_urls,
             "queue": {"topic": queue::JOB_TOPIC, "group": queue::GROUP, "dead_letter_topic": queue::DEAD_LETTER_TOPIC},
         });
         writeln!(io::stdout(), "{line}")?;
     } else {
-        writeln!(io::stdout(), "{}", card::card(context, arguments, addresses))?;
+        writeln!(io::stdout(), "{}", card::card(context, arguments, addresses, amqp_urls))?;
     }
     io::stdout().flush()?;
     counters.ready.notify_one();

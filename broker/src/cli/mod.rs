@@ -23,6 +23,7 @@ mod demo;
 mod doctor;
 mod dump;
 mod error;
+mod exchange;
 mod generate;
 mod group;
 mod http;
@@ -94,6 +95,8 @@ enum Command {
     Queue(queue::QueueCommand),
     #[command(subcommand)]
     Job(job::JobCommand),
+    #[command(subcommand)]
+    Exchange(exchange::ExchangeCommand),
     Work(work::WorkArgs),
     /// List, describe and abort transactions
     #[command(subcommand)]
@@ -268,6 +271,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
         Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
+        Command::Exchange(command) => (command.name(), interruptible(exchange::run(context, command)).await),
         Command::Job(command) => (command.name(), interruptible(job::run(context, command)).await),
         Command::Work(arguments) => ("work", work::run(context, arguments).await),
         Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
@@ -344,6 +348,7 @@ mod tests {
                 "group",
                 "queue",
                 "job",
+                "exchange",
                 "work",
                 "transaction",
                 "cluster",

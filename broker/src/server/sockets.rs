@@ -21,6 +21,8 @@ pub(crate) struct Sockets {
     pub(crate) kafka: TcpListener,
     /// The socket for the `http.listen` setting.
     pub(crate) http: TcpListener,
+    /// The socket for the `amqp.listen` setting.
+    pub(crate) amqp: TcpListener,
     /// The socket for the `admin.listen` setting.
     pub(crate) admin: TcpListener,
     /// The socket for the `peer.listen` setting; unused outside a cluster.
@@ -28,17 +30,17 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
-    pub(crate) fn all(&self) -> [&TcpListener; 4] {
-        [&self.kafka, &self.http, &self.admin, &self.peer]
+    pub(crate) fn all(&self) -> [&TcpListener; 5] {
+        [&self.kafka, &self.http, &self.amqp, &self.admin, &self.peer]
     }
 
     /// Sends duplicates of the descriptors over a Unix socket (`SCM_RIGHTS`).
     pub(crate) fn send(&self, channel: impl AsFd) -> io::Result<()> {
         let descriptors = self.all().map(AsFd::as_fd);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(5))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        assert!(fits, "the control buffer is sized for four descriptors");
+        assert!(fits, "the control buffer is sized for five descriptors");
         // To send a control message over a stream socket, at least one byte of data must be sent with it.
         sendmsg(channel, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
         Ok(())
@@ -46,7 +48,7 @@ impl Sockets {
 
     /// Receives what [`Self::send`] sent.
     pub(crate) fn receive(channel: impl AsFd) -> io::Result<Self> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(5))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         recvmsg(channel, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
         let mut listeners = Vec::new();
@@ -55,9 +57,9 @@ impl Sockets {
                 listeners.extend(descriptors.map(TcpListener::from));
             }
         }
-        let [kafka, http, admin, peer] =
-            <[_; 4]>::try_from(listeners).map_err(|_| io::Error::other("expected four sockets"))?;
-        Ok(Self { kafka, http, admin, peer })
+        let [kafka, http, amqp, admin, peer] =
+            <[_; 5]>::try_from(listeners).map_err(|_| io::Error::other("expected five sockets"))?;
+        Ok(Self { kafka, http, amqp, admin, peer })
     }
 
     /// A duplicate of the Kafka listener. Calling `listen` on it again only changes its backlog.

@@ -1,6 +1,6 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
-//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, jobs, job, brokers, security, acls, events
+//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, jobs, job, exchanges, brokers, security, acls, events
 //   dialogs     record, produce, export, seek, settings, palette, session
 //   components  table, pager, chart, bytes, dialog, health, diagnosis
 //   basics      api (requests, failover), live (refreshing), route, dom, format
@@ -11,6 +11,7 @@ import { ApiError, cluster, currentBase, hasCredentials, read, setCredentials } 
 import { brokersPage } from "./brokers.js";
 import { button, h, link, notice, replace, span, update } from "./dom.js";
 import { eventsPage } from "./events.js";
+import { exchangePage, exchangesPage } from "./exchanges.js";
 import { count, label } from "./format.js";
 import { groupPage } from "./group.js";
 import { groupsPage } from "./groups.js";
@@ -34,6 +35,7 @@ const SECTIONS = new Map([
   ["groups", { title: "Consumer groups", list: groupsPage, item: groupPage }],
   ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
   ["jobs", { title: "Jobs", list: jobQueuesPage, item: jobQueuePage }],
+  ["exchanges", { title: "Exchanges", list: exchangesPage, item: exchangePage }],
   ["brokers", { title: "Brokers", list: brokersPage }],
   ["security", { title: "Security", list: securityPage }],
   ["events", { title: "Events", list: eventsPage }],

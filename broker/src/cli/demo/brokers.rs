@@ -99,6 +99,7 @@ impl Brokers {
                 ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
                 ("admin.listen", address(&sockets.admin)?),
                 ("http.listen", address(&sockets.http)?),
+                ("amqp.listen", address(&sockets.amqp)?),
                 ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
                 ("log.dir", data.display().to_string()),
                 ("group.initial.rebalance.delay.ms", "0".to_owned()),
@@ -117,6 +118,15 @@ impl Brokers {
             brokers.members.push(Member { set, handle });
         }
         Ok((brokers, ready))
+    }
+
+    /// Each broker's URL for AMQP clients.
+    pub(super) fn amqp_urls(&self) -> Vec<String> {
+        let settings = self.members.iter().flat_map(|member| &member.set);
+        settings
+            .filter(|(name, _)| *name == "amqp.listen")
+            .map(|(_, address)| format!("amqp://{address}"))
+            .collect()
     }
 
     pub(super) fn count(&self) -> usize {

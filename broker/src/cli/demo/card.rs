@@ -13,7 +13,12 @@ use crate::{
 
 const COLUMNS: usize = 80;
 
-pub(super) fn card(context: &Context, arguments: &DemoArgs, addresses: &[Addresses]) -> String {
+pub(super) fn card(
+    context: &Context,
+    arguments: &DemoArgs,
+    addresses: &[Addresses],
+    amqp_urls: &[String],
+) -> String {
     let program = match (std::env::current_exe(), std::env::current_dir()) {
         (Ok(executable), Ok(folder)) => {
             program(&executable, &process_env("PATH").unwrap_or_default(), &folder)
@@ -23,11 +28,15 @@ pub(super) fn card(context: &Context, arguments: &DemoArgs, addresses: &[Address
     // An environment variable or config file may point the CLI at another broker. The printed example commands then
     // need `-B` to reach the demo.
     let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
-    [summary(arguments, addresses), commands(&program, is_default, &addresses[0]), footer(arguments)]
-        .join("\n")
+    [
+        summary(arguments, addresses, amqp_urls),
+        commands(&program, is_default, &addresses[0]),
+        footer(arguments),
+    ]
+    .join("\n")
 }
 
-fn summary(arguments: &DemoArgs, addresses: &[Addresses]) -> String {
+fn summary(arguments: &DemoArgs, addresses: &[Addresses], amqp_urls: &[String]) -> String {
     let bootstrap: Vec<_> = addresses.iter().map(|node| node.bootstrap.as_str()).collect();
     let http: Vec<_> = addresses.iter().filter_map(|node| node.http.as_deref()).collect();
     let (brokers, durable) = match addresses.len() {
@@ -43,6 +52,7 @@ fn summary(arguments: &DemoArgs, addresses: &[Addresses]) -> String {
         ("Alluvium:", format!("{brokers} at {}", bootstrap.join(", "))),
         ("Console:", http.first().copied().unwrap_or("none").to_owned()),
         ("HTTP API:", http.join(", ")),
+        ("AMQP:", amqp_urls.join(", ")),
         ("Metrics:", format!("http://{}/metrics", addresses[0].admin.as_deref().unwrap_or("none"))),
         ("Data:", format!("{data}; acknowledged once {durable}")),
         ("Topic:", format!("{TOPIC}, {PARTITIONS} partitions, {rate} records/s")),
@@ -148,9 +158,10 @@ mod tests {
             let path = "p".repeat(length);
             let (keep, chaos) = (Some(PathBuf::from(&path)), nodes > 3);
             let arguments = DemoArgs { rate: u64::MAX, keep, port: None, nodes, chaos, print_ready: None };
-            let card = summary(&arguments, &addresses)
-                + &commands(&path, false, &addresses[0])
-                + &footer(&arguments);
+            let card =
+                summary(&arguments, &addresses, &vec!["amqp://127.0.0.1:63001".to_owned(); nodes.into()])
+                    + &commands(&path, false, &addresses[0])
+                    + &footer(&arguments);
             assert!(card.lines().all(|line| line.len() <= COLUMNS), "{card}");
             assert!(addresses.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
             assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 5, "{card}");

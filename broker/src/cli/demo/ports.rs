@@ -16,12 +16,13 @@ use crate::server::Sockets;
 
 const KAFKA: u16 = 9092;
 const HTTP: u16 = 8082;
+const AMQP: u16 = 5672;
 const ADMIN: u16 = 9644;
 
 /// Maximum number of attempts to find a range of free ports. Each attempt starts the range at an ephemeral port.
 const ATTEMPTS: usize = 1000;
 
-/// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP ports.
+/// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP and AMQP ports.
 ///
 /// `port` is the `--port` argument. An explicit port must be free; a default port that is in use is replaced by a free
 /// one.
@@ -31,18 +32,23 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
-    // Use the default HTTP ports only with the default Kafka port. Otherwise leave them for another broker that may run
+    // Use the default HTTP and AMQP ports only with the default Kafka port. Otherwise leave them for another broker that may run
     // on this machine.
-    let http = if port.is_none_or(|port| port == KAFKA) {
-        preferred_range(HTTP, count)?
-    } else {
-        free_range(count)?
+    let others = |first| {
+        if port.is_none_or(|it| it == KAFKA) { preferred_range(first, count) } else { free_range(count) }
     };
+    let (http, amqp) = (others(HTTP)?, others(AMQP)?);
     let mut admin = if port.is_none() { listen(ADMIN).ok() } else { None };
-    let sockets = |(kafka, http)| {
-        Ok(Sockets { kafka, http, admin: admin.take().map_or_else(|| listen(0), Ok)?, peer: listen(0)? })
+    let sockets = |((kafka, http), amqp)| {
+        Ok(Sockets {
+            kafka,
+            http,
+            amqp,
+            admin: admin.take().map_or_else(|| listen(0), Ok)?,
+            peer: listen(0)?,
+        })
     };
-    kafka.into_iter().zip(http).map(sockets).collect()
+    kafka.into_iter().zip(http).zip(amqp).map(sockets).collect()
 }
 
 /// Resets every connection to a broker that is down, until the future is dropped.

@@ -276,3 +276,14 @@ exports.followJob = async ({ page, open, sees, press, type, inspect, api }) => {
   await press("Delete");
   await sees("No schedules");
 };
+
+exports.followBinding = async ({ page, open, sees, press, inspect }) => {
+  await open("exchanges");
+  await page.getByRole("cell", { name: "topic", exact: true }).waitFor();
+  await inspect("exchanges");
+  await press("<b>shop</b>");
+  await sees("order.#");
+  await inspect("bindings");
+  await press("billing");
+  await page.waitForURL(/#\/queues\/eu.billing/);
+};

@@ -1,0 +1,90 @@
+//! A channel's published messages that are not committed yet, and their confirms.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use alluvium_service::{
+    budget::Share,
+    operations::amqp::{AmqpError, Publication},
+};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{content::Publish, handshake::Client, reply::Reply};
+
+struct Pending {
+    publication: Publication,
+    _memory: Share,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+pub(super) struct Publisher {
+    client: Arc<Client>,
+    channel: u16,
+    /// In the order of publishing, which is also the order of the confirms.
+    pending: VecDeque<Pending>,
+    /// In confirm mode, the number of messages that have been confirmed.
+    pub(super) confirmed: Option<u64>,
+    /// Set when a full queue has rejected a message.
+    pub(super) has_overflowed: bool,
+}
+
+impl Publisher {
+    pub(super) fn new(client: &Arc<Client>, channel: u16) -> Self {
+        Self {
+            client: Arc::clone(client),
+            channel,
+            pending: VecDeque::new(),
+            confirmed: None,
+            has_overflowed: false,
+        }
+    }
+
+    pub(super) async fn publish(
+        &mut self,
+        publish: Publish,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<(), AmqpError> {
+        let Publish { mut message, is_mandatory, bytes, memory } = publish;
+        let publication = self.client.session.publish(&mut message, bytes).await?;
+        if is_mandatory && !publication.is_routed {
+            self.client.outbox.send(self.channel, &Reply::Return(&message));
+        }
+        self.pending.push_back(Pending { publication, _memory: memory, _permit: permit });
+        Ok(())
+    }
+
+    /// Never returns while nothing is pending. Cancel-safe.
+    pub(super) async fn oldest_is_done(&self) {
+        match self.pending.front() {
+            Some(oldest) => oldest.publication.wait().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Confirms the oldest messages that have a result. Without confirms, only an error can report a lost message.
+    pub(super) fn confirm(&mut self) -> Result<(), AmqpError> {
+        let mut results = Vec::new();
+        while let Some(result) = self.pending.front().and_then(|it| it.publication.result()) {
+            self.pending.pop_front();
+            let is_stored = if self.confirmed.is_some() { result.unwrap_or(false) } else { result? };
+            self.has_overflowed |= !is_stored;
+            results.push(is_stored);
+        }
+        let Some(tag) = &mut self.confirmed else { return Ok(()) };
+        for same in results.chunk_by(|one, next| one == next) {
+            *tag += same.len() as u64;
+            self.client.outbox.send(
+                self.channel,
+                &Reply::Confirm { tag: *tag, is_multiple: same.len() > 1, is_stored: same[0] },
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<(), AmqpError> {
+        while !self.pending.is_empty() {
+            self.oldest_is_done().await;
+            self.confirm()?;
+        }
+        Ok(())
+    }
+}

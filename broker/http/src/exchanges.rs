@@ -1,0 +1,87 @@
+//! Lists AMQP's exchanges and bindings.
+
+use std::collections::BTreeMap;
+
+use alluvium_formats::amqp::table::Table;
+use alluvium_service::operations::amqp::{self, Destination, ListedBinding, ListedExchange};
+use axum::Json;
+use serde::Serialize;
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User};
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(list_exchanges))
+}
+
+#[derive(Serialize, ToSchema)]
+struct Exchanges {
+    exchanges: Vec<Exchange>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Exchange {
+    vhost: String,
+    /// Empty for the default exchange.
+    name: String,
+    r#type: String,
+    auto_delete: bool,
+    internal: bool,
+    /// Each value as text.
+    arguments: BTreeMap<String, String>,
+    /// The messages per second that clients publish to it, averaged over about ten seconds.
+    rate: f64,
+    bindings: Vec<Binding>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Binding {
+    routing_key: String,
+    destination: String,
+    /// `queue` or `exchange`.
+    destination_type: &'static str,
+    /// The topic and share group of a queue.
+    topic: Option<String>,
+    /// Each value as text.
+    arguments: BTreeMap<String, String>,
+}
+
+fn as_text(Table(fields): &Table) -> BTreeMap<String, String> {
+    fields
+        .iter()
+        .map(|(name, value)| (String::from_utf8_lossy(name).into_owned(), value.to_string()))
+        .collect()
+}
+
+impl From<ListedBinding> for Binding {
+    fn from(ListedBinding { binding, topic }: ListedBinding) -> Self {
+        let (destination, destination_type) = match &binding.destination {
+            Destination::Queue(it) => (it.name.clone(), "queue"),
+            Destination::Exchange(it) => (it.name.clone(), "exchange"),
+        };
+        Self {
+            routing_key: binding.routing_key.clone(),
+            destination,
+            destination_type,
+            topic,
+            arguments: as_text(&binding.arguments),
+        }
+    }
+}
+
+/// List AMQP's exchanges with their bindings; built-in ones only while they are in use
+#[utoipa::path(get, path = "/v1/exchanges", responses((status = 200, body = Exchanges), (status = "default", body = Failure)))]
+async fn list_exchanges(user: User) -> Reply<Exchanges> {
+    let shown = |ListedExchange { name, exchange, rate, bindings }| Exchange {
+        vhost: name.vhost,
+        name: name.name,
+        r#type: exchange.kind.clone(),
+        auto_delete: exchange.is_auto_delete,
+        internal: exchange.is_internal,
+        arguments: as_text(&exchange.arguments),
+        rate: (rate * 100.0).round() / 100.0,
+        bindings: bindings.into_iter().map(Binding::from).collect(),
+    };
+    Ok(Json(Exchanges { exchanges: amqp::list_exchanges(&user).await.into_iter().map(shown).collect() }))
+}

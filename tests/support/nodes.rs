@@ -1,0 +1,71 @@
+//! Three nodes that fail, for the protocols whose clients do not discover the nodes.
+
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    thread,
+    time::Duration,
+};
+
+use rustix::process::Signal;
+
+use super::{
+    cluster::{Cluster, StopMode},
+    ports::free_addresses,
+};
+
+/// A cluster whose nodes keep the address of one protocol across restarts.
+pub(crate) struct Nodes {
+    pub(crate) cluster: Cluster,
+    protocol: &'static str,
+    addresses: Vec<String>,
+}
+
+fn settings(protocol: &str, address: &str) -> Vec<String> {
+    vec!["--set=offsets.topic.num.partitions=3".to_owned(), format!("--set={protocol}.listen={address}")]
+}
+
+impl Nodes {
+    /// `protocol` is `http` or `amqp`. Also returns the nodes' URLs.
+    pub(crate) fn start(protocol: &'static str) -> (Self, Vec<String>) {
+        let addresses = free_addresses(3);
+        let mut each = addresses.iter();
+        let cluster = Cluster::behind_gates(&mut || settings(protocol, each.next().expect("an address")));
+        let bases = addresses.iter().map(|it| format!("{protocol}://{it}")).collect();
+        (Self { cluster, protocol, addresses }, bases)
+    }
+
+    pub(crate) fn restart(&mut self, at: usize, mode: StopMode, pause: Duration) {
+        self.cluster.end(at, mode);
+        thread::sleep(pause);
+        self.cluster.start_all(&mut || settings(self.protocol, &self.addresses[at]));
+    }
+
+    /// Kills, freezes or isolates a node for a while.
+    pub(crate) fn inject(&mut self, choice: u64) {
+        let (at, pause) = ((choice % 3) as usize, Duration::from_millis(1000 + choice / 12 % 2500));
+        match choice / 3 % 4 {
+            0 | 1 => self.restart(at, StopMode::Killed, pause),
+            2 => {
+                let node = self.cluster.nodes[at].as_ref().expect("a node");
+                node.signal(Signal::STOP);
+                thread::sleep(pause);
+                node.signal(Signal::CONT);
+            }
+            _ => {
+                let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();
+                self.cluster.gates[at].shut(true);
+                self.cluster.gates.iter().for_each(|gate| gate.block(pid));
+                thread::sleep(pause);
+                self.cluster.gates.iter().for_each(|gate| gate.unblock());
+                self.cluster.gates[at].shut(false);
+            }
+        }
+        thread::sleep(Duration::from_millis(1500));
+    }
+}
+
+pub(crate) fn random(parts: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    parts.hash(&mut hasher);
+    hasher.finish()
+}
