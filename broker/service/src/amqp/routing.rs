@@ -87,7 +87,10 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
     let (mut states, mut visited) = (vec![(String::new(), 0)], HashSet::new());
     while let Some((prefix, at)) = states.pop() {
         let next = words.get(at).map(|word| [(*word, at + 1..at + 2), ("*", at + 1..at + 2)]);
-        for (word, ends) in next.into_iter().flatten().chain([("#", at..words.len() + 1)]) {
+        // A key's word `#` must not be taken for the wildcard, which has more ends.
+        for (word, ends) in
+            next.into_iter().flatten().filter(|(word, _)| *word != "#").chain([("#", at..words.len() + 1)])
+        {
             let mut longer = [&prefix, word].concat();
             found.extend(patterns.get(&longer).filter(|_| ends.end > words.len() && !longer.is_empty()));
             longer.push('.');
@@ -144,6 +147,11 @@ mod tests {
             let expected = BTreeSet::from_iter(patterns.iter().filter(|it| matches(&words(it), &words(&key))));
             prop_assert_eq!(BTreeSet::from_iter(matching_patterns(&by_pattern, &key)), expected);
         }
+    }
+
+    #[test]
+    fn a_key_may_contain_a_hash() {
+        assert_eq!(matching_patterns(&OrdMap::unit("#.a.b".to_owned(), 1), "#.a.a.b"), [&1]);
     }
 
     #[test]
