@@ -35,7 +35,7 @@ def subscribe(channel, exchange, keys):
 def properties_arrive_unchanged():
     headers = {
         "text": "grüße", "int": -7, "long": 1 << 40, "flag": True, "none": None, "bytes": b"\xff", "list": [1, "a", {"b": 2}],
-        "decimal": decimal.Decimal("19.90"), "time": datetime.datetime(2027, 1, 1, tzinfo=datetime.timezone.utc),
+        "decimal": decimal.Decimal("19.90"), "time": datetime.datetime(2027, 1, 1, tzinfo=datetime.UTC),
     }
     sent = pika.BasicProperties("text/plain", "utf-8", headers, 2, 3, "correlation", "reply", "60000", "id", 1800000000, "type", None, "app")
     sender.queue_declare("hello")
