@@ -2,7 +2,6 @@
 //! isolated. The cluster must stay available, with no lost, duplicated or reordered records.
 
 use std::{
-    path::PathBuf,
     process::Command,
     sync::{
         Arc, Mutex,
@@ -16,7 +15,7 @@ use rustix::process::Signal;
 
 use super::{Disk, clients, history::History, print_outages, random::Random, rounds, router, verify};
 use crate::support::{
-    broker::program,
+    broker::{earlier, program},
     cluster::{Cluster, StopMode},
     peer,
     seed::seed,
@@ -38,15 +37,6 @@ enum Scenario {
     Upgrades,
     /// The leader of a partition is killed.
     Leaders,
-}
-
-/// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. If `commit` is `None`,
-/// the script chooses the Git commit.
-fn earlier(commit: Option<&str>) -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
-    let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
 }
 
 /// The last Git commit without support for feature levels.

@@ -31,6 +31,15 @@ pub(crate) fn program() -> PathBuf {
     std::env::var_os("ALLUVIUM_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
+/// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. If `commit` is `None`,
+/// the script chooses the Git commit.
+pub(crate) fn earlier(commit: Option<&str>) -> PathBuf {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
+    let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
+}
+
 /// Removes the tests' `ALLUVIUM_*` variables from a server's environment. The server would otherwise warn that they are
 /// unknown settings. `ALLUVIUM_NODE_THREADS` is a setting, and stays.
 pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {

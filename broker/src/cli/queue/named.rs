@@ -1,15 +1,15 @@
 //! `alluvium queue create` and `queue purge`.
 
-use alluvium_client::failure::Exit;
+use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::{
     Context,
     confirmation::Consent,
     error::CommandError,
-    http::{Api, Request, UrlArgs, encoded},
+    http::{Api, Request, UrlArgs, encoded, failure},
     output::{Column, Report},
 };
 
@@ -82,10 +82,8 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     let mut row = json!({"queue": it.group, "purged": null, "result": "would be purged"});
     if it.consent.allows("Purge", vec![it.group.clone()], "queue").await? {
         let (mut purged, mut cursor) = (0, Some("start".to_owned()));
-        while cursor.is_some() {
-            let request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)));
-            let step =
-                api.call(&it.group, request.with("topic", it.topic.as_ref()).with("cursor", cursor)).await?;
+        while let Some(from) = cursor {
+            let step = purge_step(&api, &it, &from).await?;
             purged += step["purged"].as_u64().unwrap_or_default();
             cursor = step["next"].as_str().map(str::to_owned);
         }
@@ -96,4 +94,19 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
     let mut report = Report::new("queue purge", &columns);
     report.row(row);
     report.print(&context.terminal)
+}
+
+async fn purge_step(api: &Api, it: &PurgeArgs, cursor: &str) -> Result<Value, Failure> {
+    let request = || {
+        Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
+            .with("topic", it.topic.as_ref())
+    };
+    let lacks_cursors =
+        |body: &Value| body["message"].as_str().is_some_and(|it| it.contains("unknown field"));
+    match api.send(&request().with("cursor", Some(cursor))).await? {
+        (200..300, body) => Ok(body),
+        // An older broker purges everything in one request.
+        (400, body) if lacks_cursors(&body) => api.call(&it.group, request()).await,
+        (status, body) => Err(failure(&it.group, status, &body)),
+    }
 }
