@@ -239,6 +239,11 @@ impl Node {
         self.membership.followers_are_full(partition)
     }
 
+    /// Whether full disks keep a partition from taking records. This node need not have a replica of it.
+    pub fn lacks_space(&self, topic: uuid::Uuid, index: i32) -> bool {
+        self.membership.lacks_space(topic, index)
+    }
+
     pub fn leaders_version(&self) -> u64 {
         self.membership.leaders_version()
     }

@@ -49,9 +49,13 @@ pub(crate) struct Incoming {
     pub(crate) body: String,
 }
 
+pub(crate) trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
+
 pub(crate) struct Client {
-    pub(crate) stream: BufReader<TcpStream>,
-    /// Deliveries, confirms, returns and cancellations that came before an answer.
+    stream: BufReader<Box<dyn Stream>>,
+    /// Deliveries, confirms, returns and notifications that came before an answer.
     early: VecDeque<Incoming>,
 }
 
@@ -85,23 +89,32 @@ fn lost(error: std::io::Error) -> (u16, String) {
     (0, error.to_string())
 }
 
+pub(crate) fn connect(url: &str) -> Outcome<TcpStream> {
+    let stream = TcpStream::connect(url.rsplit('/').next().unwrap_or(url)).map_err(lost)?;
+    stream.set_read_timeout(Some(Duration::from_secs(60))).and(stream.set_nodelay(true)).map_err(lost)?;
+    Ok(stream)
+}
+
 impl Client {
     pub(crate) fn open(url: &str) -> Self {
         Self::open_as(url, "guest", "guest", "/").expect("a connection")
     }
 
     pub(crate) fn open_as(url: &str, user: &str, password: &str, vhost: &str) -> Outcome<Self> {
-        let stream = TcpStream::connect(url.trim_start_matches("amqp://")).map_err(lost)?;
-        stream.set_read_timeout(Some(Duration::from_secs(60))).and(stream.set_nodelay(true)).map_err(lost)?;
-        let mut client = Self { stream: BufReader::new(stream), early: VecDeque::new() };
+        Self::open_on(connect(url)?, ["PLAIN", &format!("\0{user}\0{password}")], vhost)
+    }
+
+    pub(crate) fn open_on(
+        stream: impl Stream + 'static,
+        [mechanism, response]: [&str; 2],
+        vhost: &str,
+    ) -> Outcome<Self> {
+        let mut client = Self { stream: BufReader::new(Box::new(stream)), early: VecDeque::new() };
         client.write(b"AMQP\0\0\x09\x01")?;
         client.read()?;
-        let own =
-            [("capabilities", Value::Table([("consumer_cancel_notify", Value::Bool(true))].into()))].into();
-        client.call(
-            (10, 11),
-            &[Arguments(&own), Text("PLAIN"), LongText(&format!("\0{user}\0{password}")), Text("en_US")],
-        )?;
+        let capabilities = ["consumer_cancel_notify", "connection.blocked"].map(|it| (it, Value::Bool(true)));
+        let own = [("capabilities", Value::Table(capabilities.into()))].into();
+        client.call((10, 11), &[Arguments(&own), Text(mechanism), LongText(response), Text("en_US")])?;
         client.write(&method((10, 31), &[Short(0), Long(0), Short(0)]))?;
         client.call((10, 40), &[Text(vhost), Text(""), Bits(0)])?;
         client.call((20, 10), &[Text("")]).map(|_| client)
@@ -151,7 +164,7 @@ impl Client {
         Ok(Incoming { fields, ..incoming })
     }
 
-    /// The next delivery, confirm, return or cancellation.
+    /// The next delivery, confirm, return or notification.
     pub(crate) fn next(&mut self) -> Outcome<Incoming> {
         self.early.pop_front().map_or_else(|| self.read(), Ok)
     }
@@ -165,7 +178,9 @@ impl Client {
         self.write(&method(id, fields))?;
         loop {
             match self.read()? {
-                early @ Incoming { id: (60, 30 | 50 | 60 | 80 | 120), .. } => self.early.push_back(early),
+                early @ Incoming { id: (10, 60 | 61) | (60, 30 | 50 | 60 | 80 | 120), .. } => {
+                    self.early.push_back(early)
+                }
                 answer => return Ok(answer),
             }
         }
@@ -241,6 +256,16 @@ impl Client {
 
     pub(crate) fn select_confirms(&mut self) -> Outcome<()> {
         self.call((85, 10), &[Bits(0)]).map(drop)
+    }
+
+    /// Waits for the confirms up to this tag, and returns for each message whether it was stored.
+    pub(crate) fn confirms(&mut self, last: usize) -> Vec<bool> {
+        let mut results = Vec::new();
+        while results.len() < last {
+            let confirm = self.next().expect("a confirm");
+            results.resize(confirm.tag as usize, confirm.id == (60, 80));
+        }
+        results
     }
 
     pub(crate) fn prefetch(&mut self, count: u16, is_global: bool) -> Outcome<()> {

@@ -15,10 +15,11 @@ use rustix::process::Signal;
 
 use super::{
     assert_closed,
-    client::{Client, EXCLUSIVE, Outcome, PASSIVE},
+    client::{Client, DURABLE, EXCLUSIVE, Outcome, PASSIVE},
     run_ok,
 };
 use crate::support::{
+    broker::{earlier, program},
     cluster::StopMode,
     nodes::{Nodes, random},
     seed::seed,
@@ -92,6 +93,56 @@ fn a_held_message_is_not_delivered_again_while_the_other_nodes_restart() {
     queues.into_iter().for_each(|queue| holder.publish(["", queue], "next"));
     holder.close().unwrap();
     assert_eq!(queues.map(|_| other.receive().body), ["next"; 3]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_that_is_cut_off_confirms_nothing_and_closes_its_connections() {
+    let (nodes, urls) = start();
+    let [mut holder, mut publisher] = [0, 0].map(|at| connect(&urls, at));
+    holder.queue("q", []);
+    holder.declare("mine", EXCLUSIVE, []).unwrap();
+    holder.publish(["", "q"], "held");
+    holder.get("q");
+    publisher.select_confirms().unwrap();
+    nodes.isolate(0, || {
+        publisher.publish(["", "q"], "unconfirmed");
+        assert!(!publisher.next().is_ok_and(|it| it.id == (60, 80)));
+        assert_closed(holder.next(), 320, "cannot reach the controller");
+        let mut other = connect(&urls, 1);
+        let again = wait_for(|| other.try_get("q", true).expect("an answer"));
+        assert_eq!((&*again.body, again.flag), ("held", true));
+        eventually("the exclusive queue is free", || other.declare("mine", EXCLUSIVE, []).is_ok());
+    });
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn nodes_of_two_versions_serve_the_same_queues() {
+    let (mut nodes, urls) = start();
+    let mut change_version = |at, program| {
+        nodes.cluster.program = program;
+        nodes.restart(at, StopMode::Stopped, Duration::ZERO);
+        run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
+    };
+    // The last commit with only level 1 of amqp.version.
+    [0, 1].into_iter().for_each(|at| change_version(at, earlier(Some("9a3df3f"))));
+    let mut clients = [0, 1, 2].map(|at| connect(&urls, at));
+    // Each node leads some of the queues.
+    for step in 0..9 {
+        let queue = step.to_string();
+        clients[step / 3]
+            .queue(&queue, [("x-max-length", 2.into()), ("x-overflow", "reject-publish".into())]);
+        for (at, body) in ["a", "b", "c"].into_iter().enumerate() {
+            clients[(step + at) % 3].publish(["", &queue], body);
+            assert_eq!(clients[(step + at) % 3].count(&queue), 2.min(at as u32 + 1));
+        }
+        assert_eq!(clients[2 - step / 3].drain(&queue), "a b");
+    }
+    let newer = || connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
+    assert_closed(newer(), 406, "amqp.version");
+    [0, 1].into_iter().for_each(|at| change_version(at, program()));
+    eventually("the level is raised", || newer().is_ok());
 }
 
 /// Publishes `PUBLISHER-NUMBER` in windows of ten until the connection fails. Each number is used once.

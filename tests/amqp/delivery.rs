@@ -241,21 +241,6 @@ fn a_dead_letter_reaches_the_queues_that_take_it_and_no_forged_one() {
 }
 
 #[test]
-fn a_full_queue_nacks_what_does_not_fit() {
-    let broker = start();
-    let mut client = Client::open(&broker.amqp);
-    client.queue("q", [("x-max-length", 2.into()), ("x-overflow", "reject-publish".into())]);
-    client.select_confirms().unwrap();
-    client.publish(["", "q"], "a b c d");
-    let mut results = Vec::new();
-    while results.len() < 4 {
-        let confirm = client.next().unwrap();
-        results.resize(confirm.tag as usize, confirm.id == (60, 80));
-    }
-    assert_eq!((results, &*client.drain("q")), (vec![true, true, false, false], "a b"));
-}
-
-#[test]
 fn priorities_and_delays_decide_the_order() {
     let broker = start();
     let mut client = Client::open(&broker.amqp);
@@ -288,4 +273,17 @@ fn a_purge_spares_the_messages_that_consumers_hold() {
     assert_eq!(client.call((50, 30), &[Short(0), Text("q"), Bits(0)]).unwrap().fields[..], [0, 0, 0, 2]);
     client.reject(held.tag, true);
     assert_eq!(client.drain("q"), "held");
+}
+
+#[test]
+fn a_consumer_timeout_closes_the_channel_and_returns_the_message() {
+    let broker = start();
+    let mut client = Client::open(&broker.amqp);
+    client.queue("q", [("x-consumer-timeout", 1500.into())]);
+    let begun = Instant::now();
+    client.publish(["", "q"], "slow");
+    client.consume("q", 0).unwrap();
+    client.receive();
+    assert_closed(client.next(), 406, "delivery acknowledgement on channel 1 timed out");
+    assert!(begun.elapsed() >= Duration::from_millis(1500) && client.get("q").flag);
 }

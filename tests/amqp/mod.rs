@@ -3,6 +3,7 @@
 pub(crate) mod client;
 mod cluster;
 mod delivery;
+mod length;
 mod libraries;
 mod limits;
 mod routing;

@@ -95,7 +95,7 @@ fn a_wrong_declaration_closes_only_its_channel_and_changes_nothing() {
     for (name, value) in [
         ("x-message-ttl", "soon".into()),
         ("x-queue-type", "stream".into()),
-        ("x-max-length-bytes", 9.into()),
+        ("x-max-length-bytes", (-1).into()),
     ] {
         assert_closed(
             client.declare("new", 0, [(name, value)]),

@@ -22,6 +22,12 @@ fn exchange_commands_print_in_every_format() {
         run("jsonl", "exchange list").stdout.contains(r#""rate":0."#)
             && !run("csv", "exchange list").stdout.contains("1,0.0,")
     );
+    assert!(document(&run("json", "exchange bindings"))["data"][0]["rate"].as_f64() > Some(0.0));
+    assert!(
+        run("csv", "exchange bindings")
+            .stdout
+            .starts_with("exchange,vhost,routing_key,destination,destination_type,topic,arguments\n")
+    );
     for (line, row) in COMMANDS {
         for format in ["table", "wide", "json", "jsonl", "csv", "name"] {
             let ran = run(format, line);

@@ -8,6 +8,7 @@ use kafka_protocol::{
 };
 
 use super::{connect, read, values};
+use crate::amqp::{self, client::Client};
 use crate::support::{
     broker::{Broker, http_get},
     peer::{self, Connection},
@@ -308,4 +309,34 @@ fn a_full_disk_causes_coordinator_errors() {
     }
     std::fs::remove_file(disk.path().join("ballast")).expect("freeing");
     eventually("both coordinators are available again", || write(0) && write(1));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_full_disk_blocks_amqp_publishers_but_not_consumers() {
+    let disk = SmallDisk::mount(160);
+    let broker = Broker::on(
+        &disk.path().join("data"),
+        &[&amqp::SETTINGS[..], &["--set=wal.file.bytes=4194304"]].concat(),
+    );
+    let [mut publisher, mut consumer] = [(); 2].map(|()| Client::open(&broker.amqp));
+    publisher.queue("q", []);
+    publisher.select_confirms().unwrap();
+    let (ballast, padding) = (disk.path().join("ballast"), "x".repeat(500_000));
+    std::fs::write(&ballast, vec![7; 60 << 20]).expect("the ballast fits");
+    let last = (0..1000).find(|number| {
+        publisher.publish(["", "q"], &format!("{number}-{padding}"));
+        let answer = publisher.next().unwrap().id;
+        assert_ne!(answer, (60, 120), "a nack");
+        answer == (10, 60)
+    });
+    let mut take =
+        || consumer.try_get("q", true).unwrap().and_then(|it| it.body.split('-').next()?.parse().ok());
+    assert_eq!(take(), Some(0));
+    std::fs::remove_file(ballast).expect("removing the ballast");
+    assert_eq!([(); 2].map(|()| publisher.next().unwrap().id), [(10, 61), (60, 80)]);
+    assert_eq!(
+        Vec::from_iter(std::iter::from_fn(take)),
+        Vec::from_iter(1..=last.expect("connection.blocked"))
+    );
 }

@@ -1,9 +1,13 @@
-//! AMQP uses a Kafka listener's authentication settings, and the same ACLs.
+//! AMQP uses a Kafka listener's authentication settings, and the same ACLs and quotas.
+
+use std::time::{Duration, Instant};
 
 use alluvium_formats::amqp::properties::Properties;
+use alluvium_security::tls::ClientTls;
+use rustls::{ClientConnection, StreamOwned};
 
-use super::{PASSWORD, run_ok, start};
-use crate::amqp::client::{Client, DURABLE, EXCLUSIVE, Field::*, Outcome};
+use super::{PASSWORD, run_ok, start, tls};
+use crate::amqp::client::{Client, DURABLE, EXCLUSIVE, Field::*, Outcome, connect};
 
 /// Returns the reply code.
 type Step = fn(&mut Client) -> u16;
@@ -64,4 +68,55 @@ fn clients_are_authenticated_and_each_step_needs_its_acl() {
     assert_eq!(code(bob.sync()), 406);
     run_ok(&endpoints.open, "user delete bob --yes");
     assert_eq!(code(bob.next()), 320);
+}
+
+#[test]
+fn a_client_certificate_names_the_user_over_tls() {
+    let (_folder, certs) = tls::certificates();
+    let broker = tls::start(
+        &certs,
+        &[
+            "amqp.listen=127.0.0.1:0",
+            "offsets.topic.num.partitions=1",
+            "ssl.client.auth=requested",
+            &format!("ssl.truststore.location={certs}/ca.pem"),
+            "ssl.principal.mapping.rules=RULE:CN=(.*)/$1/",
+            "authorizer.class.name=StandardAuthorizer",
+            "super.users=User:client",
+        ],
+    );
+    let open = |has_certificate: bool, mechanism| {
+        let own = Vec::from_iter(has_certificate.then(|| format!("{certs}/client.pem").into()));
+        let config = ClientTls { trusted: vec![format!("{certs}/ca.pem").into()], own }.load().unwrap();
+        let tls = ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
+        Client::open_on(StreamOwned::new(tls, connect(&broker.amqp)?), [mechanism, "\0client\0x"], "/")
+    };
+    assert!(broker.amqp.starts_with("amqps://"));
+    assert_eq!(code(open(false, "EXTERNAL")), 503);
+    assert_eq!(
+        code(open(false, "PLAIN").unwrap().declare("q", DURABLE, [])),
+        403,
+        "a claimed name counts for nothing"
+    );
+    let (mut client, body) = (open(true, "EXTERNAL").unwrap(), "x".repeat(300_000));
+    client.queue("q", []);
+    client.publish(["", "q"], &body);
+    assert!(client.get("q").body == body);
+}
+
+#[test]
+fn quotas_slow_publishers_and_consumers_down() {
+    let (broker, endpoints) = start(&["amqp.listen=127.0.0.1:0"]);
+    let mut owner = Client::open_as(&broker.amqp, "u0", PASSWORD, "/").unwrap();
+    owner.queue("q", []);
+    run_ok(&endpoints.open, "quota set --for-user u0 producer_byte_rate=1000 consumer_byte_rate=1000");
+    // The allowance for a burst is 10,000 bytes.
+    let (body, begun) = ("x".repeat(11_000), Instant::now());
+    for body in [&*body, "small", "last"] {
+        owner.publish(["", "q"], body);
+        owner.sync().unwrap();
+    }
+    assert!(begun.elapsed() >= Duration::from_secs(1), "the publisher was read too soon");
+    let begun = Instant::now();
+    assert!(owner.drain("q") == format!("{body} small last") && begun.elapsed() >= Duration::from_secs(1));
 }

@@ -23,7 +23,7 @@ pub(crate) fn certificates() -> (TempDir, String) {
     (folder, name)
 }
 
-fn start(certs: &str, more: &[&str]) -> Broker {
+pub(super) fn start(certs: &str, more: &[&str]) -> Broker {
     let keystore = format!("ssl.keystore.location={certs}/broker.pem");
     let settings = more.iter().copied().chain([&*keystore]).flat_map(|setting| ["--set", setting]);
     Broker::ephemeral_with(&settings.chain(["--listen", "SSL://127.0.0.1:0"]).collect::<Vec<_>>())

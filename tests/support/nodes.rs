@@ -51,16 +51,19 @@ impl Nodes {
                 thread::sleep(pause);
                 node.signal(Signal::CONT);
             }
-            _ => {
-                let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();
-                self.cluster.gates[at].shut(true);
-                self.cluster.gates.iter().for_each(|gate| gate.block(pid));
-                thread::sleep(pause);
-                self.cluster.gates.iter().for_each(|gate| gate.unblock());
-                self.cluster.gates[at].shut(false);
-            }
+            _ => self.isolate(at, || thread::sleep(pause)),
         }
         thread::sleep(Duration::from_millis(1500));
+    }
+
+    /// Cuts a node off from the others, but not from its clients.
+    pub(crate) fn isolate(&self, at: usize, meanwhile: impl FnOnce()) {
+        let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();
+        self.cluster.gates[at].shut(true);
+        self.cluster.gates.iter().for_each(|gate| gate.block(pid));
+        meanwhile();
+        self.cluster.gates.iter().for_each(|gate| gate.unblock());
+        self.cluster.gates[at].shut(false);
     }
 }
 

@@ -12,6 +12,7 @@ use alluvium_service::{
 use bytes::Bytes;
 
 use crate::{
+    blocking::BlockedChannels,
     frame::{End, Fault, Frames, MAX_FRAME_BYTES, Payload},
     method::Method,
     outbox::Outbox,
@@ -23,9 +24,10 @@ const MIN_FRAME_BYTES: usize = 4096;
 const HEARTBEAT_SECONDS: u16 = 60;
 /// The version of RabbitMQ whose behaviour is followed. Clients choose features by it.
 const VERSION: &str = "4.2.0";
-const CAPABILITIES: [&str; 7] = [
+const CAPABILITIES: [&str; 8] = [
     "authentication_failure_close",
     "basic.nack",
+    "connection.blocked",
     "consumer_cancel_notify",
     "direct_reply_to",
     "exchange_exchange_bindings",
@@ -42,6 +44,7 @@ pub(crate) struct Client {
     pub(crate) accepts_cancel: bool,
     /// Whether `basic.qos` also changes running consumers. Celery relies on that, unless the server is called RabbitMQ.
     pub(crate) changes_prefetch: bool,
+    pub(crate) blocked: BlockedChannels,
     _slot: Option<UserConnectionSlot>,
 }
 
@@ -97,16 +100,14 @@ pub(crate) async fn open(
     let Method::Open { vhost } = next_method(frames).await? else { return Err(expected("open")) };
     let session = Session::open(caller, if vhost.is_empty() { "/".to_owned() } else { vhost }).await?;
     outbox.send(0, &Reply::OpenOk);
-    let accepts_cancel = matches!(
-        properties.get("capabilities"),
-        Some(Value::Table(it)) if it.get("consumer_cancel_notify") == Some(&Value::Bool(true))
-    );
+    let supports = |name| matches!(properties.get("capabilities"), Some(Value::Table(it)) if it.get(name) == Some(&Value::Bool(true)));
     let changes_prefetch = properties.get("product").and_then(Value::as_str) == Some("py-amqp");
     Ok(Client {
         session,
         outbox: Arc::clone(outbox),
         max_channel,
-        accepts_cancel,
+        accepts_cancel: supports("consumer_cancel_notify"),
+        blocked: supports("connection.blocked").then(Default::default),
         changes_prefetch,
         _slot: slot,
     })

@@ -7,6 +7,7 @@
 //! Invariants: a channel handles its commands in order. A method that has an answer waits for the channel's earlier
 //! publishes and acknowledgements. No length from the wire sizes an allocation before the memory budget has granted it.
 
+mod blocking;
 mod channel;
 mod connection;
 mod content;

@@ -27,6 +27,8 @@ pub(crate) enum Reply<'a> {
         heartbeat_seconds: u16,
     },
     OpenOk,
+    Blocked,
+    Unblocked,
     /// Closes the connection on channel 0, and otherwise the channel.
     Close(&'a Fault),
     OpenChannelOk,
@@ -94,6 +96,8 @@ impl Reply<'_> {
             Self::Start { .. } => (CONNECTION, 10),
             Self::Tune { .. } => (CONNECTION, 30),
             Self::OpenOk => (CONNECTION, 41),
+            Self::Blocked => (CONNECTION, 60),
+            Self::Unblocked => (CONNECTION, 61),
             Self::Close(_) if channel == 0 => (CONNECTION, 50),
             Self::Close(_) => (CHANNEL, 40),
             Self::OpenChannelOk => (CHANNEL, 11),
@@ -137,7 +141,8 @@ impl Reply<'_> {
                 put_id(out, *method);
             }
             Self::OpenChannelOk => put_long_string(out, b""),
-            Self::Ok(_) => {}
+            Self::Blocked => put_text(out, "low on disk"),
+            Self::Ok(_) | Self::Unblocked => {}
             Self::FlowOk { is_active } => out.put_u8((*is_active).into()),
             Self::DeclareQueueOk(QueueState { name, messages, consumers }) => {
                 put_text(out, name);

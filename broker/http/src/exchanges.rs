@@ -45,6 +45,12 @@ struct Binding {
     topic: Option<String>,
     /// Each value as text.
     arguments: BTreeMap<String, String>,
+    /// The published messages per second that match it, averaged over about ten seconds.
+    rate: f64,
+}
+
+fn rounded(rate: f64) -> f64 {
+    (rate * 100.0).round() / 100.0
 }
 
 fn as_text(Table(fields): &Table) -> BTreeMap<String, String> {
@@ -55,7 +61,7 @@ fn as_text(Table(fields): &Table) -> BTreeMap<String, String> {
 }
 
 impl From<ListedBinding> for Binding {
-    fn from(ListedBinding { binding, topic }: ListedBinding) -> Self {
+    fn from(ListedBinding { binding, topic, rate }: ListedBinding) -> Self {
         let (destination, destination_type) = match &binding.destination {
             Destination::Queue(it) => (it.name.clone(), "queue"),
             Destination::Exchange(it) => (it.name.clone(), "exchange"),
@@ -65,6 +71,7 @@ impl From<ListedBinding> for Binding {
             destination,
             destination_type,
             topic,
+            rate: rounded(rate),
             arguments: as_text(&binding.arguments),
         }
     }
@@ -80,7 +87,7 @@ async fn list_exchanges(user: User) -> Reply<Exchanges> {
         auto_delete: exchange.is_auto_delete,
         internal: exchange.is_internal,
         arguments: as_text(&exchange.arguments),
-        rate: (rate * 100.0).round() / 100.0,
+        rate: rounded(rate),
         bindings: bindings.into_iter().map(Binding::from).collect(),
     };
     Ok(Json(Exchanges { exchanges: amqp::list_exchanges(&user).await.into_iter().map(shown).collect() }))

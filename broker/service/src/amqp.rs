@@ -19,6 +19,7 @@ pub(crate) mod changes;
 pub(crate) mod cleanup;
 pub(crate) mod controller;
 pub(crate) mod dead_letters;
+pub(crate) mod depth;
 pub(crate) mod error;
 pub(crate) mod lanes;
 mod rates;
@@ -32,7 +33,10 @@ use std::sync::{Arc, Mutex};
 
 use replication::metadata::{MetadataImage, definitions::Definitions};
 
-use self::topology::Topology;
+use self::{
+    rates::Rates,
+    topology::{Binding, Name, Topology},
+};
 use crate::{broker::Broker, lock};
 
 #[derive(Default)]
@@ -42,7 +46,8 @@ pub(crate) struct Amqp {
     pub(crate) sessions: sessions::Sessions,
     pub(crate) lanes: lanes::Lanes,
     pub(crate) replies: replies::Replies,
-    pub(crate) rates: rates::Rates,
+    pub(crate) exchange_rates: Rates<Name>,
+    pub(crate) binding_rates: Rates<Arc<Binding>>,
     controller: controller::State,
 }
 

@@ -9,7 +9,7 @@ use super::{
     Context,
     error::CommandError,
     http::{Api, Request, UrlArgs},
-    output::{Column, Report},
+    output::{Column, OutputMode, Report},
 };
 
 /// List AMQP's exchanges and bindings
@@ -20,7 +20,7 @@ pub(super) enum ExchangeCommand {
         #[command(flatten)]
         urls: UrlArgs,
     },
-    /// List the bindings of one exchange or of all
+    /// List the bindings of one exchange or of all, with their messages per second
     Bindings {
         /// The exchange, in any virtual host
         exchange: Option<String>,
@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context, command: ExchangeCommand) -> Result<E
         )
         .into());
     }
-    let columns = [
+    let mut columns = vec![
         Column::left("EXCHANGE", "exchange"),
         Column::left("VHOST", "vhost"),
         Column::left("ROUTING-KEY", "routing_key").in_csv("routing_key"),
@@ -82,6 +82,10 @@ pub(super) async fn run(context: &Context, command: ExchangeCommand) -> Result<E
         Column::left("TOPIC", "topic"),
         Column::left("ARGUMENTS", "arguments").wide(),
     ];
+    // Scripts depend on the number of CSV columns.
+    if context.terminal.mode != OutputMode::Csv {
+        columns.insert(columns.len() - 1, Column::right("MESSAGES/S", "rate"));
+    }
     let mut report = Report::new(command.name(), &columns);
     for mut exchange in exchanges {
         for mut binding in take_list(&mut exchange, "bindings") {

@@ -16,9 +16,11 @@
 mod backlog;
 mod expiry;
 pub mod jobs;
+pub mod length;
 pub mod locks;
 mod order;
 mod pages;
+mod ready;
 pub mod receipts;
 
 use std::{
@@ -30,7 +32,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages};
+use self::{backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages, ready::Ready};
 use super::{Cause, FailedDeliveries, OVERFLOW, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
 
@@ -117,6 +119,9 @@ pub struct RecordMeta {
     /// Whether the record is a job that is running or has failed. It is not delivered; see [`Queue::take_held_jobs`].
     #[serde(skip)]
     pub is_started: bool,
+    /// The size of the record's value.
+    #[serde(skip)]
+    pub value_bytes: u32,
 }
 
 /// How a consumer acknowledges a record.
@@ -162,7 +167,7 @@ pub struct Queue {
     end: i64,
     pages: Pages,
     backlog: Backlog,
-    ready: BTreeMap<(Reverse<u8>, i64), RecordMeta>,
+    ready: Ready,
     locked: BTreeMap<i64, Lock>,
     /// No lock expires before this time.
     expiry_ms: i64,
@@ -199,7 +204,7 @@ impl Queue {
             end,
             pages: Pages::load(pages),
             backlog: Backlog::default(),
-            ready: BTreeMap::new(),
+            ready: Ready::default(),
             locked: BTreeMap::new(),
             expiry_ms: i64::MAX,
             ttl_check_ms: i64::MAX,
@@ -239,7 +244,7 @@ impl Queue {
             self.order = policy.orders_by_key.then(|| KeyOrder::new(self.pages.bases()));
             self.locked.values_mut().for_each(|lock| lock.is_stale = true);
             self.pages.clear_due_times();
-            self.ready.clear();
+            self.ready = Ready::default();
             self.backlog = Backlog::default();
         }
     }
@@ -341,12 +346,13 @@ impl Queue {
     /// waiting to be dead-lettered. Returns the number of offsets that the group lost.
     pub fn discard(&mut self, range: Range<i64>) -> u64 {
         let mut lost = u64::try_from(range.end - range.start.max(self.end)).unwrap_or(0);
-        for offset in self.pages.open_in(range) {
+        for offset in self.pages.open_in(range.clone()) {
             if !self.locked.contains_key(&offset) && !self.dead.contains(&offset) {
                 self.finish(offset);
                 lost += 1;
             }
         }
+        self.ready.remove_if(|it| range.contains(&it.offset));
         lost
     }
 
@@ -634,7 +640,7 @@ impl Queue {
     fn make_ready(&mut self, record: RecordMeta) {
         self.ttl_check_ms = self.ttl_check_ms.min(record.expiry().unwrap_or(i64::MAX));
         if !self.order.as_mut().is_some_and(|order| order.blocks(record)) {
-            self.ready.insert((Reverse(record.priority), record.offset), record);
+            self.ready.insert(record);
         }
     }
 

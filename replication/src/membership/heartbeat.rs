@@ -385,6 +385,21 @@ impl Membership {
         2 * nodes().filter(has_space).count() <= nodes().count()
     }
 
+    /// Whether so many of a partition's replicas have a full disk that the others are not a majority.
+    pub(crate) fn lacks_space(&self, topic: uuid::Uuid, index: i32) -> bool {
+        let is_full = self.context.space.admit().is_err();
+        if !is_full && !self.cluster.as_ref().is_some_and(|it| it.has_full_peers.load(Ordering::Relaxed)) {
+            return false;
+        }
+        let image = self.context.metadata();
+        let Some(topic) = image.topics_by_id.get(&topic) else { return false };
+        let is_full = |node: &i32| match *node == self.context.node_id() {
+            true => is_full,
+            false => self.peer_reports(*node, |reaches| reaches.contains(&DISK_IS_FULL)),
+        };
+        2 * topic.counted_nodes(index).filter(is_full).count() >= topic.counted_nodes(index).count()
+    }
+
     /// Whether the leader must reject new records because of full disks on its followers. That is the case if the
     /// records cannot commit without a follower whose disk is full.
     pub(crate) fn followers_are_full(&self, partition: &Partition) -> bool {

@@ -78,7 +78,12 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: the key index, jobs, schedules, named queues and long locks; set on first use",
     },
-    Feature { name: AMQP, newest: 1, meaning: "1: AMQP exchanges, queues and bindings; set on first use" },
+    Feature {
+        name: AMQP,
+        newest: 2,
+        meaning: "1: AMQP exchanges, queues and bindings; 2: the queue arguments x-max-length-bytes and \
+                  x-consumer-timeout; each set on first use",
+    },
 ];
 
 /// A cluster's finalized feature levels.

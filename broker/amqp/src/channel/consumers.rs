@@ -6,21 +6,25 @@
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
 use alluvium_service::operations::amqp::{
     AmqpError, Delivery, Mailbox, Position, REPLY_QUEUE, Reader, ReplyCode::*, Subscription,
     SubscriptionState, Taken, Verdict,
 };
+use futures_util::future::OptionFuture;
 use tokio::{
     sync::watch,
     task::{AbortHandle, Id, JoinError, JoinSet},
+    time::{Instant, sleep_until},
 };
 use uuid::Uuid;
 
 use crate::{handshake::Client, outbox::Outbox, reply::Reply};
 
 const MAX_TAKE: usize = 1000;
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of readers, those that nothing uses are dropped.
 const CACHED_READERS: usize = 16;
 
@@ -42,11 +46,18 @@ impl Counter {
 pub(super) struct Unacked {
     reader: Arc<Reader>,
     position: Position,
+    /// Set if the queue has a consumer timeout.
+    deadline: Option<Instant>,
     /// The consumer's and the channel's. A message from `basic.get` counts against no prefetch limit.
     _counters: Option<[Counter; 2]>,
 }
 
 impl Unacked {
+    fn new(reader: Arc<Reader>, position: Position, counters: Option<[Counter; 2]>) -> Self {
+        let deadline = reader.consumer_timeout().map(|it| Instant::now() + it);
+        Self { reader, position, deadline, _counters: counters }
+    }
+
     pub(super) fn settle(self, verdict: Verdict) {
         self.reader.settle(self.position, verdict);
     }
@@ -81,6 +92,8 @@ pub(super) struct Consumers {
     changes: watch::Receiver<()>,
     last_tag: u64,
     unacked: BTreeMap<u64, Unacked>,
+    /// When to look for messages whose consumer timeout has passed. Set once the channel reads a queue that has one.
+    timeout_check: Option<Instant>,
     channel_unacked: Counter,
     /// For new consumers.
     prefetch: u16,
@@ -100,6 +113,7 @@ impl Consumers {
             changes: client.session.changes(),
             last_tag: 0,
             unacked: BTreeMap::new(),
+            timeout_check: None,
             channel_unacked: Counter::default(),
             prefetch: 0,
             channel_prefetch: 0,
@@ -126,6 +140,7 @@ impl Consumers {
             self.readers.retain(|_, it| Arc::strong_count(it) > 1 || !it.is_idle());
         }
         let reader = self.client.session.open_reader(queue).await?;
+        self.timeout_check = self.timeout_check.or(reader.consumer_timeout().map(|_| Instant::now()));
         self.readers.insert(queue.to_owned(), Arc::clone(&reader));
         Ok(reader)
     }
@@ -231,6 +246,7 @@ impl Consumers {
             outbox.wait_until(Outbox::has_room_for_deliveries).await;
             Some((mailbox.next().await?, tag.clone()))
         };
+        let timeout_check = OptionFuture::from(self.timeout_check.map(sleep_until));
         tokio::select! {
             Some(ended) = self.tasks.join_next_with_id() => return self.on_task_end(ended),
             Ok(()) = self.changes.changed(), if !self.all.is_empty() => self.follow_topology(),
@@ -239,9 +255,23 @@ impl Consumers {
                 let deliver = Reply::Deliver { consumer: &consumer, tag: self.last_tag, is_redelivered: false, message: &message };
                 self.client.outbox.send(self.channel, &deliver);
             }
+            Some(()) = timeout_check => return self.check_timeouts(),
             else => std::future::pending().await,
         }
         Ok(())
+    }
+
+    fn check_timeouts(&mut self) -> Result<(), AmqpError> {
+        let now = Instant::now();
+        self.timeout_check = Some(now + TIMEOUT_CHECK_INTERVAL);
+        let late = self.unacked.values().find(|it| it.deadline.is_some_and(|at| at <= now));
+        late.and_then(|it| it.reader.consumer_timeout()).map_or(Ok(()), |timeout| {
+            Err(PreconditionFailed.because(format!(
+                "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms (x-consumer-timeout)",
+                self.channel,
+                timeout.as_millis()
+            )))
+        })
     }
 
     /// Cancels the consumers whose queue was deleted, and activates those whose turn has come.
@@ -290,10 +320,7 @@ impl Consumers {
                 reader.settle(position, Verdict::Ack);
             } else {
                 let counters = Some([consumer.unacked.clone(), self.channel_unacked.clone()]);
-                self.unacked.insert(
-                    self.last_tag,
-                    Unacked { reader: Arc::clone(reader), position, _counters: counters },
-                );
+                self.unacked.insert(self.last_tag, Unacked::new(Arc::clone(reader), position, counters));
             }
         }
         if consumer.may_find {
@@ -318,7 +345,7 @@ impl Consumers {
         );
         match no_ack {
             true => reader.settle(position, Verdict::Ack),
-            false => _ = self.unacked.insert(self.last_tag, Unacked { reader, position, _counters: None }),
+            false => _ = self.unacked.insert(self.last_tag, Unacked::new(reader, position, None)),
         }
         Ok(())
     }

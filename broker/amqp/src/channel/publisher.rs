@@ -6,9 +6,10 @@ use alluvium_service::{
     budget::Share,
     operations::amqp::{AmqpError, Publication},
 };
+use futures_util::FutureExt;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::{content::Publish, handshake::Client, reply::Reply};
+use crate::{blocking::Blocked, content::Publish, handshake::Client, reply::Reply};
 
 struct Pending {
     publication: Publication,
@@ -25,6 +26,8 @@ pub(super) struct Publisher {
     pub(super) confirmed: Option<u64>,
     /// Set when a full queue has rejected a message.
     pub(super) has_overflowed: bool,
+    /// Set while the oldest message waits for disk space.
+    blocked: Option<Blocked>,
 }
 
 impl Publisher {
@@ -35,6 +38,7 @@ impl Publisher {
             pending: VecDeque::new(),
             confirmed: None,
             has_overflowed: false,
+            blocked: None,
         }
     }
 
@@ -53,11 +57,12 @@ impl Publisher {
     }
 
     /// Never returns while nothing is pending. Cancel-safe.
-    pub(super) async fn oldest_is_done(&self) {
-        match self.pending.front() {
-            Some(oldest) => oldest.publication.wait().await,
-            None => std::future::pending().await,
+    pub(super) async fn oldest_is_done(&mut self) {
+        let Some(oldest) = self.pending.front() else { return std::future::pending().await };
+        if self.blocked.is_none() && oldest.publication.is_blocked().await {
+            self.blocked = Some(Blocked::new(&self.client));
         }
+        oldest.publication.wait().await;
     }
 
     /// Confirms the oldest messages that have a result. Without confirms, only an error can report a lost message.
@@ -69,6 +74,8 @@ impl Publisher {
             self.has_overflowed |= !is_stored;
             results.push(is_stored);
         }
+        let is_blocked = |it: &Pending| it.publication.is_blocked().now_or_never() == Some(true);
+        self.blocked.take_if(|_| !self.pending.front().is_some_and(is_blocked));
         let Some(tag) = &mut self.confirmed else { return Ok(()) };
         for same in results.chunk_by(|one, next| one == next) {
             *tag += same.len() as u64;

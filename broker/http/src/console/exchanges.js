@@ -48,12 +48,13 @@ export function exchangePage(page) {
     { title: "Type", cell: (it) => it.destination_type },
     { title: "Routing key", cell: (it) => h("code", {}, label(it.routing_key)) },
     { title: "Arguments", style: "wide clipped", cell: (it) => pairs(it.arguments) },
+    { title: "Routed", style: "number", sort: "rate", cell: (it) => rate(it.rate) },
   ];
   const list = listing(page, {
     name: "Bindings",
     load: async (selection, signal) => {
       const bindings = (await readExchanges(signal)).find((it) => it.vhost === vhost && it.name === page.name)?.bindings ?? [];
-      return { ...selected(bindings, selection, (it) => `${it.destination} ${it.routing_key}`), data: null };
+      return { ...selected(bindings, selection, (it) => `${it.destination} ${it.routing_key}`, { rate: (/** @type {Binding} */ it) => it.rate }), data: null };
     },
     columns: () => columns,
     key: (it) => JSON.stringify(it),

@@ -171,5 +171,5 @@ export interface Job {
   history?: JobChange[];
 }
 
-export type Binding = { routing_key: string; destination: string; destination_type: string; topic: string | null; arguments: Record<string, string> };
+export type Binding = { routing_key: string; destination: string; destination_type: string; topic: string | null; rate: number; arguments: Record<string, string> };
 export type Exchange = { vhost: string; name: string; type: string; rate: number; arguments: Record<string, string>; bindings: Binding[] };

@@ -1,6 +1,9 @@
 //! The arguments of queues, exchanges and bindings. Those that are not named here are stored, and have no effect.
 
+use std::time::Duration;
+
 use alluvium_formats::amqp::table::{Table, Value};
+use consumer_groups::share::queue::length::Length;
 
 use super::topology::Exchange;
 
@@ -14,25 +17,25 @@ const QUORUM_DELIVERY_LIMIT: i64 = 20;
 
 /// A second declaration must repeat these arguments.
 pub(super) const COMPARED_EXCHANGE_ARGUMENTS: [&str; 2] = [ALTERNATE_EXCHANGE, DELAYED_TYPE];
-pub(super) const COMPARED_QUEUE_ARGUMENTS: [&str; 9] = [
+pub(super) const COMPARED_QUEUE_ARGUMENTS: [&str; 10] = [
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-delivery-limit",
     "x-expires",
     "x-max-length",
+    "x-max-length-bytes",
     "x-max-priority",
     "x-message-ttl",
     "x-overflow",
     "x-single-active-consumer",
 ];
-/// Ignoring one of these would break what its user relies on.
-const UNSUPPORTED: [&str; 2] = ["x-max-length-bytes", "x-consumer-timeout"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueOptions {
     pub(crate) ttl_ms: Option<i64>,
     pub(crate) expires_ms: Option<i64>,
-    pub(crate) max_length: Option<u64>,
+    /// Each part that has no limit is `u64::MAX`.
+    pub(crate) max_length: Option<Length>,
     /// Whether a full queue rejects new messages. Otherwise it drops its oldest.
     pub(crate) rejects_overflow: bool,
     pub(crate) dead_letter_exchange: Option<String>,
@@ -41,6 +44,7 @@ pub(crate) struct QueueOptions {
     /// How often a message may be returned to the queue.
     pub(crate) delivery_limit: Option<i64>,
     pub(crate) has_single_active_consumer: bool,
+    pub(crate) consumer_timeout: Option<Duration>,
 }
 
 /// An argument's name, and what is wrong with it.
@@ -73,14 +77,20 @@ pub(super) fn queue_type(table: &Table) -> Result<&'static str, Invalid> {
 
 impl QueueOptions {
     pub(crate) fn parse(table: &Table) -> Result<Self, Invalid> {
-        if let Some(name) = UNSUPPORTED.into_iter().find(|name| table.get(name).is_some()) {
-            return Err((name, "Alluvium does not support it".to_owned()));
-        }
+        let limit = |name| Ok(integer(table, name, 0, i64::MAX)?.map(i64::unsigned_abs));
+        let max_length = match (limit("x-max-length")?, limit("x-max-length-bytes")?) {
+            (None, None) => None,
+            (records, bytes) => {
+                Some(Length { records: records.unwrap_or(u64::MAX), bytes: bytes.unwrap_or(u64::MAX) })
+            }
+        };
         let default_limit = (queue_type(table)? == "quorum").then_some(QUORUM_DELIVERY_LIMIT);
         let options = Self {
             ttl_ms: integer(table, "x-message-ttl", 0, MAX_TTL_MS)?,
             expires_ms: integer(table, "x-expires", 1, MAX_TTL_MS)?,
-            max_length: integer(table, "x-max-length", 0, i64::MAX)?.map(i64::unsigned_abs),
+            max_length,
+            consumer_timeout: integer(table, "x-consumer-timeout", 1, MAX_TTL_MS)?
+                .map(|ms| Duration::from_millis(ms.unsigned_abs())),
             rejects_overflow: choice(table, "x-overflow", &["drop-head", "reject-publish"])?
                 == "reject-publish",
             dead_letter_exchange: text(table, "x-dead-letter-exchange")?.map(str::to_owned),
@@ -101,6 +111,15 @@ impl QueueOptions {
             true => Err(("x-dead-letter-routing-key", "it needs x-dead-letter-exchange".to_owned())),
             false => Ok(options),
         }
+    }
+
+    pub(crate) fn limits_bytes(&self) -> bool {
+        self.max_length.is_some_and(|it| it.bytes < u64::MAX)
+    }
+
+    /// Whether a node that has only level 1 of `amqp.version` cannot parse these arguments.
+    pub(crate) fn needs_level_2(&self) -> bool {
+        self.limits_bytes() || self.consumer_timeout.is_some()
     }
 }
 

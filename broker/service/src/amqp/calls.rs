@@ -36,6 +36,8 @@ pub(crate) enum AmqpCall {
     Rates,
     /// Like `Change`: releases what a connection owns, if the controller finds that it is gone.
     ReleaseIfGone(Owner),
+    /// Like `Rates`, by binding.
+    BindingRates,
 }
 
 impl AmqpCall {
@@ -83,7 +85,11 @@ impl AmqpCall {
                 let gone = Vec::from_iter(sessions::is_gone(broker, owner).then_some(owner));
                 controller::commit(broker, |plan, _| plan.apply(Change::Release(gone))).await.map(with_offset)
             }
-            Self::Rates => Ok(done(broker.amqp.rates.all())),
+            Self::Rates => Ok(done(broker.amqp.exchange_rates.all())),
+            Self::BindingRates => {
+                let all = broker.amqp.binding_rates.all();
+                Ok(done(Vec::from_iter(all.iter().map(|(binding, rate)| (&**binding, rate)))))
+            }
             Self::Reply { id, record } => Ok(done(broker.amqp.replies.deliver(broker, id, record))),
         }
     }

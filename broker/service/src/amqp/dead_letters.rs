@@ -36,7 +36,7 @@ pub(crate) async fn write(
     for (record, cause) in dead {
         let message =
             dead_letter(Message::of_record(record, &queue.name.name), queue, cause, broker.clock.now_ms());
-        let mut targets = route(&topology, &exchange, &message);
+        let mut targets = route(&topology, &exchange, &message).queues;
         targets.retain(|target| !is_cycle(&message, &target.name.name));
         // One topic may reject the message, for example for its size. The others still get it.
         let tickets = targets.chunks(1).flat_map(|one| lanes::append(broker, &topology, one, (&message, 0)));

@@ -11,7 +11,7 @@ use alluvium_formats::{
     amqp::message::Message,
     records::{json::ProducedRecord, partition_of_key},
 };
-use consumer_groups::assigned::PartitionId;
+use consumer_groups::{assigned::PartitionId, share::queue::length::Length};
 use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
 use tokio::{
     sync::{Notify, SetOnce},
@@ -20,8 +20,8 @@ use tokio::{
 
 use super::{
     arguments::MAX_TTL_MS,
+    depth::depth,
     error::{AmqpError, ReplyCode::PreconditionFailed},
-    reader::count_ready,
     topology::{Queue, Topology},
 };
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
     error::ServiceError,
     lock,
     operations::append::validate_record,
+    partitions::Topic,
     queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
 };
 
@@ -40,8 +41,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
 const IMMEDIATE_TTL_MS: i64 = 1000;
 
-/// How many records of a batch were stored. The others exceeded the queue's length limit.
-type Outcome = SetOnce<Result<usize, ServiceError>>;
+/// How often a lane that waits for disk space looks again.
+const SPACE_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+struct Outcome {
+    /// The positions of the records that exceeded the queue's length limit, in order. The others were stored.
+    rejected: SetOnce<Result<Vec<usize>, ServiceError>>,
+    /// Set if the batch has to wait for disk space.
+    blocked: SetOnce<()>,
+}
 
 #[derive(Default)]
 struct Batch {
@@ -68,11 +77,24 @@ pub(crate) struct Ticket {
 impl Ticket {
     /// Whether the copy was stored, or `None` while that is open. `Ok(false)` means that the queue is full.
     pub(crate) fn result(&self) -> Option<Result<bool, ServiceError>> {
-        Some(self.outcome.get()?.clone().map(|stored| self.position < stored))
+        self.outcome.rejected.get().map(|it| self.is_stored(it))
     }
 
     pub(crate) async fn wait(&self) -> Result<bool, ServiceError> {
-        self.outcome.wait().await.clone().map(|stored| self.position < stored)
+        self.is_stored(self.outcome.rejected.wait().await)
+    }
+
+    fn is_stored(&self, rejected: &Result<Vec<usize>, ServiceError>) -> Result<bool, ServiceError> {
+        rejected.as_ref().map(|it| it.binary_search(&self.position).is_err()).map_err(Clone::clone)
+    }
+
+    /// Waits until the copy has a result, or has to wait for disk space. Returns true in the second case.
+    pub(crate) async fn is_blocked(&self) -> bool {
+        tokio::select! {
+            biased;
+            _ = self.outcome.rejected.wait() => false,
+            _ = self.outcome.blocked.wait() => true,
+        }
     }
 }
 
@@ -152,7 +174,7 @@ impl Producer {
         Self { id: entropy().cast_signed() & i64::MAX | FIRST_SINGLE_USE, sequence: 0 }
     }
 
-    fn pack(&mut self, records: &[ProducedRecord], now_ms: i64) -> RecordBatch {
+    fn pack(&mut self, records: &[&ProducedRecord], now_ms: i64) -> RecordBatch {
         let mut batch = BatchBuilder::default().producer(self.id, 0, self.sequence);
         for record in records {
             let headers =
@@ -189,9 +211,9 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
         };
         let result = tokio::select! {
             biased;
-            result = write(&broker, id, &mut producer, &records) => result,
+            result = write(&broker, id, &mut producer, &records, &outcome) => result,
             // The messages share the fate of the queue's other messages.
-            () = deleted => Ok(records.len()),
+            () = deleted => Ok(Vec::new()),
         };
         if result.is_err() {
             // The batch may or may not have been stored, so the next sequence number is unknown.
@@ -200,32 +222,81 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
         if result.as_ref().is_err_and(|it| it.error.is_retriable()) {
             // The partition is unavailable. Each of the waiting batches would otherwise wait for its own timeout.
             let waiting = lock(lanes).get_mut(&id).map(|lane| std::mem::take(&mut lane.waiting));
-            waiting.into_iter().flatten().for_each(|batch| _ = batch.outcome.set(result.clone()));
+            waiting.into_iter().flatten().for_each(|batch| _ = batch.outcome.rejected.set(result.clone()));
         }
-        (_, is_idle) = (outcome.set(result), false);
+        (_, is_idle) = (outcome.rejected.set(result), false);
     }
 }
 
+/// Returns the positions of the records that the queue has no room for.
 async fn write(
     broker: &Arc<Broker>,
     (topic_id, index): PartitionId,
     producer: &mut Producer,
-    mut records: &[ProducedRecord],
-) -> Result<usize, ServiceError> {
-    let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(records.len()) };
+    records: &[ProducedRecord],
+    outcome: &Outcome,
+) -> Result<Vec<usize>, ServiceError> {
+    let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
+    wait_for_space(broker, (topic_id, index), outcome).await;
+    let rejected = overflow(broker, &topic, records).await?;
+    let fitting = records.iter().enumerate().filter(|(at, _)| rejected.binary_search(at).is_err());
+    let fitting = Vec::from_iter(fitting.map(|(_, record)| record));
+    if !fitting.is_empty() {
+        let (batch, caller) = (producer.pack(&fitting, broker.clock.now_ms()), Caller::of(broker));
+        let fills_up = async || {
+            while !must_wait(broker, (topic_id, index)) {
+                sleep(SPACE_INTERVAL).await;
+            }
+        };
+        loop {
+            // An attempt that is given up may still be stored. The next one has the same sequence number.
+            tokio::select! {
+                biased;
+                produced = caller.produce(&topic.info, index, &batch) => return produced.map(|_| rejected),
+                () = fills_up() => {}
+            }
+            wait_for_space(broker, (topic_id, index), outcome).await;
+        }
+    }
+    Ok(rejected)
+}
+
+/// Messages wait for disk space only while they do not take the memory that consumers need to free it.
+fn must_wait(broker: &Broker, (topic, index): PartitionId) -> bool {
+    broker.node.lacks_space(topic, index) && !broker.budget.is_under_pressure() && !broker.stopping.is_set()
+}
+
+async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) {
+    while must_wait(broker, id) {
+        let _ = outcome.blocked.set(());
+        if let Some(lane) = lock(&broker.amqp.lanes.0).get(&id) {
+            lane.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
+        }
+        sleep(SPACE_INTERVAL).await;
+    }
+}
+
+/// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.
+async fn overflow(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    records: &[ProducedRecord],
+) -> Result<Vec<usize>, ServiceError> {
     let queue = super::topology(broker)
         .by_topic
         .get(&**topic.name())
         .filter(|it| it.options.rejects_overflow)
         .cloned();
-    if let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) {
-        let room = max.saturating_sub(count_ready(broker, queue).await?);
-        records = &records[..room.min(records.len() as u64) as usize];
+    let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) else {
+        return Ok(Vec::new());
+    };
+    let (mut length, mut rejected) = (depth(broker, queue).await?.ready, Vec::new());
+    for (at, record) in records.iter().enumerate() {
+        let bytes = record.value.as_ref().map_or(0, |it| it.len() as u64);
+        match (Length { records: length.records + 1, bytes: length.bytes + bytes }) {
+            longer if longer.exceeds(max) => rejected.push(at),
+            longer => length = longer,
+        }
     }
-    if !records.is_empty() {
-        Caller::of(broker)
-            .produce(&topic.info, index, &producer.pack(records, broker.clock.now_ms()))
-            .await?;
-    }
-    Ok(records.len())
+    Ok(rejected)
 }

@@ -13,7 +13,7 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
 use futures_util::{
     FutureExt,
-    future::{join_all, select_all, try_join_all},
+    future::{join_all, select_all},
 };
 use replication::metadata::access::Quota;
 use tokio::{
@@ -24,7 +24,6 @@ use uuid::Uuid;
 
 use super::topology::Queue;
 use crate::{
-    broker::Broker,
     budget::Share,
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, by_leader},
     error::ServiceError,
@@ -86,16 +85,6 @@ pub(crate) struct Member {
     arrived: Notify,
     /// The number of verdicts that have been handled, and the first failure to store one.
     handled: watch::Sender<(u64, Option<ServiceError>)>,
-}
-
-/// The number of messages that are ready for delivery.
-pub(crate) async fn count_ready(broker: &Arc<Broker>, queue: &Queue) -> Result<u64, ServiceError> {
-    let Some(topic) = broker.partitions.topic_by_id(queue.storage.topic_id) else { return Ok(0) };
-    let counts = (0..topic.partition_count() as i32).map(|index| {
-        let count = Call::CountReady { group: queue.storage.topic.clone(), partition: (topic.id(), index) };
-        count.send_with_retries::<u64>(broker, RouteTarget::Leader(&topic.info, index))
-    });
-    Ok(try_join_all(Vec::from_iter(counts)).await?.into_iter().sum())
 }
 
 impl Member {

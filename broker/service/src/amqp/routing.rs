@@ -17,9 +17,17 @@ use super::{
     topology::{Binding, Bindings, Destination, Name, Queue, Topology},
 };
 
-/// Each queue appears once. The message follows bindings between exchanges and alternate exchanges, and visits each
+pub(crate) struct Routed<'a> {
+    /// Each appears once.
+    pub(crate) queues: Vec<Arc<Queue>>,
+    /// The bindings that the message has matched.
+    pub(crate) bindings: Vec<&'a Arc<Binding>>,
+}
+
+/// The message follows bindings between exchanges and alternate exchanges, and visits each
 /// exchange once.
-pub(crate) fn route(topology: &Topology, exchange: &Name, message: &Message) -> Vec<Arc<Queue>> {
+pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Message) -> Routed<'a> {
+    let mut bindings = Vec::new();
     let keys = BTreeSet::from_iter(routing_keys(message));
     let (mut queues, mut visited, mut unvisited) = (BTreeMap::new(), BTreeSet::new(), vec![exchange.clone()]);
     let mut add = |name: &Name| queues.extend(topology.queues.get(name).map(|it| (&it.name, it)));
@@ -37,14 +45,17 @@ pub(crate) fn route(topology: &Topology, exchange: &Name, message: &Message) -> 
         if matches.is_empty() {
             unvisited.extend(exchange.alternate().map(|it| name.sibling(it)));
         }
-        for binding in matches {
+        for binding in &matches {
             match &binding.destination {
                 Destination::Queue(queue) => add(queue),
                 Destination::Exchange(next) => unvisited.push(next.clone()),
             }
         }
+        bindings.extend(matches);
     }
-    queues.into_values().cloned().collect()
+    bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
+    bindings.dedup_by_key(|it| Arc::as_ptr(it));
+    Routed { queues: queues.into_values().cloned().collect(), bindings }
 }
 
 /// The routing key, and those in the headers `CC` and `BCC`.

@@ -187,12 +187,17 @@ pub(crate) enum Call {
         lock_ms: i64,
         consumers: usize,
     },
-    /// Asks the partition leader for the number of records that are ready, and fails if that is unknown.
+    /// Fallback for an older partition leader that does not support `Call::Measure`. Returns the number of ready records.
     CountReady {
         group: String,
         partition: PartitionId,
     },
     Amqp(AmqpCall),
+    /// Asks the partition leader for the queue's `Depth`, and fails if that is unknown.
+    Measure {
+        group: String,
+        partition: PartitionId,
+    },
 }
 
 impl Call {
@@ -367,7 +372,12 @@ impl Call {
                 return Box::pin(take.handle(broker, user)).await;
             }
             Self::CountReady { group, partition } => {
-                return counts::ready(broker, &group, partition, consumer).await.map(done);
+                return counts::depth(broker, &group, partition, consumer)
+                    .await
+                    .map(|it| done(it.ready.records));
+            }
+            Self::Measure { group, partition } => {
+                return counts::depth(broker, &group, partition, consumer).await.map(done);
             }
             Self::Amqp(call) => return Box::pin(call.handle(broker)).await,
             Self::Acknowledge { consumer: member, partition, acks } => {

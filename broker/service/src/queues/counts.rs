@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::{assigned::PartitionId, share::queue::Counts};
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{Counts, length::Length},
+};
 use futures_util::future::join_all;
 use replication::metadata::TopicInfo;
 use serde::{Deserialize, Serialize};
@@ -68,28 +71,42 @@ pub(super) async fn local(
     counted
 }
 
-/// Counts the ready records of a partition that this node leads. Offsets beyond the read-ahead window count as ready.
-pub(super) async fn ready(
+/// The records of a partition that wait for a consumer.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Depth {
+    pub(crate) ready: Length,
+    /// The records that are delayed, or have yet to be dead-lettered.
+    pub(crate) others: u64,
+}
+
+/// Measures a partition that this node leads. Offsets beyond the read-ahead window count as ready. That none is ready is
+/// confirmed with a majority, because a deposed leader would miss newer records.
+pub(super) async fn depth(
     broker: &Arc<Broker>,
     group: &str,
     id: PartitionId,
     consumer: Consumer<'_>,
-) -> Result<u64, ServiceError> {
-    let queue = broker
+) -> Result<Depth, ServiceError> {
+    let hosted = broker
         .queues
         .open(broker, group, id, Absent::Begin(consumer))?
         .ok_or(ErrorCode::NotLeaderOrFollower)?;
-    queue.loaded(broker).await?;
-    let (offsets, deadline) = (queue.offsets()?, Instant::now() + LOAD_TIMEOUT);
+    hosted.loaded(broker).await?;
+    let (offsets, deadline) = (hosted.offsets()?, Instant::now() + LOAD_TIMEOUT);
     loop {
-        let changed = queue.readers.notified();
-        let counted = queue.change(broker, |queue, settings, now_ms| {
+        let changed = hosted.readers.notified();
+        let counted = hosted.change(broker, |queue, settings, now_ms| {
             let log = offsets.log_start..offsets.visible_to(settings.isolation);
-            (queue.wanted(log.end, now_ms).is_some(), queue.counts(log, now_ms).ready)
+            let ready = queue.ready_length(log.clone(), |it| hosted.partition.size_from(it), now_ms);
+            let others = queue.counts(log.clone(), now_ms).delayed + queue.dead().count() as u64;
+            (queue.wanted(log.end, now_ms).is_some(), Depth { ready, others })
         });
-        let (is_behind, ready) = counted?.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        let (is_behind, depth) = counted?.ok_or(ErrorCode::NotLeaderOrFollower)?;
         if !is_behind || timeout_at(deadline, changed).await.is_err() {
-            return Ok(ready);
+            if depth.ready.records == 0 {
+                hosted.confirm_leadership().await?;
+            }
+            return Ok(depth);
         }
     }
 }

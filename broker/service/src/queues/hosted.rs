@@ -347,7 +347,7 @@ impl HostedQueue {
 
     /// Confirms leadership with a quorum. A deposed leader could otherwise deliver records that were already
     /// acknowledged at the new leader.
-    async fn confirm_leadership(&self) -> Result<(), ServiceError> {
+    pub(super) async fn confirm_leadership(&self) -> Result<(), ServiceError> {
         self.partition.confirm_leadership().await?;
         self.offsets().map(drop)
     }
@@ -456,7 +456,8 @@ impl HostedQueue {
                     self.report_expired(broker, queue.discard(removed));
                 }
                 if let Some(max) = settings.max_ready() {
-                    queue.drop_head(offsets.log_start..offsets.visible_to(settings.isolation), max, now_ms);
+                    let log = offsets.log_start..offsets.visible_to(settings.isolation);
+                    queue.drop_head(queue.ready_length(log, |it| self.partition.size_from(it), now_ms), max);
                 }
                 self.report_dropped(broker, queue.take_dropped(), settings);
                 if std::mem::take(&mut has_read) || queue.has_ready() {
@@ -541,7 +542,9 @@ impl HostedQueue {
                     // A purge may have moved the queue's end past the range.
                     let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
                     is_current.then(|| queue.seen(range, &records, now_ms));
-                    settings.max_ready().inspect(|max| queue.drop_head(0..0, *max, now_ms));
+                    settings
+                        .max_ready()
+                        .inspect(|max| queue.drop_head(queue.ready_length(0..0, |_| 0, now_ms), *max));
                     // An earlier leader may not have stored that a delayed job is finished.
                     cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?

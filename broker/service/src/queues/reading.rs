@@ -146,6 +146,7 @@ impl Scan {
         let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
         let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
+        let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = ms,
@@ -173,6 +174,7 @@ impl Scan {
             expires_ms: if ttl_ms > 0 && timestamp >= 0 { timestamp.saturating_add(ttl_ms) } else { 0 },
             key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
+            value_bytes,
         })
     }
 }

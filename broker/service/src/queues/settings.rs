@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use consumer_groups::share::queue::{Policy, locks::LockTerms};
+use consumer_groups::share::queue::{Policy, length::Length, locks::LockTerms};
 use replication::Isolation;
 
 use crate::{
@@ -15,7 +15,8 @@ use crate::{
 const LONG_LOCK_MS: i64 = 60_000;
 
 const AMQP_MAX_LOCKS: usize = 120_000;
-const AMQP_PRIORITY_LOOKAHEAD: usize = 100_000;
+/// For queues that need to know the priority or the size of each record.
+const AMQP_LOOKAHEAD: usize = 100_000;
 
 /// A queue's effective settings, derived from the group and topic configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,15 +83,15 @@ impl Settings {
         if !group.is_set("share.partition.max.record.locks") {
             policy.max_locks = AMQP_MAX_LOCKS;
         }
-        if options.max_priority > 0 && !group.is_set("share.lookahead.records") {
-            policy.lookahead = AMQP_PRIORITY_LOOKAHEAD;
+        if (options.max_priority > 0 || options.limits_bytes()) && !group.is_set("share.lookahead.records") {
+            policy.lookahead = AMQP_LOOKAHEAD;
         }
         policy.ttl_ms = options.ttl_ms.map_or(policy.ttl_ms, |ms| ms.max(1));
         policy.has_dead_letters |= options.dead_letter_exchange.is_some();
     }
 
-    /// The number of ready records above which the queue drops its oldest.
-    pub(super) fn max_ready(&self) -> Option<u64> {
+    /// The length above which the queue drops its oldest records.
+    pub(super) fn max_ready(&self) -> Option<Length> {
         self.amqp.as_ref().map(|it| &it.options).filter(|it| !it.rejects_overflow)?.max_length
     }
 

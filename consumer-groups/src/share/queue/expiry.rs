@@ -1,9 +1,9 @@
-//! Removes records without delivering them: at the end of their time to live (TTL), at a length limit, or in a purge.
+//! Removes records without delivering them: at the end of their time to live (TTL), or in a purge.
 
 use std::ops::Range;
 
 use super::{Queue, RecordMeta, backlog::Backlog};
-use crate::share::{Cause, FailedDeliveries, OVERFLOW, TIME_TO_LIVE};
+use crate::share::{Cause, FailedDeliveries, TIME_TO_LIVE};
 
 /// The due records are scanned for expiry at most this often. `Queue::acquire` checks each record exactly.
 const TTL_CHECK_INTERVAL_MS: i64 = 100;
@@ -23,8 +23,7 @@ impl Queue {
         if now_ms < self.ttl_check_ms {
             return;
         }
-        let ready = self.ready.extract_if(.., |_, it| it.has_expired(now_ms)).map(|(_, record)| record);
-        let mut expired: Vec<_> = ready.collect();
+        let mut expired = self.ready.remove_if(|it| it.has_expired(now_ms));
         for order in &mut self.order.iter_mut() {
             expired.extend(order.blocked.extract_if(.., |_, it| it.has_expired(now_ms)).map(|(_, it)| it));
         }
@@ -45,24 +44,11 @@ impl Queue {
     }
 
     /// `mark` is the due time that stands for the cause.
-    fn fail_undelivered(&mut self, offset: i64, mark: i64) {
+    pub(super) fn fail_undelivered(&mut self, offset: i64, mark: i64) {
         let count = self.tried.get(&offset).map_or(0, |tried| tried.count);
         self.tried.insert(offset, FailedDeliveries { count, due_ms: mark, cause: Some(Cause::Expired) });
         self.pages.touch(offset);
         self.give_up(offset);
-    }
-
-    /// Dead-letters or drops the records that would be delivered next, until at most `max` records of `log` are ready.
-    pub fn drop_head(&mut self, log: Range<i64>, max: u64, now_ms: i64) {
-        let mut excess = self.counts(log, now_ms).ready.saturating_sub(max);
-        while excess > 0
-            && let Some((_, record)) = self.ready.pop_first()
-        {
-            if self.pages.is_open(record.offset) {
-                self.fail_undelivered(record.offset, OVERFLOW);
-                excess -= 1;
-            }
-        }
     }
 
     /// The number of unfinished records, counting every offset of `log` that has not been read yet.
@@ -74,7 +60,6 @@ impl Queue {
     pub fn purge(&mut self, log: Range<i64>) -> u64 {
         self.discard(0..log.start);
         let purged = self.discard(log.clone());
-        self.ready.retain(|(_, offset), _| *offset >= log.end);
         self.pages.touch(self.end);
         (self.end, self.undelivered) = (self.end.max(log.end), self.undelivered.max(log.end));
         self.backlog = Backlog::default();

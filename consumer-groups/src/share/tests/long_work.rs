@@ -127,3 +127,14 @@ proptest! {
         prop_assert_eq!(open.len(), 0);
     }
 }
+
+#[test]
+fn the_size_beyond_the_read_ahead_window_is_estimated_but_bounded_by_the_log() {
+    let mut world = World::new(Policy { lookahead: 10, ..POLICY }, 5000, |_| (0, 0));
+    world.log.iter_mut().for_each(|record| record.value_bytes = 7);
+    world.queue.seen(0..12, &world.log[..12], 0);
+    world.take("a", 2);
+    let bytes = |log_bytes| world.queue.ready_length(0..5000, |_| log_bytes, 0).bytes;
+    let in_memory = 7 * world.queue.ready_count() as u64;
+    assert_eq!([bytes(u64::MAX), bytes(5)], [7 * 4998, in_memory + 5]);
+}

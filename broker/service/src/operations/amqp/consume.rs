@@ -1,6 +1,6 @@
 //! Consumes queues.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use replication::metadata::access::Quota;
 
@@ -11,7 +11,8 @@ use super::{
 use crate::{
     amqp::{
         changes::Change,
-        reader::{MAX_TAKE_BYTES, Member, count_ready},
+        depth::depth,
+        reader::{MAX_TAKE_BYTES, Member},
         sessions::{self, Token},
         topology,
     },
@@ -34,6 +35,11 @@ impl Reader {
     pub fn exists(&self) -> bool {
         let (topology, own) = (topology(&self.0.caller.broker), &self.0.queue);
         topology.queues.get(&own.name).is_some_and(|it| it == own)
+    }
+
+    /// How long a client may hold a message.
+    pub fn consumer_timeout(&self) -> Option<Duration> {
+        self.0.queue.options.consumer_timeout
     }
 
     /// Whether it holds no message.
@@ -133,7 +139,7 @@ impl Session {
         quota::throttle(&self.caller, Quota::Fetch).await;
         loop {
             // Counting also waits until the queue has read the newest messages, which may have a higher priority.
-            let ready = count_ready(&self.caller.broker, &member.queue).await?;
+            let ready = depth(&self.caller.broker, &member.queue).await?.ready.records;
             if ready == 0 {
                 return Ok((Taken::default(), 0));
             }

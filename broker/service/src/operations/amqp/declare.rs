@@ -1,7 +1,7 @@
 //! Declares, binds, purges and deletes exchanges and queues.
 
 use alluvium_formats::amqp::table::Table;
-use replication::metadata::access::Quota;
+use replication::metadata::{access::Quota, features::AMQP};
 use uuid::Uuid;
 
 use super::{
@@ -14,11 +14,12 @@ use crate::{
         calls::AmqpCall,
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
-        reader::count_ready,
+        depth::depth,
         sessions,
         topology::{Declaration, Queue},
     },
     caller::Caller,
+    features,
     operations::{append::quota, queues},
     queues::calls::Call,
 };
@@ -112,6 +113,9 @@ impl Session {
         self.authorize_dead_letters(&name, &options)?;
         quota::throttle(&self.caller, Quota::Mutation).await;
         quota::charge(&self.caller, Quota::Mutation, 1);
+        if options.needs_level_2() {
+            features::raise(broker, (AMQP, 2)).await?;
+        }
         let may_create = may_create || declaration.creator.is_some();
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
         sessions::request(broker, AmqpCall::DeclareQueue(new)).await?;
@@ -153,7 +157,7 @@ impl Session {
 
     async fn state_of(&self, queue: &Queue) -> Result<QueueState, AmqpError> {
         self.touch(queue).await?;
-        let messages = count_ready(&self.caller.broker, queue).await?;
+        let messages = depth(&self.caller.broker, queue).await?.ready.records;
         let consumers = self.topology().await?.consumer_count(&queue.name);
         Ok(QueueState { name: queue.name.name.clone(), messages, consumers })
     }
@@ -173,13 +177,13 @@ impl Session {
             Err(error) if error.code == ReplyCode::NotFound => return Ok(0),
             queue => queue?,
         };
-        let messages = count_ready(&self.caller.broker, &queue).await?;
-        if if_empty && messages > 0 {
+        let depth = depth(&self.caller.broker, &queue).await?;
+        if if_empty && depth.ready.records + depth.others > 0 {
             return Err(ReplyCode::PreconditionFailed.because(format!("queue {} not empty", queue.name)));
         }
         let delete =
             Change::DeleteQueue { name: queue.name.clone(), topic_id: queue.storage.topic_id, if_unused };
-        self.change(delete).await.map(|()| messages)
+        self.change(delete).await.map(|()| depth.ready.records)
     }
 
     /// Drops the messages that no consumer holds, and returns their number.

@@ -7,12 +7,14 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::{Binding, Destination, Exchange, Name, access::may_describe};
 use crate::{
     access::AccessCheck,
     amqp::{calls::AmqpCall, topology::BUILT_IN},
+    broker::Broker,
     caller::Caller,
     queues::calls::Call,
 };
@@ -31,19 +33,33 @@ pub struct ListedBinding {
     pub binding: Arc<Binding>,
     /// The topic, if the destination is a queue.
     pub topic: Option<String>,
+    /// Published messages per second that match it.
+    pub rate: f64,
+}
+
+/// Adds up the rates of the nodes that respond.
+async fn rates<K: Ord + DeserializeOwned>(broker: &Arc<Broker>, call: AmqpCall) -> BTreeMap<K, f64> {
+    let image = broker.node.metadata();
+    let calls = image
+        .brokers
+        .keys()
+        .filter(|node| broker.node.is_alive(**node))
+        .map(|node| timeout(RATE_TIMEOUT, Call::Amqp(call.clone()).send::<Vec<(K, f64)>>(broker, *node)));
+    let mut rates = BTreeMap::new();
+    for (key, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten() {
+        *rates.entry(key).or_insert(0.0) += rate;
+    }
+    rates
 }
 
 /// The exchanges and bindings whose ends the caller may describe, by virtual host and name. A built-in exchange is listed
 /// only while it has bindings or traffic.
 pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedExchange> {
+    let (rates, binding_rates) = tokio::join!(
+        rates::<Name>(broker, AmqpCall::Rates),
+        rates::<Binding>(broker, AmqpCall::BindingRates)
+    );
     let image = broker.node.metadata();
-    let calls = image.brokers.keys().filter(|node| broker.node.is_alive(**node)).map(|node| {
-        timeout(RATE_TIMEOUT, Call::Amqp(AmqpCall::Rates).send::<Vec<(Name, f64)>>(broker, *node))
-    });
-    let mut rates = BTreeMap::new();
-    for (name, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten() {
-        *rates.entry(name).or_insert(0.0) += rate;
-    }
     let (topology, access) = (broker.amqp.topology_of(&image), AccessCheck::new(broker, context));
     let used = topology
         .outbound
@@ -63,6 +79,7 @@ pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedEx
                 };
                 ListedBinding {
                     binding: Arc::clone(binding),
+                    rate: binding_rates.get(&**binding).copied().unwrap_or(0.0),
                     topic: queue.map(|it| it.storage.topic.clone()),
                 }
             });

@@ -15,7 +15,7 @@ use crate::{
         changes::not_found,
         lanes::{self, Ticket},
         replies,
-        routing::route,
+        routing::{Routed, route},
     },
     budget::Share,
     error::ServiceError,
@@ -40,6 +40,16 @@ impl Publication {
             let one = one?;
             Some(all.and_then(|all: bool| Ok(one? && all)))
         })
+    }
+
+    /// Waits until there is a result, or a copy has to wait for disk space. Returns true in the second case. Cancel-safe.
+    pub async fn is_blocked(&self) -> bool {
+        for ticket in &self.tickets {
+            if ticket.is_blocked().await {
+                return true;
+            }
+        }
+        false
     }
 
     /// Waits until there is a result. Cancel-safe.
@@ -88,7 +98,7 @@ impl Session {
         self.check_message(message).await?;
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
-        let queues = route(&topology, &name, message);
+        let Routed { queues, bindings } = route(&topology, &name, message);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         quota::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
@@ -108,7 +118,8 @@ impl Session {
             lanes::append(broker, &topology, &queues, (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)))?;
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.metrics.amqp_routed } else { &broker.metrics.amqp_unroutable }.inc();
-        broker.amqp.rates.count(name);
+        broker.amqp.exchange_rates.count([&name]);
+        broker.amqp.binding_rates.count(bindings);
         Ok(Publication { is_routed, tickets, _copies: copies })
     }
 }

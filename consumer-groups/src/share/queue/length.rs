@@ -1,0 +1,50 @@
+//! Limits on the number and the total size of the records that are ready.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::Queue;
+use crate::share::OVERFLOW;
+
+/// A number of records, and the total size of their values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Length {
+    pub records: u64,
+    pub bytes: u64,
+}
+
+impl Length {
+    pub fn exceeds(self, max: Self) -> bool {
+        self.records > max.records || self.bytes > max.bytes
+    }
+}
+
+impl Queue {
+    /// The length of what is ready in `log`. The records beyond the read-ahead window count with the mean size of those
+    /// in it, and together with at most `log_bytes(offset)`, an upper bound for the log from that offset on.
+    pub fn ready_length(&self, log: Range<i64>, log_bytes: impl Fn(i64) -> u64, now_ms: i64) -> Length {
+        let (records, known) = (self.counts(log, now_ms).ready, self.ready.len() as u64);
+        let estimate = match records.saturating_sub(known) {
+            unread @ 1.. if self.ready.len() >= self.policy.lookahead => {
+                (self.ready.value_bytes() / known.max(1)).saturating_mul(unread).min(log_bytes(self.end))
+            }
+            // The queue is about to read them.
+            _ => 0,
+        };
+        Length { records, bytes: self.ready.value_bytes() + estimate }
+    }
+
+    /// Dead-letters or drops the records that would be delivered next, until `length` does not exceed `max`.
+    pub fn drop_head(&mut self, mut length: Length, max: Length) {
+        while length.exceeds(max)
+            && let Some(record) = self.ready.pop_first()
+        {
+            length.bytes = length.bytes.saturating_sub(record.value_bytes.into());
+            if self.pages.is_open(record.offset) {
+                self.fail_undelivered(record.offset, OVERFLOW);
+                length.records = length.records.saturating_sub(1);
+            }
+        }
+    }
+}
