@@ -75,6 +75,7 @@ use crate::ephemeral::Ephemeral;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound on the configured retention check interval.
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const QUEUE_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 
@@ -430,10 +431,14 @@ const PASSWORD_NICE: i32 = 19;
 async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
+    let now_ms = || broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
     loop {
-        tokio::time::sleep(check_interval.max(MIN_RETENTION_CHECK_INTERVAL)).await;
+        let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
+        while tokio::time::timeout_at(due, tokio::time::sleep(QUEUE_TRIM_INTERVAL)).await.is_ok() {
+            broker.trim_large_queues(now_ms()).await;
+        }
         broker.prepare_retention().await;
-        node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
+        node.retention(now_ms(), producers).await;
     }
 }
 

@@ -11,7 +11,7 @@
 
 pub(crate) mod start;
 
-use std::{fmt, ops::Range, sync::Arc, time::Duration};
+use std::{collections::HashSet, fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -240,7 +240,7 @@ impl Node {
     }
 
     /// Whether full disks keep a partition from taking records. This node need not have a replica of it.
-    pub fn lacks_space(&self, topic: uuid::Uuid, index: i32) -> bool {
+    pub fn lacks_space(&self, topic: Uuid, index: i32) -> bool {
         self.membership.lacks_space(topic, index)
     }
 
@@ -434,5 +434,10 @@ impl Node {
 
     pub async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
         self.retention.retention(now_ms, producer_expiration_ms).await
+    }
+
+    /// Applies retention only to these topics.
+    pub async fn retention_of(&self, topics: &HashSet<Uuid>, now_ms: i64) {
+        self.retention.run(now_ms, |partition| topics.contains(&partition.topic_id())).await
     }
 }

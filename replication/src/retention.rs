@@ -56,6 +56,15 @@ impl Retention {
 
     /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
     pub(crate) async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
+        self.run(now_ms, |partition| {
+            partition.expire_producers(now_ms - producer_expiration_ms);
+            true
+        })
+        .await;
+    }
+
+    /// Applies retention to the partitions for which `visit` returns true.
+    pub(crate) async fn run(&self, now_ms: i64, visit: impl Fn(&Partition) -> bool) {
         let behind_ms = self.membership.behind_ms();
         if behind_ms.abs() > MAX_CLOCK_SKEW_MS {
             let hours = behind_ms as f64 / 3_600_000.0;
@@ -67,8 +76,7 @@ impl Retention {
         let defaults = self.context.replicas.log_defaults(&self.context.metadata());
         let trims = FuturesUnordered::new();
         for (topic, _, partition) in self.context.partitions() {
-            partition.expire_producers(now_ms - producer_expiration_ms);
-            if !lock(&self.trimming).insert(partition.replica()) {
+            if !visit(&partition) || !lock(&self.trimming).insert(partition.replica()) {
                 continue;
             }
             let claim = Claim(Arc::clone(&self.trimming), partition.replica());

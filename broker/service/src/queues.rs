@@ -24,6 +24,7 @@ pub(crate) mod named;
 pub(crate) mod offsets;
 pub(crate) mod reading;
 pub(crate) mod redrive;
+mod retention;
 pub(crate) mod sessions;
 mod settings;
 mod start;

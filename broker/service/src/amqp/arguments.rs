@@ -113,6 +113,11 @@ impl QueueOptions {
         }
     }
 
+    /// Whether messages may leave the queue while it has no consumer.
+    pub(crate) fn works_alone(&self) -> bool {
+        self.dead_letter_exchange.is_some() || self.ttl_ms.is_some() || self.max_length.is_some()
+    }
+
     pub(crate) fn limits_bytes(&self) -> bool {
         self.max_length.is_some_and(|it| it.bytes < u64::MAX)
     }

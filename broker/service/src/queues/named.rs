@@ -2,31 +2,25 @@
 //! `retention.wait.for.groups` or `jobs.enable`.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
-use futures_util::{StreamExt, stream};
 use replication::metadata::features::{JOBS, QUEUES};
-use tokio::time::timeout;
 
 use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, length};
 use crate::{
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RouteTarget, START},
+    caller::{Caller, RouteTarget, START},
     error::ServiceError,
     features,
     groups::settings::{GroupSettings, Reset},
-    operations::groups::routed,
     partitions::Topic,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of topics whose groups are asked for their progress at once.
-const CONCURRENT_TOPICS: usize = 32;
 
 pub(crate) fn has_queue(topic: &Topic) -> bool {
     topic.config.has_jobs || topic.config.awaited_groups.iter().any(|group| **group == **topic.name())
@@ -63,7 +57,7 @@ pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result
 }
 
 /// The topics for which `is_selected` holds, with the partitions of each that this node leads.
-fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
+pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
     if !broker.node.metadata().features.levels.contains_key(JOBS) {
         return Vec::new();
     }
@@ -90,9 +84,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             };
             let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
             topic.config.has_jobs
-                || options.is_some_and(|it| {
-                    it.dead_letter_exchange.is_some() || it.ttl_ms.is_some() || it.max_length.is_some()
-                })
+                || options.is_some_and(|it| it.works_alone())
                 || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {
@@ -100,51 +92,4 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             indexes.into_iter().for_each(|index| _ = open(&broker, &topic, index));
         }
     }
-}
-
-impl Broker {
-    /// Tells each partition whose retention waits for groups how far they have got. Call this before each retention
-    /// check. Where a group's progress is unknown, that check deletes nothing.
-    pub async fn prepare_retention(self: &Arc<Self>) {
-        let topics = stream::iter(led(self, |topic| topic.config.waits_for_groups()));
-        let held = topics.map(|(topic, indexes)| async move {
-            let own = topic.config.has_jobs.then(|| topic.name().to_string());
-            let mut all = Vec::new();
-            for group in topic.config.awaited_groups.iter().chain(&own) {
-                all.push(
-                    timeout(REQUEST_TIMEOUT / 2, progress(self, &topic, group))
-                        .await
-                        .ok()
-                        .flatten()
-                        .unwrap_or_default(),
-                );
-            }
-            let mut bytes = 0;
-            for partition in
-                indexes.into_iter().filter_map(|index| self.partitions.replica(&topic, index).ok())
-            {
-                let start =
-                    all.iter().map(|it| it.get(&partition.index()).copied().unwrap_or(0)).min().unwrap_or(0);
-                partition.keep_from(start);
-                bytes += partition.size_from(start);
-            }
-            (topic, bytes)
-        });
-        let held: Vec<_> = held.buffer_unordered(CONCURRENT_TOPICS).collect().await;
-        self.metrics.retained_bytes.reset();
-        for (topic, bytes) in held {
-            self.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
-        }
-    }
-}
-
-/// The first offset of each partition that a group has not finished, as stored by its coordinator.
-async fn progress(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Option<BTreeMap<i32, i64>> {
-    let call = Call::Starts { group: group.to_owned(), topic: topic.id() };
-    let starts: BTreeMap<i32, i64> = call.send_to(broker, RouteTarget::Coordinator(group)).await.ok()?;
-    if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
-        return Some(starts);
-    }
-    let commits = routed::committed(&Caller::of(broker), group).await.ok()?.remove(&**topic.name())?;
-    Some(commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect())
 }

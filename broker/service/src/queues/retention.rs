@@ -1,0 +1,87 @@
+//! Retention for topics that keep the records which their groups have not finished.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::{calls::Call, named::led};
+use crate::{
+    broker::Broker,
+    caller::{Caller, REQUEST_TIMEOUT, RouteTarget},
+    operations::groups::routed,
+    partitions::Topic,
+};
+
+/// The number of topics whose groups are asked for their progress at once.
+const CONCURRENT_TOPICS: usize = 32;
+
+impl Broker {
+    /// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
+    pub async fn prepare_retention(self: &Arc<Self>) {
+        let held = keep_unfinished(self, led(self, |topic| topic.config.waits_for_groups())).await;
+        self.metrics.retained_bytes.reset();
+        for (topic, bytes) in held {
+            self.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
+        }
+    }
+
+    /// Applies retention to the queues that exceed `retention.bytes` by a segment. A busy queue could otherwise fill
+    /// the disk with finished records between two retention checks. Do not run this during such a check.
+    pub async fn trim_large_queues(self: &Arc<Self>, now_ms: i64) {
+        let mut topics =
+            led(self, |topic| topic.config.waits_for_groups() && topic.config.retention_bytes.is_some());
+        topics.retain(|(topic, indexes)| {
+            let max =
+                topic.config.retention_bytes.unwrap_or_default().saturating_add(topic.config.segment_bytes);
+            indexes
+                .iter()
+                .any(|index| self.partitions.replica(topic, *index).is_ok_and(|it| it.size_from(0) > max))
+        });
+        if !topics.is_empty() {
+            let held = keep_unfinished(self, topics).await;
+            self.node
+                .retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms)
+                .await;
+        }
+    }
+}
+
+/// Tells each partition how far its groups have got. Returns the bytes that each topic must keep.
+async fn keep_unfinished(
+    broker: &Arc<Broker>,
+    topics: Vec<(Arc<Topic>, Vec<i32>)>,
+) -> Vec<(Arc<Topic>, u64)> {
+    let held = stream::iter(topics).map(|(topic, indexes)| async move {
+        let own = topic.config.has_jobs.then(|| topic.name().to_string());
+        let mut all = Vec::new();
+        for group in topic.config.awaited_groups.iter().chain(&own) {
+            let starts = timeout(REQUEST_TIMEOUT / 2, progress(broker, &topic, group)).await;
+            all.push(starts.ok().flatten().unwrap_or_default());
+        }
+        let mut bytes = 0;
+        for partition in indexes.into_iter().filter_map(|index| broker.partitions.replica(&topic, index).ok())
+        {
+            let start =
+                all.iter().map(|it| it.get(&partition.index()).copied().unwrap_or(0)).min().unwrap_or(0);
+            partition.keep_from(start);
+            bytes += partition.size_from(start);
+        }
+        (topic, bytes)
+    });
+    held.buffer_unordered(CONCURRENT_TOPICS).collect().await
+}
+
+/// The first offset of each partition that a group has not finished, as stored by its coordinator.
+async fn progress(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Option<BTreeMap<i32, i64>> {
+    let call = Call::Starts { group: group.to_owned(), topic: topic.id() };
+    let starts: BTreeMap<i32, i64> = call.send_to(broker, RouteTarget::Coordinator(group)).await.ok()?;
+    if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
+        return Some(starts);
+    }
+    let commits = routed::committed(&Caller::of(broker), group).await.ok()?.remove(&**topic.name())?;
+    Some(commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect())
+}
