@@ -459,6 +459,12 @@ impl BatchBuilder {
         Self { header, codec, level: None, records: Vec::new() }
     }
 
+    /// Reserves memory for records of this total size.
+    pub fn capacity(mut self, bytes: usize) -> Self {
+        self.records.reserve(bytes);
+        self
+    }
+
     /// Sets the compression level.
     pub fn level(mut self, level: i32) -> Self {
         self.level = Some(level);

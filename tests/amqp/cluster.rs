@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 use super::{
     assert_closed,
-    client::{Client, DURABLE, EXCLUSIVE, Outcome, PASSIVE},
+    client::{Client, DURABLE, EXCLUSIVE, Field::*, Outcome, PASSIVE},
     run_ok,
 };
 use crate::support::{
@@ -57,6 +57,10 @@ fn a_change_through_one_node_holds_at_once_on_the_others() {
     let address = second.receive().properties.reply_to.expect("an address");
     second.publish(["", str::from_utf8(&address).unwrap()], "pong");
     assert_eq!(first.receive().body, "pong");
+    let mut check_address = || second.declare(str::from_utf8(&address).unwrap(), PASSIVE, []);
+    check_address().unwrap();
+    first.call((60, 30), &[Text("amq.rabbitmq.reply-to"), Bits(0)]).unwrap();
+    assert_closed(check_address(), 404, "no queue");
 
     third.declare("mine", EXCLUSIVE, []).and(third.declare("left", EXCLUSIVE, [])).unwrap();
     assert_closed(first.declare("mine", EXCLUSIVE, []), 405, "locked");

@@ -34,6 +34,8 @@ fn a_malformed_frame_ends_only_its_connection() {
         (method((77, 10), &[]), 540, "class 77"),
         (method((20, 10), &[Text("")]), 504, "second 'channel.open'"),
         (frame(1, 2, &[0, 90, 0, 10]), 504, "expected 'channel.open'"),
+        (frame(8, 1, b""), 505, "heartbeat"),
+        (frame(2, 1, &[0, 50]), 505, "class basic"),
         (frame(3, 1, b"x"), 505, "expected a method"),
         ([publish(0), publish(0)].concat(), 505, "expected a content header"),
         ([publish(0), header(1, &empty), frame(3, 1, b"xx")].concat(), 501, "longer than its header says"),
@@ -103,4 +105,18 @@ fn a_flood_and_consumers_that_do_not_read_stay_within_the_budget() {
     drop(stalled);
     let mut client = Client::open(&broker.amqp);
     eventually("all messages are back", || client.count("q") == 2000 && used() < 100_000);
+}
+
+#[test]
+fn acknowledged_messages_free_their_space_before_the_next_retention_check() {
+    let broker = start();
+    let mut client = Client::open(&broker.amqp);
+    client.queue("q", []);
+    super::run_ok(&broker.bootstrap, "topic config set q segment.bytes=1048576 retention.bytes=1048576", "");
+    (0..8).for_each(|_| client.publish(["", "q"], &"x".repeat(700_000)));
+    let held = [(); 3].map(|()| client.get("q"));
+    client.ack(held[1].tag, true).and(client.sync()).unwrap();
+    let first = || super::run_ok(&broker.bootstrap, "consume q -o start -n 1 -f %o", "");
+    eventually("the space is free", || first() != "0");
+    assert_eq!(first(), "2");
 }

@@ -29,7 +29,9 @@ const PREFIX_BYTES: usize = 7;
 /// The size of a frame without its payload.
 pub(crate) const OVERHEAD: usize = PREFIX_BYTES + 1;
 pub(crate) const MAX_FRAME_BYTES: usize = 128 << 10;
+/// The size of a read, which is larger while the client sends faster than it is read.
 const READ_BYTES: usize = 16 << 10;
+const BUSY_READ_BYTES: usize = 128 << 10;
 
 /// Why a connection or a channel is closed.
 #[derive(Debug)]
@@ -67,6 +69,7 @@ impl Frame {
         let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
         let (kind, channel, bytes) = (prefix.get_u8(), prefix.get_u16(), prefix.get_u32() as usize);
         let invalid = |reason| Err(ReplyCode::FrameError.because(reason).into());
+        let unexpected = |reason| Err(ReplyCode::UnexpectedFrame.because(reason).into());
         // Some clients do not count the overhead.
         if bytes > max_bytes {
             return invalid(format!("a frame has {bytes} bytes, but frame_max is {max_bytes}"));
@@ -82,22 +85,23 @@ impl Frame {
         let copy = || Bytes::copy_from_slice(&payload);
         let payload = match kind {
             METHOD => Method::decode(copy()).map(|(id, method)| Payload::Method(id, method))?,
+            HEADER if payload.get(..2).is_some_and(|class| class != BASIC.to_be_bytes()) => {
+                return unexpected("a content header is not of the class basic".to_owned());
+            }
             HEADER => {
                 decode_header(copy()).map_err(|Malformed(reason)| ReplyCode::SyntaxError.because(reason))?
             }
             BODY => Payload::Body(payload),
             HEARTBEAT if channel == 0 => Payload::Heartbeat,
-            _ => return invalid(format!("a frame of type {kind} is not valid on channel {channel}")),
+            HEARTBEAT => return unexpected(format!("a heartbeat is not valid on channel {channel}")),
+            _ => return invalid(format!("a frame has the unknown type {kind}")),
         };
         Ok(Some(Self { channel, payload, bytes }))
     }
 }
 
 fn decode_header(mut input: Bytes) -> Result<Payload, Malformed> {
-    let (class, _weight, body_bytes) = (input.try_get_u16()?, input.try_get_u16()?, input.try_get_u64()?);
-    if class != BASIC {
-        return Err(Malformed("a content header is not of the class basic"));
-    }
+    let (_class, _weight, body_bytes) = (input.try_get_u16()?, input.try_get_u16()?, input.try_get_u64()?);
     Ok(Payload::Header { body_bytes, properties: Box::new(Properties::decode(&mut input)?) })
 }
 
@@ -133,6 +137,7 @@ impl<T: Into<Fault>> From<T> for End {
 pub(crate) struct Frames {
     pub(crate) socket: Box<dyn AsyncRead + Send + Unpin>,
     buffer: BytesMut,
+    is_busy: bool,
     pub(crate) max_bytes: usize,
     /// How long the client may stay silent.
     pub(crate) timeout: Duration,
@@ -144,7 +149,7 @@ impl Frames {
         max_bytes: usize,
         timeout: Duration,
     ) -> Self {
-        Self { socket: Box::new(socket), buffer: BytesMut::new(), max_bytes, timeout }
+        Self { socket: Box::new(socket), buffer: BytesMut::new(), is_busy: false, max_bytes, timeout }
     }
 
     /// The next frame, if it has been read already.
@@ -154,11 +159,15 @@ impl Frames {
 
     /// Cancel-safe.
     pub(crate) async fn fill(&mut self) -> Result<(), End> {
-        self.buffer.reserve(READ_BYTES);
-        match timeout(self.timeout, self.socket.read_buf(&mut self.buffer)).await {
-            Ok(Ok(1..)) => Ok(()),
-            _ => Err(End::Lost),
+        if !self.is_busy && self.buffer.is_empty() && self.buffer.try_reclaim(2 * READ_BYTES) {
+            self.buffer = BytesMut::new();
         }
+        self.buffer.reserve(if self.is_busy { BUSY_READ_BYTES } else { READ_BYTES });
+        let Ok(Ok(bytes @ 1..)) = timeout(self.timeout, self.socket.read_buf(&mut self.buffer)).await else {
+            return Err(End::Lost);
+        };
+        self.is_busy = bytes >= READ_BYTES;
+        Ok(())
     }
 
     pub(crate) async fn next(&mut self) -> Result<Frame, End> {

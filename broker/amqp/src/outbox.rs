@@ -87,6 +87,11 @@ impl Outbox {
         self.filled.notify_one();
     }
 
+    /// Makes room for the deliveries that follow, so that the buffer does not grow in steps.
+    pub(crate) fn reserve(&self, bytes: usize) {
+        lock(&self.waiting).bytes.reserve(bytes);
+    }
+
     /// Drops all later frames. The writer ends after the earlier ones.
     pub(crate) fn close(&self) {
         lock(&self.waiting).is_closed = true;

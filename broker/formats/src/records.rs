@@ -23,7 +23,11 @@ use self::json::{ConsumedRecord, ProducedRecord};
 
 /// Copies the bytes of all slices into one buffer. May block on disk I/O.
 pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
-    let mut all = Vec::new();
+    let size = |slice: &LogSlice| match slice {
+        LogSlice::Bytes(bytes) => bytes.len(),
+        LogSlice::File { len, .. } => *len,
+    };
+    let mut all = Vec::with_capacity(slices.iter().map(size).sum());
     for slice in slices {
         match slice {
             LogSlice::Bytes(bytes) => copy_mapped(bytes, &mut all)?,

@@ -87,7 +87,7 @@ pub struct AcquiredBatches {
     /// The records in offset order, each with its delivery count.
     pub records: Vec<(RecordMeta, i16)>,
     /// The encoded batches that contain the records.
-    pub batches: Vec<u8>,
+    pub batches: bytes::Bytes,
 }
 
 /// The consumer on whose behalf a queue is loaded.

@@ -24,6 +24,8 @@ use uuid::Uuid;
 use crate::{handshake::Client, outbox::Outbox, reply::Reply};
 
 const MAX_TAKE: usize = 1000;
+/// The usual size of a delivery without its body.
+const FRAME_BYTES: usize = 192;
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of readers, those that nothing uses are dropped.
 const CACHED_READERS: usize = 16;
@@ -214,7 +216,8 @@ impl Consumers {
             it.task.is_none() && it.state == SubscriptionState::Active && !self.is_paused
         };
         for consumer in self.all.iter_mut().filter(is_ready) {
-            let credit = if consumer.no_ack {
+            // As in RabbitMQ, a channel's exhausted limit also holds back the consumers that do not acknowledge.
+            let credit = if consumer.no_ack && shared > 0 {
                 MAX_TAKE
             } else {
                 consumer.unacked.room(consumer.prefetch).min(shared).min(MAX_TAKE)
@@ -303,6 +306,7 @@ impl Consumers {
         let Some(Taken { deliveries, memory: _memory }) = fetched.transpose()? else { return Ok(()) };
         consumer.may_find = !deliveries.is_empty();
         let reader = &consumer.subscription.reader;
+        self.client.outbox.reserve(deliveries.iter().map(|it| it.message.body.len() + FRAME_BYTES).sum());
         for Delivery { message, position, is_redelivered } in deliveries {
             if consumer.state != SubscriptionState::Active || self.is_paused {
                 reader.settle(position, Verdict::Unsent);
@@ -350,12 +354,12 @@ impl Consumers {
         Ok(())
     }
 
-    /// With `is_multiple`, also removes all earlier messages, and tag 0 stands for all.
+    /// With `is_multiple`, also removes all earlier messages, and tag 0 stands for all. Consume the iterator.
     pub(super) fn remove_unacked(
         &mut self,
         tag: u64,
         is_multiple: bool,
-    ) -> Result<Vec<(u64, Unacked)>, AmqpError> {
+    ) -> Result<impl Iterator<Item = (u64, Unacked)>, AmqpError> {
         let tags = match (tag, is_multiple) {
             (0, true) => 0..=u64::MAX,
             _ if !self.unacked.contains_key(&tag) => {
@@ -364,7 +368,7 @@ impl Consumers {
             (_, true) => 0..=tag,
             (_, false) => tag..=tag,
         };
-        Ok(self.unacked.extract_if(tags, |_, _| true).collect())
+        Ok(self.unacked.extract_if(tags, |_, _| true))
     }
 
     pub(super) fn restore_unacked(&mut self, unacked: impl Iterator<Item = (u64, Unacked)>) {

@@ -60,7 +60,9 @@ impl Channel {
             }
             Request::DeclareQueue { name, flags, arguments } => {
                 let state = match flags {
-                    _ if name.starts_with(REPLY_QUEUE) => QueueState { name, messages: 0, consumers: 1 },
+                    Some(_) if name.starts_with(REPLY_QUEUE) => {
+                        QueueState { name, messages: 0, consumers: 1 }
+                    }
                     Some(flags) => session.declare_queue(&name, flags, arguments).await?,
                     None => session.describe_queue(&self.queue_name(name)?).await?,
                 };

@@ -38,6 +38,8 @@ pub(crate) enum AmqpCall {
     ReleaseIfGone(Owner),
     /// Like `Rates`, by binding.
     BindingRates,
+    /// Whether the node has this direct reply-to consumer.
+    HasMailbox(u128),
 }
 
 impl AmqpCall {
@@ -90,6 +92,7 @@ impl AmqpCall {
                 let all = broker.amqp.binding_rates.all();
                 Ok(done(Vec::from_iter(all.iter().map(|(binding, rate)| (&**binding, rate)))))
             }
+            Self::HasMailbox(id) => Ok(done(broker.amqp.replies.has(id))),
             Self::Reply { id, record } => Ok(done(broker.amqp.replies.deliver(broker, id, record))),
         }
     }

@@ -115,8 +115,8 @@ pub(crate) fn append(
     queues: &[Arc<Queue>],
     (message, delay_ms): (&Message, i64),
 ) -> Result<Vec<Ticket>, AmqpError> {
-    let (record, expiration_ms, mut copies) = (message.to_record(), expiration_ms(message)?, Vec::new());
-    for queue in queues {
+    let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
+    for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
         // A queue whose topic was deleted is about to be deleted too.
         let Some(topic) = broker.partitions.topic_by_id(queue.storage.topic_id) else { continue };
         let ttl_ms = expiration_ms.into_iter().chain(queue.options.ttl_ms).min().map(|ms| match ms {
@@ -129,7 +129,6 @@ pub(crate) fn append(
             (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
             (PRIORITY, priority.into()),
         ];
-        let mut copy = record.clone();
         let set = options.into_iter().filter(|(_, value)| *value > 0);
         copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
         validate_record(&topic, &copy, broker.clock.now_ms())
@@ -142,7 +141,11 @@ pub(crate) fn append(
         let id = (queue.storage.topic_id, index);
         let lane = lanes.entry(id).or_insert_with(|| {
             let lane = Lane::default();
-            broker.worker().spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
+            // On the thread of a local replica, an append needs no wakeup.
+            let replica =
+                broker.partitions.topic_by_id(id.0).and_then(|it| broker.partitions.replica(&it, index).ok());
+            let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
+            runtime.spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
             lane
         });
         lane.push(record, max_bytes)
@@ -175,10 +178,13 @@ impl Producer {
     }
 
     fn pack(&mut self, records: &[&ProducedRecord], now_ms: i64) -> RecordBatch {
-        let mut batch = BatchBuilder::default().producer(self.id, 0, self.sequence);
+        let mut batch = BatchBuilder::default()
+            .producer(self.id, 0, self.sequence)
+            .capacity(records.iter().map(|it| it.batch_bytes()).sum());
+        let mut headers = Vec::new();
         for record in records {
-            let headers =
-                Vec::from_iter(record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
+            headers.clear();
+            headers.extend(record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
             batch.append(now_ms, record.key.as_deref(), record.value.as_deref(), &headers);
         }
         self.sequence = self.sequence.wrapping_add(records.len() as i32) & i32::MAX;

@@ -184,7 +184,9 @@ impl Member {
         let mut locks = lock(&self.locks);
         locks.unsent.push((verdict, position));
         locks.verdicts += 1;
-        self.arrived.notify_one();
+        if locks.unsent.len() == 1 {
+            self.arrived.notify_one();
+        }
     }
 
     /// Waits until the verdicts so far are stored.

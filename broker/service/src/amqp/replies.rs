@@ -21,6 +21,10 @@ const MAX_WAITING: usize = 10_000;
 pub(crate) struct Replies(Mutex<HashMap<u128, mpsc::Sender<(Message, Share)>>>);
 
 impl Replies {
+    pub(super) fn has(&self, id: u128) -> bool {
+        lock(&self.0).contains_key(&id)
+    }
+
     pub(super) fn deliver(&self, broker: &Broker, id: u128, record: WireRecord) -> bool {
         let Some(mailbox) = lock(&self.0).get(&id).cloned() else { return false };
         let Some(memory) = broker.budget.try_take(record.size()) else { return false };
@@ -68,4 +72,11 @@ pub(crate) fn parse_address(key: &str) -> Option<(i32, u128)> {
 pub(crate) async fn send(broker: &Arc<Broker>, (node, id): (i32, u128), message: &Message) -> bool {
     let reply = Call::Amqp(AmqpCall::Reply { id, record: message.to_record().into() });
     broker.node.is_alive(node) && reply.send(broker, node).await.unwrap_or(false)
+}
+
+/// Whether a consumer waits at this address. A node that does not answer counts as having it, unless it is down.
+pub(crate) async fn exists(broker: &Arc<Broker>, address: &str) -> bool {
+    let Some((node, id)) = parse_address(address) else { return false };
+    broker.node.is_alive(node)
+        && Call::Amqp(AmqpCall::HasMailbox(id)).send(broker, node).await.unwrap_or(true)
 }

@@ -1,7 +1,8 @@
 //! Finds the queues that a message goes to.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    borrow::Cow,
+    collections::{BTreeSet, HashSet},
     ops::Bound,
     sync::Arc,
 };
@@ -27,35 +28,37 @@ pub(crate) struct Routed<'a> {
 /// The message follows bindings between exchanges and alternate exchanges, and visits each
 /// exchange once.
 pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Message) -> Routed<'a> {
-    let mut bindings = Vec::new();
-    let keys = BTreeSet::from_iter(routing_keys(message));
-    let (mut queues, mut visited, mut unvisited) = (BTreeMap::new(), BTreeSet::new(), vec![exchange.clone()]);
-    let mut add = |name: &Name| queues.extend(topology.queues.get(name).map(|it| (&it.name, it)));
-    while let Some(name) = unvisited.pop() {
+    let mut keys = Vec::from_iter(routing_keys(message));
+    keys.sort_unstable();
+    keys.dedup();
+    let (mut queues, mut bindings) = (Vec::new(), Vec::new());
+    // Most messages visit only the first exchange, for which these collections allocate nothing.
+    let (mut next, mut visited, mut unvisited) = (Some(Cow::Borrowed(exchange)), BTreeSet::new(), Vec::new());
+    while let Some(name) = next {
         if name.name.is_empty() {
-            keys.iter().for_each(|key| add(&name.sibling(key)));
-            continue;
-        }
-        let Some(exchange) = topology.exchange(&name).filter(|_| visited.insert(name.clone())) else {
-            continue;
-        };
-        let by_key = topology.outbound.get(&name);
-        let matches =
-            by_key.map(|it| matching(it, exchange.routing_type(), &keys, message)).unwrap_or_default();
-        if matches.is_empty() {
-            unvisited.extend(exchange.alternate().map(|it| name.sibling(it)));
-        }
-        for binding in &matches {
-            match &binding.destination {
-                Destination::Queue(queue) => add(queue),
-                Destination::Exchange(next) => unvisited.push(next.clone()),
+            queues.extend(keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))).cloned());
+        } else if let Some(definition) = topology.exchange(&name) {
+            let (by_key, kind) = (topology.outbound.get(&*name), definition.routing_type());
+            let matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
+            if matches.is_empty() {
+                unvisited.extend(definition.alternate().map(|it| name.sibling(it)));
             }
+            for binding in &matches {
+                match &binding.destination {
+                    Destination::Queue(queue) => queues.extend(topology.queues.get(queue).cloned()),
+                    Destination::Exchange(next) => unvisited.push(next.clone()),
+                }
+            }
+            if bindings.is_empty() { bindings = matches } else { bindings.extend(matches) }
         }
-        bindings.extend(matches);
+        let is_new = |name: &Name| name != exchange && visited.insert(name.clone());
+        next = std::iter::from_fn(|| unvisited.pop()).find(is_new).map(Cow::Owned);
     }
+    queues.sort_unstable_by_key(Arc::as_ptr);
+    queues.dedup_by_key(|it| Arc::as_ptr(it));
     bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
     bindings.dedup_by_key(|it| Arc::as_ptr(it));
-    Routed { queues: queues.into_values().cloned().collect(), bindings }
+    Routed { queues, bindings }
 }
 
 /// The routing key, and those in the headers `CC` and `BCC`.
@@ -72,7 +75,7 @@ pub(crate) fn routing_keys(message: &Message) -> impl Iterator<Item = &str> {
 fn matching<'a>(
     by_key: &'a OrdMap<String, Bindings>,
     kind: &str,
-    keys: &BTreeSet<&str>,
+    keys: &[&str],
     message: &Message,
 ) -> Vec<&'a Arc<Binding>> {
     let all = by_key.values().flatten();

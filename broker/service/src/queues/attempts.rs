@@ -230,7 +230,7 @@ impl HostedQueue {
             self.follow(broker, record.offset, job);
             job.status.as_ref().filter(|_| job.is_changed).map(|it| (*record, it.event.attempt))
         });
-        Ok(AcquiredBatches { records: records.collect(), batches })
+        Ok(AcquiredBatches { records: records.collect(), batches: batches.into() })
     }
 
     /// Starts an attempt for each of the acquired records that is a pending job.
@@ -474,7 +474,7 @@ fn read_jobs(
     partition: &Arc<Partition>,
     wanted: &[RecordMeta],
 ) -> Result<(Vec<u8>, Vec<Tracked>), ServiceError> {
-    let bytes = Bytes::from(reading::batches_of(partition, wanted)?.0);
+    let bytes = Bytes::from(reading::batches_of(partition, wanted, log_store::log::Waiting::ForDisk)?.0);
     let mut jobs = vec![Tracked::new(Bytes::new(), None); wanted.len()];
     for (batch, _) in records::batches(bytes.clone(), Vec::new()).map_err(reading::corrupt)? {
         let visited = bounded::for_each(&batch, |record| {

@@ -13,6 +13,7 @@ use alluvium_security::Principal;
 use bytes::Bytes;
 use consumer_groups::{
     assigned::{Kind, PartitionId},
+    partition_for,
     share::{
         Progress, ProgressWithLocks,
         ledger::Lease,
@@ -36,6 +37,7 @@ use crate::{
     groups::settings::Reset,
     jobs::{calls::JobCall, transitions::Report},
     keys::calls::KeyCall,
+    topics::CONSUMER_OFFSETS,
 };
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
@@ -245,6 +247,14 @@ impl Call {
         let (topic, index) = match self {
             Self::Keys { partition, call: KeyCall::Append(records) } if records.len() == 1 => *partition,
             Self::SettleJobs { partition, reports, .. } if reports.len() == 1 => *partition,
+            Self::Settle { partition, .. } | Self::Measure { partition, .. } => *partition,
+            Self::Wait { partitions, .. } | Self::TakeShare { partitions, .. } if partitions.len() == 1 => {
+                partitions[0]
+            }
+            Self::Store { group, .. } | Self::StoreWithLocks { group, .. } => {
+                let topic = broker.partitions.topic(CONSUMER_OFFSETS)?;
+                (topic.id(), partition_for(group, topic.partition_count() as i32))
+            }
             _ => return None,
         };
         broker.partitions.replica(&*broker.partitions.topic_by_id(topic)?, index).ok()

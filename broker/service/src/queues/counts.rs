@@ -8,6 +8,7 @@ use consumer_groups::{
     share::queue::{Counts, length::Length},
 };
 use futures_util::future::join_all;
+use log_store::log::Waiting;
 use replication::metadata::TopicInfo;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -137,7 +138,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
     // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_guard, before) = (guard, scan.settings.clone());
-        let reading::Scanned { range, records, .. } = scan.run(&hosted.partition).ok()?;
+        let reading::Scanned { range, records, .. } = scan.run(&hosted.partition, Waiting::ForDisk).ok()?;
         hosted
             .change(&broker, |queue, settings, now_ms| {
                 (*settings == before).then(|| queue.counted(range, &records, now_ms))

@@ -279,12 +279,16 @@ impl HostedQueue {
             return Ok(None);
         }
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
-        let read =
-            reading::run_blocking(&self.partition, move |partition| reading::batches_of(partition, &wanted));
+        let bytes: usize =
+            wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum();
+        let first = (bytes <= reading::MAX_INLINE_BYTES).then_some(wanted[0].offset);
+        let read = reading::run(&self.partition, first, move |it, waiting| {
+            reading::batches_of(it, &wanted, waiting)
+        });
         let waits = lock(&self.state).settings.waits_for_store(terms);
         let stored = async { if waits { self.stored().await } else { Ok(()) } };
-        let (batches, missing) = match tokio::try_join!(read, self.confirm_leadership(), stored) {
-            Ok((read, (), ())) => read,
+        let (batches, missing) = match tokio::try_join!(stored, self.confirm_leadership(), read) {
+            Ok(((), (), read)) => read,
             Err(error) => {
                 self.change(broker, |queue, _, now_ms| {
                     queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
@@ -298,7 +302,7 @@ impl HostedQueue {
             records.retain(|(record, _)| missing.binary_search(&record.offset).is_err());
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
-        Ok(Some(AcquiredBatches { records, batches }))
+        Ok(Some(AcquiredBatches { records, batches: batches.into() }))
     }
 
     /// Locks records, and charges their batches to `memory`.
@@ -448,7 +452,7 @@ impl HostedQueue {
         self.partition.wait(&self.feeding);
         let (mut log_start, mut has_read) = (0, true);
         loop {
-            let offsets = self.offsets()?;
+            let (offsets, has_just_read) = (self.offsets()?, has_read);
             let State { used, taken: (_, taken), .. } = *lock(&self.state);
             let next = self.with(broker, |queue, settings, now_ms| {
                 if offsets.log_start > log_start {
@@ -486,6 +490,8 @@ impl HostedQueue {
             });
             match next?.flatten().ok_or_else(stopped_error)? {
                 (None, pause) => _ = timeout(pause, self.feeding.wake.notified()).await,
+                // A read may complete without yielding, and other tasks share this thread.
+                (Some(_), _) if has_just_read => tokio::task::yield_now().await,
                 (Some(scan), _) => {
                     self.read(broker, scan).await?;
                     has_read = true;
@@ -532,7 +538,8 @@ impl HostedQueue {
             scan.hash_below = lock(&self.attempts).begin_scan();
         }
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
-        let read = reading::run_blocking(&self.partition, move |partition| scan.run(partition)).await;
+        let new = page.is_none().then_some(scan.range.start);
+        let read = reading::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
             (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {

@@ -12,7 +12,7 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::RecordMeta;
-use log_store::{RecordBatch, log::Waiting};
+use log_store::{LogSlice, RecordBatch, batch::compression::Codec, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 use siphasher::sip::SipHasher13;
 
@@ -32,6 +32,9 @@ pub(crate) const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
 
 /// The size of one log read.
 pub(crate) const READ_BYTES: usize = 256 << 10;
+/// A read that is larger, or starts further from the end of the log, runs on the blocking thread pool.
+pub(super) const MAX_INLINE_BYTES: usize = 1 << 20;
+const RECENT_OFFSETS: i64 = 4096;
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
@@ -42,6 +45,22 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, ServiceError> {
     let partition = Arc::clone(partition);
     tokio::task::spawn_blocking(move || read(&partition)).await.map_err(|_| ReplicationError::Stopping)?
+}
+
+/// Runs `read` on this thread if it starts at `offset` near the end of the log and need not wait, which saves two thread
+/// switches. Otherwise, or with `None`, runs it on the blocking thread pool.
+pub(super) async fn run<T: Send + 'static>(
+    partition: &Arc<Partition>,
+    offset: Option<i64>,
+    read: impl Fn(&Arc<Partition>, Waiting) -> Result<T, ServiceError> + Send + 'static,
+) -> Result<T, ServiceError> {
+    let log_end = partition.offsets()?.log_end;
+    if offset.is_some_and(|it| log_end - it <= RECENT_OFFSETS)
+        && let Ok(found) = read(partition, Waiting::Never)
+    {
+        return Ok(found);
+    }
+    run_blocking(partition, move |partition| read(partition, Waiting::ForDisk)).await
 }
 
 /// The error for records that cannot be decoded.
@@ -57,12 +76,26 @@ pub(crate) fn read(
     bytes: usize,
     isolation: Isolation,
 ) -> Result<(Vec<RecordBatch>, i64), ServiceError> {
-    let read = match partition.read(offset, bytes, true, isolation, Waiting::ForDisk) {
+    read_as(partition, offset, bytes, (isolation, Waiting::ForDisk))
+}
+
+/// With `Waiting::Never`, fails unless the batches are small and in memory.
+fn read_as(
+    partition: &Arc<Partition>,
+    offset: i64,
+    bytes: usize,
+    (isolation, waiting): (Isolation, Waiting),
+) -> Result<(Vec<RecordBatch>, i64), ServiceError> {
+    let read = match partition.read(offset, bytes, true, isolation, waiting) {
         Err(ReplicationError::OffsetOutOfRange { start, .. }) if offset < start => {
             return Ok((Vec::new(), start));
         }
         read => read?,
     };
+    let is_in_memory = !read.would_wait && read.slices.iter().all(|it| matches!(it, LogSlice::Bytes(_)));
+    if waiting == Waiting::Never && (!is_in_memory || read.bytes > MAX_INLINE_BYTES) {
+        return Err(would_block());
+    }
     let corrupt = |reason: String| {
         partition.check_read(offset, read.bytes);
         self::corrupt(reason)
@@ -72,6 +105,10 @@ pub(crate) fn read(
     let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
     let next = next.ok_or_else(|| corrupt(format!("nothing can be read at offset {offset}")))?;
     Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
+}
+
+fn would_block() -> ServiceError {
+    ErrorCode::RequestTimedOut.into()
 }
 
 /// A scan that collects delivery metadata for the records in an offset range.
@@ -98,7 +135,7 @@ pub(super) struct Scanned {
 }
 
 impl Scan {
-    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<Scanned, ServiceError> {
+    pub(super) fn run(&self, partition: &Arc<Partition>, waiting: Waiting) -> Result<Scanned, ServiceError> {
         let Range { start, mut end } = self.range;
         let isolation = self.settings.isolation;
         end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
@@ -109,7 +146,13 @@ impl Scan {
         let (mut offset, mut records, mut key_hashes) = (needed_from(start), Vec::new(), Vec::new());
         let mut cancelled = Vec::new();
         while offset < end {
-            let (batches, next) = read(partition, offset, READ_BYTES, isolation)?;
+            let (batches, next) = read_as(partition, offset, READ_BYTES, (isolation, waiting))?;
+            // Decompressing may take as long as waiting for the disk.
+            if waiting == Waiting::Never
+                && !batches.iter().all(|it| matches!(it.header().codec(), Ok(Codec::None)))
+            {
+                return Err(would_block());
+            }
             if self.unfinished.is_none() {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
@@ -224,6 +267,7 @@ pub(crate) fn parse_delivery_header(
 pub(super) fn batches_of(
     partition: &Arc<Partition>,
     mut wanted: &[RecordMeta],
+    waiting: Waiting,
 ) -> Result<(Vec<u8>, Vec<i64>), ServiceError> {
     debug_assert!(wanted.is_sorted_by_key(|it| it.offset));
     let (mut bytes, mut gone) = (Vec::new(), Vec::new());
@@ -234,7 +278,8 @@ pub(super) fn batches_of(
             .chunk_by(|one, next| one.batch == next.batch)
             .map(|batch| batch[0].batch_bytes as usize)
             .sum();
-        let (batches, next) = read(partition, run[0].offset, size, Isolation::ReadUncommitted)?;
+        let (batches, next) = read_as(partition, run[0].offset, size, (Isolation::ReadUncommitted, waiting))?;
+        bytes.reserve(size);
         let mut below = |end: i64| {
             wanted
                 .split_off(..wanted.partition_point(|it| it.offset < end))

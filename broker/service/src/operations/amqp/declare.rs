@@ -15,6 +15,7 @@ use crate::{
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
         depth::depth,
+        replies::{self, REPLY_QUEUE},
         sessions,
         topology::{Declaration, Queue},
     },
@@ -120,7 +121,8 @@ impl Session {
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
         sessions::request(broker, AmqpCall::DeclareQueue(new)).await?;
         match self.topology().await?.queues.get(&name) {
-            Some(queue) if queue.storage.is_adopted => self.state_of(queue).await,
+            // Counting loads the queue, so that its first messages expire in time.
+            Some(queue) if queue.storage.is_adopted || options.works_alone() => self.state_of(queue).await,
             _ => Ok(QueueState { name: name.name, messages: 0, consumers: 0 }),
         }
     }
@@ -151,7 +153,14 @@ impl Session {
         }
     }
 
+    /// For a reply address, checks that its consumer still exists.
     pub async fn describe_queue(&self, name: &str) -> Result<QueueState, AmqpError> {
+        if name.starts_with(REPLY_QUEUE) {
+            return match name == REPLY_QUEUE || replies::exists(&self.caller.broker, name).await {
+                true => Ok(QueueState { name: name.to_owned(), messages: 0, consumers: 1 }),
+                false => Err(not_found("queue", &self.name(name))),
+            };
+        }
         self.state_of(&*self.queue(name, Operation::Describe).await?).await
     }
 

@@ -16,6 +16,7 @@ use crate::{
         lanes::{self, Ticket},
         replies,
         routing::{Routed, route},
+        topology::{Name, Topology},
     },
     budget::Share,
     error::ServiceError,
@@ -63,11 +64,14 @@ impl Publication {
 impl Session {
     /// Checks a message without publishing it.
     pub async fn check_message(&self, message: &Message) -> Result<(), AmqpError> {
-        let name = self.name(&message.exchange);
+        self.check_in(&*self.topology().await?, &self.name(&message.exchange), message)
+    }
+
+    /// `name` is the message's exchange.
+    fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
         if !name.name.is_empty() {
-            require_exchange(&self.caller, Operation::Write, &name)?;
-            if self.topology().await?.exchange(&name).ok_or_else(|| not_found("exchange", &name))?.is_internal
-            {
+            require_exchange(&self.caller, Operation::Write, name)?;
+            if topology.exchange(name).ok_or_else(|| not_found("exchange", name))?.is_internal {
                 return Err(AccessRefused.because(format!("cannot publish to internal exchange {name}")));
             }
         }
@@ -95,9 +99,9 @@ impl Session {
     /// Routes a message and queues its copies, in the order of these calls. Removes its header `BCC`. `bytes` is its size,
     /// which counts against the quota once for each copy.
     pub async fn publish(&self, message: &mut Message, bytes: usize) -> Result<Publication, AmqpError> {
-        self.check_message(message).await?;
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
+        self.check_in(&topology, &name, message)?;
         let Routed { queues, bindings } = route(&topology, &name, message);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         quota::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));

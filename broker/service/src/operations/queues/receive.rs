@@ -177,10 +177,9 @@ pub(crate) async fn deliveries(
     quota::charge(caller, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
-    let picked = pick(taken.batches.into(), (&topic.info.name, index), bytes_left, |offset| {
-        counts.contains_key(&offset)
-    })
-    .map_err(corrupt)?;
+    let picked =
+        pick(taken.batches, (&topic.info.name, index), bytes_left, |offset| counts.contains_key(&offset))
+            .map_err(corrupt)?;
     memory.push(caller.budget().charge(picked.memory));
     let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
