@@ -4,7 +4,7 @@
 //! not count as missed heartbeats.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     convert::Infallible,
     pin::pin,
     sync::{Arc, Mutex},
@@ -138,8 +138,8 @@ async fn run(client: Arc<Client>, frames: &mut Frames, lost: impl Future<Output 
     let mut connection = Connection {
         client: Arc::clone(&client),
         budget,
-        channels: HashMap::new(),
-        contents: HashMap::new(),
+        channels: BTreeMap::new(),
+        contents: BTreeMap::new(),
         oldest_content: &oldest_content,
         unconfirmed: Arc::new(Semaphore::new(MAX_UNCONFIRMED_BYTES)),
         tasks: JoinSet::new(),
@@ -183,9 +183,9 @@ async fn supervise(client: &Client, oldest_content: &Mutex<Option<Instant>>) -> 
 struct Connection<'a> {
     client: Arc<Client>,
     budget: Budget,
-    channels: HashMap<u16, mpsc::Sender<Command>>,
+    channels: BTreeMap<u16, mpsc::Sender<Command>>,
     /// The messages that are being received, by channel, and when each began.
-    contents: HashMap<u16, (Content, Instant)>,
+    contents: BTreeMap<u16, (Content, Instant)>,
     /// When the oldest of them began, as of the last read.
     oldest_content: &'a Mutex<Option<Instant>>,
     unconfirmed: Arc<Semaphore>,

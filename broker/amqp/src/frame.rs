@@ -79,7 +79,8 @@ impl Frame {
             Some(&END) => {}
             Some(_) => return invalid("a frame lacks its end marker".to_owned()),
         }
-        let mut payload = buffer.split_to(bytes + OVERHEAD).split_off(PREFIX_BYTES);
+        let mut payload = buffer.split_to(bytes + OVERHEAD);
+        payload.advance(PREFIX_BYTES);
         payload.truncate(bytes);
         // Decoded fields are slices, which must not keep the whole read buffer alive.
         let copy = || Bytes::copy_from_slice(&payload);

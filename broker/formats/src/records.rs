@@ -98,18 +98,19 @@ pub fn pick(
 
 impl ConsumedRecord {
     pub fn new(topic: &Arc<str>, partition: i32, record: Record<'_>) -> Self {
-        let copied = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
+        Self::with(topic, partition, record, Bytes::copy_from_slice)
+    }
+
+    /// `keep` turns each part of the record into bytes that outlive it.
+    fn with(topic: &Arc<str>, partition: i32, record: Record<'_>, keep: impl Fn(&[u8]) -> Bytes) -> Self {
         Self {
             topic: Arc::clone(topic),
             partition,
             offset: record.offset,
             timestamp: record.timestamp,
-            key: copied(record.key),
-            value: copied(record.value),
-            headers: record
-                .headers
-                .map(|(name, value)| (Bytes::copy_from_slice(name), copied(value)))
-                .collect(),
+            key: record.key.map(&keep),
+            value: record.value.map(&keep),
+            headers: record.headers.map(|(name, value)| (keep(name), value.map(&keep))).collect(),
         }
     }
 }

@@ -62,7 +62,8 @@ impl Message {
                 _ => true,
             });
         }
-        let mut envelope = vec![ENVELOPE_VERSION];
+        let mut envelope = Vec::with_capacity(self.exchange.len() + 32);
+        envelope.push(ENVELOPE_VERSION);
         wire::put_short_string(&mut envelope, self.exchange.as_bytes());
         properties.encode(&mut envelope);
         headers.push((ENVELOPE.into(), Some(envelope.into())));

@@ -14,6 +14,7 @@ use super::json::ConsumedRecord;
 /// Maximum in-memory size of a decoded record. If the batch's stored size plus 1 MiB is larger, that is the limit
 /// instead.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
+const MAX_SHARED_BYTES: usize = 1 << 20;
 /// The in-memory overhead of each record and each header.
 const OVERHEAD: usize = 200;
 
@@ -92,6 +93,12 @@ pub fn pick(
     is_wanted: impl Fn(i64) -> bool,
 ) -> Result<DecodedRecords, String> {
     let mut picked = DecodedRecords::default();
+    // Slices keep all of `bytes` in memory, so they are used only if that is little.
+    let shared = if bytes.len() <= MAX_SHARED_BYTES { bytes.clone() } else { Bytes::new() };
+    let keep = |part: &[u8]| match shared.as_ptr_range().contains(&part.as_ptr()) {
+        true => shared.slice_ref(part),
+        false => Bytes::copy_from_slice(part),
+    };
     for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_visible)| *is_visible) {
         for_each(&batch, |record| {
             let offset = record.as_ref().map_or_else(|position| position.offset, |it| it.offset);
@@ -102,7 +109,7 @@ pub fn pick(
                     let memory = memory_as_json(&record);
                     (*memory_left, picked.memory) =
                         (memory_left.saturating_sub(memory), picked.memory + memory);
-                    picked.records.push(ConsumedRecord::new(topic, partition, record));
+                    picked.records.push(ConsumedRecord::with(topic, partition, record, keep));
                 }
                 Err(_) => picked.too_large.push(offset),
             }
@@ -112,5 +119,6 @@ pub fn pick(
             break;
         }
     }
+    picked.memory = picked.memory.max(shared.len());
     Ok(picked)
 }
