@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use super::{
     assert_closed,
     client::{Client, DURABLE, EXCLUSIVE, Field::*, Outcome, PASSIVE},
+    length::{bind_delayed, publish_delayed},
     run_ok,
 };
 use crate::support::{
@@ -142,6 +143,9 @@ fn nodes_of_two_versions_serve_the_same_queues() {
             assert_eq!(clients[(step + at) % 3].count(&queue), 2.min(at as u32 + 1));
         }
         assert_eq!(clients[2 - step / 3].drain(&queue), "a b");
+        bind_delayed(&mut clients[2], &queue);
+        publish_delayed(&mut clients[2], &queue);
+        assert_closed(clients[2].call((50, 40), &[Short(0), Text(&queue), Bits(2)]), 406, "not empty");
     }
     let newer = || connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
     assert_closed(newer(), 406, "amqp.version");

@@ -3,11 +3,26 @@
 use alluvium_formats::amqp::properties::Properties;
 
 use super::{
-    assert_closed,
+    SETTINGS, assert_closed,
     client::{Client, Field::*},
     start,
 };
-use crate::support::wait::eventually;
+use crate::support::{broker::Broker, wait::eventually};
+
+/// Publishes a message that is due in an hour.
+pub(super) fn publish_delayed(client: &mut Client, queue: &str) {
+    let delayed =
+        Properties { headers: Some([("x-delay", 3_600_000.into())].into()), ..Properties::default() };
+    client.try_publish(["later", queue], &delayed, "delayed").expect("publishing");
+}
+
+/// Prepares `publish_delayed`.
+pub(super) fn bind_delayed(client: &mut Client, queue: &str) {
+    client
+        .exchange("later", "x-delayed-message", 0, [("x-delayed-type", "direct".into())])
+        .expect("an exchange");
+    client.bind(queue, "later", queue, []).expect("a binding");
+}
 
 #[test]
 fn a_full_queue_nacks_what_does_not_fit() {
@@ -46,16 +61,40 @@ fn a_limit_in_bytes_drops_the_oldest_of_the_ready_messages() {
 }
 
 #[test]
+fn delayed_messages_do_not_count_against_a_length_limit() {
+    let broker = start();
+    let mut client = Client::open(&broker.amqp);
+    client.queue("q", [("x-max-length", 5.into())]);
+    bind_delayed(&mut client, "q");
+    client.publish(["", "q"], "a b c");
+    client.sync().unwrap();
+    (0..20).for_each(|_| publish_delayed(&mut client, "q"));
+    assert_eq!(client.drain("q"), "a b c");
+}
+
+#[test]
+fn a_limit_in_bytes_holds_while_other_queues_use_up_the_memory_for_reading_ahead() {
+    let limits = ["--set=queued.max.request.bytes=16777216", "--set=socket.request.max.bytes=4194304"];
+    let broker = Broker::ephemeral_with(&[&SETTINGS[..], &limits].concat());
+    let mut client = Client::open(&broker.amqp);
+    client.queue("large", [("x-max-priority", 1.into())]);
+    client.publish(["", "large"], &["x"; 60_000].join(" "));
+    client.queue("q", [("x-max-length-bytes", 6.into())]);
+    for body in ["aa", "bb", "cc", "dd", "ee"] {
+        client.publish(["", "q"], body);
+        assert!(client.count("q") <= 3);
+    }
+    assert_eq!(client.drain("q"), "cc dd ee");
+}
+
+#[test]
 fn a_queue_with_a_delayed_message_is_not_empty() {
     let broker = start();
     let mut client = Client::open(&broker.amqp);
     let delete_if_empty = |client: &mut Client| client.call((50, 40), &[Short(0), Text("q"), Bits(2)]);
     client.queue("q", []);
-    client.exchange("later", "x-delayed-message", 0, [("x-delayed-type", "fanout".into())]).unwrap();
-    client.bind("q", "later", "", []).unwrap();
-    let delayed =
-        Properties { headers: Some([("x-delay", 3_600_000.into())].into()), ..Properties::default() };
-    client.try_publish(["later", ""], &delayed, "delayed").unwrap();
+    bind_delayed(&mut client, "q");
+    publish_delayed(&mut client, "q");
     assert_closed(delete_if_empty(&mut client), 406, "not empty");
     client.call((50, 30), &[Short(0), Text("q"), Bits(0)]).unwrap();
     delete_if_empty(&mut client).unwrap();

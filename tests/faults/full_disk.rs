@@ -8,7 +8,10 @@ use kafka_protocol::{
 };
 
 use super::{connect, read, values};
-use crate::amqp::{self, client::Client};
+use crate::amqp::{
+    self,
+    client::{Client, Field, method},
+};
 use crate::support::{
     broker::{Broker, http_get},
     peer::{self, Connection},
@@ -330,6 +333,13 @@ fn a_full_disk_blocks_amqp_publishers_but_not_consumers() {
         assert_ne!(answer, (60, 120), "a nack");
         answer == (10, 60)
     });
+    let mut leaving = Client::open(&broker.amqp);
+    leaving.get("q");
+    leaving.publish(["", "q"], "late");
+    assert_eq!(leaving.next().unwrap().id, (10, 60));
+    leaving.write(&method((20, 20), &[Field::Bits(1)])).unwrap();
+    drop(leaving);
+    eventually("a blocked client that has left holds nothing", || Some(consumer.count("q")) == last);
     let mut take =
         || consumer.try_get("q", true).unwrap().and_then(|it| it.body.split('-').next()?.parse().ok());
     assert_eq!(take(), Some(0));

@@ -113,7 +113,10 @@ impl Channel {
             self.publisher.confirm()?;
             self.consumers.start_fetches();
             let first = tokio::select! {
-                () = self.publisher.oldest_is_done() => continue,
+                done = self.publisher.oldest_is_done() => {
+                    done?;
+                    continue;
+                }
                 handled = self.consumers.next_event() => {
                     handled?;
                     continue;

@@ -152,6 +152,7 @@ async fn run(client: Arc<Client>, frames: &mut Frames, lost: impl Future<Output 
         () = broker.stopping.wait() => ConnectionForced.because("broker forced connection closure with reason 'shutdown'").into(),
         () = lost => End::Lost,
     };
+    let _ = client.has_ended.set(());
     let (mut tasks, closing) = (connection.into_tasks(), Arc::clone(&client));
     if matches!(end, End::Lost) {
         client.outbox.close();

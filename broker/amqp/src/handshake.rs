@@ -10,6 +10,7 @@ use alluvium_service::{
     operations::amqp::{AmqpError, ReplyCode::*, Session},
 };
 use bytes::Bytes;
+use tokio::sync::SetOnce;
 
 use crate::{
     blocking::BlockedChannels,
@@ -45,6 +46,8 @@ pub(crate) struct Client {
     /// Whether `basic.qos` also changes running consumers. Celery relies on that, unless the server is called RabbitMQ.
     pub(crate) changes_prefetch: bool,
     pub(crate) blocked: BlockedChannels,
+    /// Set once the connection is no longer read.
+    pub(crate) has_ended: SetOnce<()>,
     _slot: Option<UserConnectionSlot>,
 }
 
@@ -109,6 +112,7 @@ pub(crate) async fn open(
         accepts_cancel: supports("consumer_cancel_notify"),
         blocked: supports("connection.blocked").then(Default::default),
         changes_prefetch,
+        has_ended: SetOnce::new(),
         _slot: slot,
     })
 }

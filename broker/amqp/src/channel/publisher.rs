@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use alluvium_service::{
     budget::Share,
-    operations::amqp::{AmqpError, Publication},
+    operations::amqp::{AmqpError, Publication, ReplyCode::ConnectionForced},
 };
 use futures_util::FutureExt;
 use tokio::sync::OwnedSemaphorePermit;
@@ -57,12 +57,23 @@ impl Publisher {
     }
 
     /// Never returns while nothing is pending. Cancel-safe.
-    pub(super) async fn oldest_is_done(&mut self) {
+    ///
+    /// A connection that has ended does not wait for disk space, or it would keep its messages and exclusive queues.
+    pub(super) async fn oldest_is_done(&mut self) -> Result<(), AmqpError> {
         let Some(oldest) = self.pending.front() else { return std::future::pending().await };
-        if self.blocked.is_none() && oldest.publication.is_blocked().await {
+        if self.blocked.is_none() {
+            if !oldest.publication.is_blocked().await {
+                return Ok(());
+            }
             self.blocked = Some(Blocked::new(&self.client));
         }
-        oldest.publication.wait().await;
+        tokio::select! {
+            biased;
+            () = oldest.publication.wait() => Ok(()),
+            _ = self.client.has_ended.wait() => {
+                Err(ConnectionForced.because("published messages are not stored yet, because the disk is full"))
+            }
+        }
     }
 
     /// Confirms the oldest messages that have a result. Without confirms, only an error can report a lost message.
@@ -89,9 +100,23 @@ impl Publisher {
 
     pub(super) async fn flush(&mut self) -> Result<(), AmqpError> {
         while !self.pending.is_empty() {
-            self.oldest_is_done().await;
+            self.oldest_is_done().await?;
             self.confirm()?;
         }
         Ok(())
+    }
+}
+
+impl Drop for Publisher {
+    /// Messages count against the memory budget for as long as they wait.
+    fn drop(&mut self) {
+        if let (false, Ok(runtime)) = (self.pending.is_empty(), tokio::runtime::Handle::try_current()) {
+            let pending = std::mem::take(&mut self.pending);
+            runtime.spawn(async move {
+                for oldest in pending {
+                    oldest.publication.wait().await;
+                }
+            });
+        }
     }
 }

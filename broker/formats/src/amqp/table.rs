@@ -9,7 +9,7 @@ use super::wire::{Malformed, long_string, put_long_string, put_short_string, put
 
 const MAX_DEPTH: usize = 32;
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value {
     Bool(bool),
     /// The tag gives the width and the sign, which a consumer must get back unchanged.
@@ -154,7 +154,7 @@ impl fmt::Display for Value {
 }
 
 /// Names and values, in the order in which they were sent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table(pub Vec<(Bytes, Value)>);
 
 impl Table {

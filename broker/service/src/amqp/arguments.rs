@@ -118,13 +118,9 @@ impl QueueOptions {
         self.dead_letter_exchange.is_some() || self.ttl_ms.is_some() || self.max_length.is_some()
     }
 
-    pub(crate) fn limits_bytes(&self) -> bool {
-        self.max_length.is_some_and(|it| it.bytes < u64::MAX)
-    }
-
     /// Whether a node that has only level 1 of `amqp.version` cannot parse these arguments.
     pub(crate) fn needs_level_2(&self) -> bool {
-        self.limits_bytes() || self.consumer_timeout.is_some()
+        self.max_length.is_some_and(|it| it.bytes < u64::MAX) || self.consumer_timeout.is_some()
     }
 }
 

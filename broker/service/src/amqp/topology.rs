@@ -3,11 +3,7 @@
 //! A definition's key is a `Key`, and its value is the type that the variant names. Both are encoded with `postcard`, so
 //! variants and fields can only be added at the end.
 
-use std::{
-    fmt,
-    hash::{Hash, Hasher},
-    sync::Arc,
-};
+use std::{fmt, sync::Arc};
 
 use alluvium_formats::amqp::table::Table;
 use bytes::Bytes;
@@ -106,20 +102,13 @@ pub enum Destination {
     Exchange(Name),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Binding {
     pub source: Name,
     pub destination: Destination,
     pub routing_key: String,
     /// Sorted.
     pub arguments: Table,
-}
-
-/// Leaves out the arguments, which rarely are the only difference.
-impl Hash for Binding {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        (&self.source.name, &self.destination, &self.routing_key).hash(state);
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

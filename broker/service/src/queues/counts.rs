@@ -13,7 +13,12 @@ use replication::metadata::TopicInfo;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, reading};
+use super::{
+    Absent, Consumer,
+    calls::Call,
+    hosted::{HostedQueue, will_scan},
+    reading,
+};
 use crate::{broker::Broker, caller::by_leader, error::ServiceError};
 
 /// How long a request for record counts waits for queues to load and scan their new records.
@@ -100,7 +105,7 @@ pub(super) async fn depth(
             let log = offsets.log_start..offsets.visible_to(settings.isolation);
             let ready = queue.ready_length(log.clone(), |it| hosted.partition.size_from(it), now_ms);
             let others = queue.counts(log.clone(), now_ms).delayed + queue.dead().count() as u64;
-            (queue.wanted(log.end, now_ms).is_some(), Depth { ready, others })
+            (will_scan(broker, (queue, settings), log.end, now_ms), Depth { ready, others })
         });
         let (is_behind, depth) = counted?.ok_or(ErrorCode::NotLeaderOrFollower)?;
         if !is_behind || timeout_at(deadline, changed).await.is_err() {

@@ -459,8 +459,11 @@ impl HostedQueue {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
                     self.report_expired(broker, queue.discard(removed));
                 }
-                if let Some(max) = settings.max_ready() {
-                    let log = offsets.log_start..offsets.visible_to(settings.isolation);
+                let log = offsets.log_start..offsets.visible_to(settings.isolation);
+                // Records that are about to be read may turn out to be delayed, and then do not count.
+                if let Some(max) =
+                    settings.max_ready().filter(|_| !will_scan(broker, (queue, settings), log.end, now_ms))
+                {
                     queue.drop_head(queue.ready_length(log, |it| self.partition.size_from(it), now_ms), max);
                 }
                 self.report_dropped(broker, queue.take_dropped(), settings);
@@ -477,7 +480,8 @@ impl HostedQueue {
                 });
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
-                let wanted = broker.queues.memory.allow(broker, &mut lock(&self.held), queue, wanted);
+                let wanted =
+                    broker.queues.memory.allow(broker, &mut lock(&self.held), (queue, settings), wanted);
                 let scan = wanted.map(|range| reading::Scan {
                     unfinished: queue.unfinished(&range),
                     range,
@@ -549,9 +553,7 @@ impl HostedQueue {
                     // A purge may have moved the queue's end past the range.
                     let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
                     is_current.then(|| queue.seen(range, &records, now_ms));
-                    settings
-                        .max_ready()
-                        .inspect(|max| queue.drop_head(queue.ready_length(0..0, |_| 0, now_ms), *max));
+                    settings.max_ready().inspect(|max| queue.drop_head(queue.known_length(), *max));
                     // An earlier leader may not have stored that a delayed job is finished.
                     cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?
@@ -655,6 +657,16 @@ impl HostedQueue {
             }
         }
     }
+}
+
+/// Whether the queue has records to scan, and the memory to do so.
+pub(super) fn will_scan(
+    broker: &Broker,
+    (queue, settings): (&Queue, &Settings),
+    log_end: i64,
+    now_ms: i64,
+) -> bool {
+    queue.wanted(log_end, now_ms).is_some() && broker.queues.memory.may_scan(broker, queue, settings)
 }
 
 /// The retriable error returned for a queue that has stopped.

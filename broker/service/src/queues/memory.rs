@@ -21,6 +21,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::share::queue::{Queue, RECORD_BYTES};
 
+use super::settings::Settings;
 use super::{lock, reading::SCAN_OFFSETS};
 use crate::{access::connections::per_user_limit, broker::Broker, error::ServiceError};
 
@@ -28,6 +29,7 @@ use crate::{access::connections::per_user_limit, broker::Broker, error::ServiceE
 pub(super) const QUEUE_BYTES: usize = 16 << 10;
 /// Maximum number of new offsets per scan under memory pressure.
 const SHORT_SCAN: i64 = 128;
+const SAMPLE_RECORDS: usize = 2000;
 
 #[derive(Default)]
 pub(super) struct Memory {
@@ -89,19 +91,27 @@ impl Memory {
         self.used.fetch_sub(std::mem::replace(held, bytes), Ordering::Relaxed);
     }
 
+    /// Whether memory allows the queue to read ahead. One with a length limit goes on a little longer, because it has to
+    /// estimate the size of what it has not read.
+    pub(super) fn may_scan(&self, broker: &Broker, queue: &Queue, settings: &Settings) -> bool {
+        let is_limited = settings.length_limit().is_some() && queue.ready_count() < SAMPLE_RECORDS;
+        !queue.has_ready() || self.is_below(broker, if is_limited { 3 } else { 2 })
+    }
+
     /// Returns the part of the offset range `wanted` that the queue may scan, given the available memory. Updates the
     /// queue's memory charge, `held`, to include the records that the scan is expected to add.
     pub(super) fn allow(
         &self,
         broker: &Broker,
         held: &mut usize,
-        queue: &Queue,
+        (queue, settings): (&Queue, &Settings),
         wanted: Option<Range<i64>>,
     ) -> Option<Range<i64>> {
         let is_short = !self.is_below(broker, 2);
-        let allowed = wanted.filter(|_| !is_short || !queue.has_ready()).map(|Range { start, end }| {
-            start..if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end }
-        });
+        let allowed =
+            wanted.filter(|_| self.may_scan(broker, queue, settings)).map(|Range { start, end }| {
+                start..if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end }
+            });
         let expected = allowed.as_ref().map_or(0, |it| (it.end - it.start).clamp(0, SCAN_OFFSETS) as usize);
         self.set(held, QUEUE_BYTES + queue.memory() + expected * RECORD_BYTES);
         allowed

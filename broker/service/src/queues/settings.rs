@@ -15,8 +15,9 @@ use crate::{
 const LONG_LOCK_MS: i64 = 60_000;
 
 const AMQP_MAX_LOCKS: usize = 120_000;
-/// For queues that need to know the priority or the size of each record.
-const AMQP_LOOKAHEAD: usize = 100_000;
+const AMQP_PRIORITY_LOOKAHEAD: usize = 100_000;
+/// A length limit is exact for the records that the queue has read.
+const AMQP_LENGTH_LOOKAHEAD: u64 = 20_000;
 
 /// A queue's effective settings, derived from the group and topic configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -83,11 +84,18 @@ impl Settings {
         if !group.is_set("share.partition.max.record.locks") {
             policy.max_locks = AMQP_MAX_LOCKS;
         }
-        if (options.max_priority > 0 || options.limits_bytes()) && !group.is_set("share.lookahead.records") {
-            policy.lookahead = AMQP_LOOKAHEAD;
+        if !group.is_set("share.lookahead.records") {
+            let for_length =
+                options.max_length.map_or(0, |it| it.records.min(AMQP_LENGTH_LOOKAHEAD) as usize + 1);
+            let for_priority = if options.max_priority > 0 { AMQP_PRIORITY_LOOKAHEAD } else { 0 };
+            policy.lookahead = policy.lookahead.max(for_length).max(for_priority);
         }
         policy.ttl_ms = options.ttl_ms.map_or(policy.ttl_ms, |ms| ms.max(1));
         policy.has_dead_letters |= options.dead_letter_exchange.is_some();
+    }
+
+    pub(super) fn length_limit(&self) -> Option<Length> {
+        self.amqp.as_ref()?.options.max_length
     }
 
     /// The length above which the queue drops its oldest records.

@@ -21,18 +21,22 @@ impl Length {
 }
 
 impl Queue {
-    /// The length of what is ready in `log`. The records beyond the read-ahead window count with the mean size of those
-    /// in it, and together with at most `log_bytes(offset)`, an upper bound for the log from that offset on.
+    /// The length of the ready records that the queue has read.
+    pub fn known_length(&self) -> Length {
+        Length { records: self.ready.len() as u64, bytes: self.ready.value_bytes() }
+    }
+
+    /// The length of what is ready in `log`. Records that have not been read count as ready, with the mean size of the
+    /// others, and together with at most `log_bytes(offset)`, an upper bound for the log from that offset on.
     pub fn ready_length(&self, log: Range<i64>, log_bytes: impl Fn(i64) -> u64, now_ms: i64) -> Length {
-        let (records, known) = (self.counts(log, now_ms).ready, self.ready.len() as u64);
-        let estimate = match records.saturating_sub(known) {
-            unread @ 1.. if self.ready.len() >= self.policy.lookahead => {
-                (self.ready.value_bytes() / known.max(1)).saturating_mul(unread).min(log_bytes(self.end))
-            }
-            // The queue is about to read them.
-            _ => 0,
+        let (records, known) = (self.counts(log, now_ms).ready, self.known_length());
+        let estimate = match (known.bytes / known.records.max(1))
+            .saturating_mul(records.saturating_sub(known.records))
+        {
+            0 => 0,
+            bytes => bytes.min(log_bytes(self.end)),
         };
-        Length { records, bytes: self.ready.value_bytes() + estimate }
+        Length { records, bytes: known.bytes + estimate }
     }
 
     /// Dead-letters or drops the records that would be delivered next, until `length` does not exceed `max`.

@@ -123,7 +123,9 @@ impl Session {
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.metrics.amqp_routed } else { &broker.metrics.amqp_unroutable }.inc();
         broker.amqp.exchange_rates.count([&name]);
-        broker.amqp.binding_rates.count(bindings);
+        if !bindings.is_empty() {
+            broker.amqp.binding_rates.count(bindings);
+        }
         Ok(Publication { is_routed, tickets, _copies: copies })
     }
 }
