@@ -455,6 +455,22 @@ fn format_13_of_a_killed_node_opens_intact() {
     assert_eq!(others, [("held".to_owned(), true), ("routed".to_owned(), false)]);
 }
 
+/// The fixture has a queue with a limit of 6 bytes, which has dropped the first of four messages.
+#[test]
+fn format_14_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-14", "killed");
+    let (temporary, _) = unpack("format-14", "killed");
+    let settings = [
+        "--set=log.retention.ms=-1",
+        "--set=offsets.retention.minutes=2147483647",
+        "--set=amqp.listen=127.0.0.1:0",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    let mut client = Client::open(&broker.amqp);
+    client.publish(["", "small"], "ee");
+    assert_eq!(client.drain("small"), "cc dd ee");
+}
+
 /// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their
 /// contents.
 fn assert_cluster_opens_intact(format: &str) {
