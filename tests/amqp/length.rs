@@ -62,14 +62,22 @@ fn a_limit_in_bytes_drops_the_oldest_of_the_ready_messages() {
 
 #[test]
 fn delayed_messages_do_not_count_against_a_length_limit() {
-    let broker = start();
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &SETTINGS);
     let mut client = Client::open(&broker.amqp);
     client.queue("q", [("x-max-length", 5.into())]);
     bind_delayed(&mut client, "q");
-    client.publish(["", "q"], "a b c");
-    client.sync().unwrap();
-    (0..20).for_each(|_| publish_delayed(&mut client, "q"));
-    assert_eq!(client.drain("q"), "a b c");
+    for body in ["first", "a", "b", "c"] {
+        client.publish(["", "q"], body);
+        (0..1000).for_each(|_| publish_delayed(&mut client, "q"));
+    }
+    assert_eq!(client.count("q"), 4);
+    // An acknowledgement stores the queue, which the restart then has to read again.
+    let first = client.get("q");
+    client.ack(first.tag, false).and(client.sync()).unwrap();
+    broker.kill();
+    let broker = Broker::on(data.path(), &SETTINGS);
+    assert_eq!(Client::open(&broker.amqp).drain("q"), "a b c");
 }
 
 #[test]

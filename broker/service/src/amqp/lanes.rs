@@ -11,6 +11,7 @@ use alluvium_formats::{
     amqp::message::Message,
     records::{json::ProducedRecord, partition_of_key},
 };
+use alluvium_protocol::ErrorCode;
 use consumer_groups::{assigned::PartitionId, share::queue::length::Length};
 use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
 use tokio::{
@@ -243,14 +244,14 @@ async fn write(
     outcome: &Outcome,
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
-    wait_for_space(broker, (topic_id, index), outcome).await;
+    wait_for_space(broker, (topic_id, index), outcome).await?;
     let rejected = overflow(broker, &topic, records).await?;
     let fitting = records.iter().enumerate().filter(|(at, _)| rejected.binary_search(at).is_err());
     let fitting = Vec::from_iter(fitting.map(|(_, record)| record));
     if !fitting.is_empty() {
         let (batch, caller) = (producer.pack(&fitting, broker.clock.now_ms()), Caller::of(broker));
         let fills_up = async || {
-            while !must_wait(broker, (topic_id, index)) {
+            while !broker.node.lacks_space(topic_id, index) {
                 sleep(SPACE_INTERVAL).await;
             }
         };
@@ -261,25 +262,28 @@ async fn write(
                 produced = caller.produce(&topic.info, index, &batch) => return produced.map(|_| rejected),
                 () = fills_up() => {}
             }
-            wait_for_space(broker, (topic_id, index), outcome).await;
+            wait_for_space(broker, (topic_id, index), outcome).await?;
         }
     }
     Ok(rejected)
 }
 
-/// Messages wait for disk space only while they do not take the memory that consumers need to free it.
-fn must_wait(broker: &Broker, (topic, index): PartitionId) -> bool {
-    broker.node.lacks_space(topic, index) && !broker.budget.is_under_pressure() && !broker.stopping.is_set()
-}
-
-async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) {
-    while must_wait(broker, id) {
+/// Messages wait for disk space only while they do not take the memory that consumers need.
+async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> Result<(), ServiceError> {
+    while broker.node.lacks_space(id.0, id.1) {
+        if broker.budget.is_under_pressure() || broker.stopping.is_set() {
+            return Err(ServiceError::new(
+                ErrorCode::KafkaStorageError,
+                "the disks of the queue's replicas are full",
+            ));
+        }
         let _ = outcome.blocked.set(());
         if let Some(lane) = lock(&broker.amqp.lanes.0).get(&id) {
             lane.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
         }
         sleep(SPACE_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.

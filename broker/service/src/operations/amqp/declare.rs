@@ -114,10 +114,10 @@ impl Session {
         self.authorize_dead_letters(&name, &options)?;
         quota::throttle(&self.caller, Quota::Mutation).await;
         quota::charge(&self.caller, Quota::Mutation, 1);
-        if options.needs_level_2() {
+        let may_create = may_create || declaration.creator.is_some();
+        if options.needs_level_2() && (may_create || may_adopt) {
             features::raise(broker, (AMQP, 2)).await?;
         }
-        let may_create = may_create || declaration.creator.is_some();
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
         sessions::request(broker, AmqpCall::DeclareQueue(new)).await?;
         match self.topology().await?.queues.get(&name) {
