@@ -115,7 +115,7 @@ impl Client {
         let capabilities = ["consumer_cancel_notify", "connection.blocked"].map(|it| (it, Value::Bool(true)));
         let own = [("capabilities", Value::Table(capabilities.into()))].into();
         client.call((10, 11), &[Arguments(&own), Text(mechanism), LongText(response), Text("en_US")])?;
-        client.write(&method((10, 31), &[Short(0), Long(0), Short(0)]))?;
+        client.write(&method((10, 31), &[Short(2047), Long(128 << 10), Short(0)]))?;
         client.call((10, 40), &[Text(vhost), Text(""), Bits(0)])?;
         client.call((20, 10), &[Text("")]).map(|_| client)
     }

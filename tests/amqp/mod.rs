@@ -6,6 +6,7 @@ mod delivery;
 mod length;
 mod libraries;
 mod limits;
+mod oracle;
 mod routing;
 
 use std::process::Command;

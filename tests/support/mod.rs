@@ -10,6 +10,7 @@ pub(crate) mod http;
 pub(crate) mod nodes;
 pub(crate) mod peer;
 pub(crate) mod ports;
+pub(crate) mod rabbitmq;
 pub(crate) mod seed;
 mod sockets;
 pub(crate) mod tokens;

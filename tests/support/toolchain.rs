@@ -162,6 +162,29 @@ pub(crate) fn kafka_jars() -> PathBuf {
     })
 }
 
+/// The directory with the programs of RabbitMQ and Erlang, from conda-forge.
+pub(crate) fn rabbitmq() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "RabbitMQ", || {
+        let wanted = version("rabbitmq");
+        let folder = home().join(format!("rabbitmq-{wanted}"));
+        if !folder.join("bin/rabbitmq-server").exists() {
+            let mut create = Command::new("micromamba");
+            create.args([
+                "create",
+                "--yes",
+                "--quiet",
+                "--override-channels",
+                "--channel",
+                "conda-forge",
+                "--prefix",
+            ]);
+            step(create.arg(&folder).arg(format!("rabbitmq-server={wanted}")))?;
+        }
+        Ok(folder.join("bin"))
+    })
+}
+
 /// A running Apache Kafka broker. If the test started it, it is stopped on drop.
 pub(crate) struct Kafka {
     pub(crate) bootstrap: String,
