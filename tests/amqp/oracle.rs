@@ -25,7 +25,7 @@ fn errors(url: &str) -> Vec<String> {
     let [mut one, mut other] = [(); 2].map(|()| Client::open(url));
     one.queue("q", []);
     one.publish(["", "q"], "a");
-    one.declare("mine", EXCLUSIVE, []).and(one.exchange("internal", "fanout", 8, [])).unwrap();
+    one.declare("mine", EXCLUSIVE, []).and(one.exchange("internal", "fanout", 8, [])).expect("declaring");
     let publish = |client: &mut Client, exchange| {
         client.publish([exchange, ""], "x");
         code(client.next())
@@ -58,14 +58,14 @@ fn routing(url: &str) -> Vec<String> {
     let modes = ["all", "any", "all-with-x", "any-with-x"];
     for pattern in patterns {
         client.queue(&format!("t{pattern}"), []);
-        client.bind(&format!("t{pattern}"), "amq.topic", pattern, []).unwrap();
+        client.bind(&format!("t{pattern}"), "amq.topic", pattern, []).expect("a binding");
     }
     let fields = [("a", Value::from(1)), ("b", "two".into()), ("x-c", 3.into())];
     for mode in modes {
         let mut arguments = Table::from(fields.clone());
         arguments.set("x-match", mode);
         client.queue(mode, []);
-        client.bind(mode, "amq.headers", "", arguments).unwrap();
+        client.bind(mode, "amq.headers", "", arguments).expect("a binding");
     }
     for key in ["", "a", "b", "a.b", "a.c", "a.b.c", "a..c", ".", "a.b.b.c"] {
         client.publish(["amq.topic", key], &format!("[{key}]"));
@@ -75,7 +75,7 @@ fn routing(url: &str) -> Vec<String> {
         let chosen = fields.iter().enumerate().filter(|(at, _)| subset >> at & 1 == 1);
         chosen.for_each(|(_, (name, value))| headers.set(name, value.clone()));
         let properties = Properties { headers: Some(headers), ..Properties::default() };
-        client.try_publish(["amq.headers", ""], &properties, &subset.to_string()).unwrap();
+        client.try_publish(["amq.headers", ""], &properties, &subset.to_string()).expect("publishing");
     }
     let queues = patterns.map(|it| format!("t{it}")).into_iter().chain(modes.map(str::to_owned));
     queues.map(|queue| format!("{queue}: {}", client.drain(&queue))).collect()
@@ -84,7 +84,7 @@ fn routing(url: &str) -> Vec<String> {
 fn limits(url: &str) -> Vec<String> {
     let (mut client, mut seen) = (Client::open(url), Vec::new());
     client.queue("dead", []);
-    client.bind("dead", "amq.fanout", "", []).unwrap();
+    client.bind("dead", "amq.fanout", "", []).expect("a binding");
     for (name, limit) in [("x-max-length", 2), ("x-max-length-bytes", 6), ("x-message-ttl", 1)] {
         client.queue(name, [(name, limit.into()), ("x-dead-letter-exchange", "amq.fanout".into())]);
         client.publish(["", name], "aaa bb cccc");

@@ -158,7 +158,7 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
             result.acknowledge_error.map(ServiceError::fields).unwrap_or_default();
         if let Some(acquired) = result.acquired {
             data.acquired_records = ranges(&acquired.records, batch_size);
-            data.records = Records(vec![LogSlice::Bytes(acquired.batches.into())]);
+            data.records = Records(vec![LogSlice::Bytes(acquired.batches)]);
         }
         if let Some((leader_id, leader_epoch)) = result.current_leader {
             data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
