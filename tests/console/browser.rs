@@ -139,6 +139,15 @@ fn a_job_is_followed_rerun_and_scheduled() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn schemas_are_compared_and_their_records_decoded() {
+    let broker = start(&[]);
+    for scenario in ["compareSchemas", "decodeRecords"] {
+        browse(scenario, &broker.http, &[]);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn a_user_is_created_and_granted_a_topic() {
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");

@@ -51,17 +51,20 @@ function moveOn(failed) {
 
 /** @typedef {{ signal?: AbortSignal, body?: unknown, method?: string, timeout?: number }} Options */
 
-/** @param {string} to @param {Options} options @param {AbortSignal[]} signals @param {string} [broker] */
+/**
+ * `to` is relative to /v1, unless it begins with a slash, as the paths of the schema registry do.
+ * @param {string} to @param {Options} options @param {AbortSignal[]} signals @param {string} [broker]
+ */
 async function request(to, { method = "GET", body }, signals, broker = base) {
   const authorization = sessionStorage.getItem(CREDENTIALS);
-  const response = await fetch(`${broker && `${broker}/`}v1/${to}`, {
+  const response = await fetch(`${broker && `${broker}/`}${to.startsWith("/") ? to.slice(1) : `v1/${to}`}`, {
     method,
     ...(body !== undefined && { body: JSON.stringify(body) }),
     headers: { "Content-Type": "application/json", "X-Requested-With": "console", ...(authorization && { Authorization: authorization }) },
     credentials: "include",
     signal: AbortSignal.any(signals),
   });
-  const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
+  const isJson = /^application\/([\w.-]+\+)?json/.test(response.headers.get("Content-Type") ?? "");
   const result = isJson ? await response.json() : null;
   if (response.ok) return result;
   // Without JSON, the response is that of a proxy whose broker has failed.

@@ -15,6 +15,9 @@ export const toArray = (bytes) => (typeof bytes === "string" ? new TextEncoder()
 /** The text, or base64 if the bytes are not UTF-8. @param {Bytes} bytes */
 export const toText = (bytes) => (typeof bytes === "string" ? bytes : (bytes?.base64 ?? ""));
 
+/** @param {NonNullable<Bytes>} bytes */
+export const toBase64 = (bytes) => (typeof bytes === "string" ? btoa(Array.from(toArray(bytes), (it) => String.fromCharCode(it)).join("")) : bytes.base64);
+
 /** @param {Uint8Array} bytes */
 const hex = (bytes) => Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(" ");
 
@@ -38,19 +41,31 @@ function isJson(text) {
   }
 }
 
-/** Indents and colours JSON token by token, so that numbers keep their digits and objects their order. @param {string} json */
-function highlighted(json) {
-  const tokens = json.slice(0, MAX_TEXT).match(/"(?:[^"\\]|\\.)*(?:"|\\?$)|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
+/**
+ * Indents JSON token by token, so that numbers keep their digits and objects their order.
+ * @template T @param {string} json @param {(token: string, isName: boolean) => T} show Formats a name, string, number or word.
+ */
+function laidOut(json, show) {
+  const tokens = json.match(/"(?:[^"\\]|\\.)*(?:"|\\?$)|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
   let depth = 0;
   const newLine = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
   return tokens.map((token, at) => {
     if ("{[".includes(token)) return ++depth && "}]".includes(tokens[at + 1] ?? " ") ? token : token + newLine();
     if ("}]".includes(token)) return depth-- && "{[".includes(tokens[at - 1]) ? token : newLine() + token;
     if (token === "," || token === ":") return token === "," ? `,${newLine()}` : ": ";
-    if (!token.startsWith('"')) return span(/^[tfn]/.test(token) ? "json-word" : "json-number", token);
-    return span(tokens[at + 1] === ":" ? "json-name" : "json-text", printable(isJson(token) ? JSON.stringify(JSON.parse(token)) : token));
+    return show(token, tokens[at + 1] === ":");
   });
 }
+
+/** @param {string} json */
+const highlighted = (json) =>
+  laidOut(json.slice(0, MAX_TEXT), (token, isName) =>
+    token.startsWith('"')
+      ? span(isName ? "json-name" : "json-text", printable(isJson(token) ? JSON.stringify(JSON.parse(token)) : token))
+      : span(/^[tfn]/.test(token) ? "json-word" : "json-number", token));
+
+/** JSON with one member on each line. Other text stays as it is. @param {string} text */
+export const indented = (text) => (isJson(text) ? laidOut(text, (token) => token).join("") : text);
 
 /** @param {Uint8Array} bytes */
 function dump(bytes) {

@@ -1,11 +1,12 @@
 // Downloads records as JSON lines or CSV.
 
+import { read } from "./api.js";
 import { download, toText } from "./bytes.js";
 import { ask, choice } from "./dialog.js";
-import { h } from "./dom.js";
+import { h, path } from "./dom.js";
 import { count, plural } from "./format.js";
 import { scan } from "./pager.js";
-import { whole } from "./record.js";
+import { isDecoded, stored, whole } from "./record.js";
 
 /** @import { Request } from "./pager.js" */
 /** @import { LogRecord } from "./types.js" */
@@ -40,26 +41,49 @@ async function* results(topic, request, signal) {
   }
 }
 
+/**
+ * Replaces decoded records by the stored ones, with one request for those that are near each other. Truncated records
+ * may be large, and are left to be read one at a time.
+ * @param {string} topic @param {LogRecord[]} records @param {AbortSignal} signal
+ */
+async function undecoded(topic, records, signal) {
+  /** @type {Map<LogRecord, LogRecord>} */
+  const originals = new Map();
+  const wanted = records.filter((it) => isDecoded(it) && !it.truncated).sort((a, b) => a.offset - b.offset);
+  for (const first of wanted) {
+    if (originals.has(first)) continue;
+    const { partition, offset } = first;
+    const near = new Map(wanted.filter((it) => it.partition === partition && offset <= it.offset && it.offset < offset + BATCH).map((it) => [it.offset, it]));
+    const limit = Math.max(...near.keys()) - offset + 1;
+    for (const found of (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}`, { signal })).records) {
+      const record = near.get(found.offset);
+      if (record) originals.set(record, { ...record, ...found, key_schema_id: undefined, value_schema_id: undefined });
+    }
+  }
+  return records.map((it) => originals.get(it) ?? it);
+}
+
 /** @param {string} topic @param {Request} request @param {{ records: LogRecord[], unavailable: number[] }} shown */
 export function exportRecords(topic, request, shown) {
   const [progress, closed] = [h("p", { class: "faint", role: "status" }), new AbortController()];
   const content = [
     choice("Records", "scope", { page: `This page (${plural(shown.records.length, "record")})`, all: `All results, up to ${count(MAX_RECORDS)}` }),
     choice("Format", "format", { jsonl: "JSON lines, which alluvium produce --jsonl reads", csv: "CSV for spreadsheets" }),
+    shown.records.some(isDecoded) && choice("Keys and values with a schema", "encoding", { stored: "The stored bytes", decoded: "Decoded to JSON, without the schema ID" }),
     progress,
   ];
-  const element = ask(`Export from ${topic}`, content, "Export", async ({ scope, format }) => {
+  const element = ask(`Export from ${topic}`, content, "Export", async ({ scope, format, encoding }) => {
     if (scope === "page") requireComplete(shown);
     const lines = format === "csv" ? ["\ufeffpartition,offset,time,key,value,headers,transaction\r\n"] : [];
     let [exported, omitted, characters, isCut] = [0, 0, 0, false];
     for await (const records of scope === "all" ? results(topic, request, closed.signal) : [shown.records]) {
-      for (const record of records) {
+      for (const record of encoding === "decoded" ? records : await undecoded(topic, records, closed.signal)) {
         closed.signal.throwIfAborted();
         isCut = exported === MAX_RECORDS || characters > MAX_CHARACTERS;
         if (isCut) break;
         // JSON lines have no place for the mark, so producing them again would commit a record that is or may be aborted.
         if (format === "jsonl" && record.transaction && record.transaction !== "committed" && ++omitted) continue;
-        const line = (format === "csv" ? csvLine : jsonLine)(await whole(record));
+        const line = (format === "csv" ? csvLine : jsonLine)(await (encoding === "decoded" ? whole : stored)(record));
         lines.push(line);
         [exported, characters] = [exported + 1, characters + line.length];
       }

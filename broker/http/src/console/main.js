@@ -1,8 +1,9 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
-//   pages       overview, topics, topic, records, groups, group, queues, dead-letters, jobs, job, exchanges, brokers, security, acls, events
+//   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, dead-letters, jobs, job, exchanges, brokers,
+//               security, acls, events
 //   dialogs     record, produce, export, seek, settings, palette, session
-//   components  table, pager, chart, bytes, dialog, health, diagnosis
+//   components  table, pager, chart, bytes, diff, dialog, health, diagnosis
 //   basics      api (requests, failover), live (refreshing), route, dom, format
 //
 // A page returns its elements at once, and `live` fills them in.
@@ -21,8 +22,10 @@ import { failure, live, messageOf } from "./live.js";
 import { overviewPage } from "./overview.js";
 import { openPalette } from "./palette.js";
 import { queuesPage } from "./queues.js";
+import { schemasPage } from "./schemas.js";
 import { securityPage } from "./security.js";
 import { signInForm } from "./session.js";
+import { subjectPage } from "./subject.js";
 import { topicPage } from "./topic.js";
 import { topicsPage } from "./topics.js";
 
@@ -32,6 +35,7 @@ import { topicsPage } from "./topics.js";
 const SECTIONS = new Map([
   ["overview", { title: "Overview", list: overviewPage }],
   ["topics", { title: "Topics", list: topicsPage, item: topicPage }],
+  ["schemas", { title: "Schemas", list: schemasPage, item: subjectPage }],
   ["groups", { title: "Consumer groups", list: groupsPage, item: groupPage }],
   ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
   ["jobs", { title: "Jobs", list: jobQueuesPage, item: jobQueuePage }],
@@ -95,7 +99,7 @@ function route() {
 function draw(title, view, parent) {
   document.title = `${title} · Alluvium`;
   replace(heading, [parent && link(section, parent), h("h1", {}, title)]);
-  const goTo = h("button", { type: "button", class: "go-to", click: openPalette }, "Go to topic, group or queue", h("kbd", { "aria-hidden": "true" }, "/"));
+  const goTo = h("button", { type: "button", class: "go-to", click: openPalette }, "Go to topic, group, queue or subject", h("kbd", { "aria-hidden": "true" }, "/"));
   replace(actions, !isSignedOut && [goTo, view.actions]);
   replace(content, view.content);
   drawFrame();

@@ -19,7 +19,7 @@ export async function* scan(topic, request, limit, signal) {
   /** @type {SearchPage | undefined} */
   let all;
   do {
-    const body = { ...request, from: all?.next ?? request.from, limit: Math.min(500, limit - (all?.records.length ?? 0)) };
+    const body = { ...request, decode: true, from: all?.next ?? request.from, limit: Math.min(500, limit - (all?.records.length ?? 0)) };
     /** @type {SearchPage} */
     const page = await read(path`topics/${topic}/search`, { method: "POST", body, signal });
     all = all

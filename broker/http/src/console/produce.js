@@ -1,11 +1,12 @@
 // The dialog that produces a record, which may be a copy of an existing one.
 
-import { send } from "./api.js";
-import { toText } from "./bytes.js";
+import { read, send } from "./api.js";
+import { toArray, toText } from "./bytes.js";
 import { ask, choice, field, row, textField } from "./dialog.js";
-import { button, h, path } from "./dom.js";
+import { button, h, path, search } from "./dom.js";
+import { typeName } from "./schemas.js";
 
-/** @import { Bytes, LogRecord } from "./types.js" */
+/** @import { Bytes, LogRecord, Part, Schema } from "./types.js" */
 
 /**
  * Returns a function that reads a field. An unchanged field gives the original bytes, which an input cannot always
@@ -21,8 +22,43 @@ function reader(wrapper, original) {
 /** @param {string} title @param {Bytes} bytes */
 const titled = (title, bytes) => (bytes && typeof bytes === "object" ? `${title} (base64)` : title);
 
-/** @param {string} topic @param {LogRecord} [original] */
-export function produce(topic, original) {
+/**
+ * Adds schemas to a choice of formats, with their IDs as the values: that of the copied record, and the topic's latest.
+ * The latest becomes the default for a new record, unless the user has begun to fill in the form.
+ * @param {HTMLElement} wrapper @param {string} topic @param {Part} part @param {LogRecord | undefined} original @param {() => boolean} isEdited
+ */
+function offerSchemas(wrapper, topic, part, original, isEdited) {
+  const select = /** @type {HTMLSelectElement} */ (wrapper.querySelector("select"));
+  const own = original?.[`${part}_schema_id`];
+  /** @type {Set<string>} */
+  const protobuf = new Set();
+  /** @param {number} id @param {string} title @param {boolean} selected */
+  function offer(id, title, selected) {
+    select.append(h("option", { value: id, selected }, title));
+    wrapper.hidden = false;
+  }
+  /** @param {Schema} latest */
+  function offerLatest({ id, version, schemaType }) {
+    if (schemaType === "PROTOBUF") protobuf.add(String(id));
+    if (id !== own) offer(id, `${typeName(schemaType)} from JSON, latest schema (version ${version})`, !original && !isEdited());
+  }
+  if (own !== undefined) offer(own, `From JSON, the original's schema (ID ${own})`, true);
+  // Without the registry, a record can still be produced in the other formats.
+  const loaded = Promise.allSettled([
+    read(path`/subjects/${`${topic}-${part}`}/versions/latest`).then(offerLatest),
+    own !== undefined && read(path`/schemas/ids/${own}`).then((it) => it.schemaType === "PROTOBUF" && protobuf.add(String(own))),
+  ]);
+  return { loaded, isProtobuf: () => protobuf.has(select.value) };
+}
+
+/** Whether a Protobuf value is known to be of its schema's first message, which the broker encodes by default. @param {Bytes} value */
+function isFirstMessage(value) {
+  const bytes = toArray(value ?? "");
+  return bytes[0] === 0 && bytes[5] === 0;
+}
+
+/** @param {string} topic @param {LogRecord} [original] A record to copy, as it is shown. @param {LogRecord} [stored] The same, as it is stored. */
+export function produce(topic, original, stored) {
   /** @type {Map<Element, () => [Bytes, Bytes]>} */
   const headers = new Map();
   const headerRows = h("div", { class: "stack" });
@@ -46,29 +82,59 @@ export function produce(topic, original) {
   const [keyField, valueField] = [field(titled("Key", key), "key", { value: toText(key), placeholder: "none" }), textField("Value", "value", toText(value), { rows: 6 })];
   const [readKey, readValue] = [reader(keyField, key), reader(valueField, value)];
   const format = value === null ? "tombstone" : typeof value === "string" ? "text" : "base64";
+  const keyFormat = choice("Key format", "keyFormat", { plain: "As entered" });
+  const valueFormat = choice("Value format", "format", { text: "Text or JSON", base64: "Base64", tombstone: "Tombstone (no value)" }, format);
+  const message = field("Protobuf message", "message", { placeholder: "the first in the schema" });
+  keyFormat.hidden = message.hidden = true;
+  let isEdited = false;
+  offerSchemas(keyFormat, topic, "key", original, () => isEdited);
+  const schemas = offerSchemas(valueFormat, topic, "value", original, () => isEdited);
+  const showMessage = () => (message.hidden = !schemas.isProtobuf());
+  void schemas.loaded.then(showMessage);
   const content = [
     keyField,
+    keyFormat,
     valueField,
-    row(
-      choice("Value format", "format", { text: "Text or JSON", base64: "Base64", tombstone: "Tombstone (no value)" }, format),
-      field("Partition", "partition", { type: "number", min: 0, placeholder: "by key" }),
-    ),
-    row(field("Delay in queues", "delay", { placeholder: "such as 90s" }), field("Priority in queues", "priority", { type: "number", min: 0, max: 255, placeholder: "0" })),
+    valueFormat,
+    message,
+    row(field("Partition", "partition", { type: "number", min: 0, placeholder: "by key" }), field("Delay in queues", "delay", { placeholder: "such as 90s" }), field("Priority in queues", "priority", { type: "number", min: 0, max: 255, placeholder: "0" })),
     headerRows,
     h("div", {}, add),
   ];
-  ask(`Produce to ${topic}`, content, "Produce", async (it) => {
+  const dialog = ask(`Produce to ${topic}`, content, "Produce", async (it) => {
     if (it.format === "tombstone" && it.value) throw new Error("A tombstone has no value. Clear the value, or choose another format.");
     const extra = [["alluvium-delay", it.delay.trim()], ["alluvium-priority", it.priority]].filter(([, text]) => text);
-    const kept = [...headers.values()].map((header) => header()).filter(([name]) => !extra.some(([replaced]) => replaced === name));
+    const messageName = schemas.isProtobuf() ? it.message.trim() : "";
+    /**
+     * An unchanged copy gets the stored bytes, because encoding its JSON again may give others.
+     * @param {Part} part @param {string} chosen @param {Bytes} bytes @returns {{ bytes: Bytes, schema?: string }}
+     */
+    const encoded = (part, chosen, bytes) => {
+      if (bytes === null || !/^\d+$/.test(chosen)) return { bytes };
+      const isCopy = stored && Number(chosen) === original?.[`${part}_schema_id`] && bytes === original[part] && (part === "key" || !messageName);
+      return isCopy ? { bytes: stored[part] } : { bytes, schema: chosen };
+    };
+    const newKey = encoded("key", it.keyFormat, it.key ? readKey() : key === "" ? "" : null);
+    const newValue = encoded("value", it.format, it.format === "tombstone" ? null : it.format === "base64" ? { base64: it.value.replace(/\s/g, "") } : toText(readValue()));
+    if (newValue.schema && schemas.isProtobuf() && !messageName && original?.value_schema_id !== undefined && !isFirstMessage(stored?.value ?? null)) {
+      throw new Error("Name the Protobuf message. The original may not be of the first one in its schema.");
+    }
+    // A header with the original's schema ID would contradict the ID in the new bytes.
+    const replaced = [...extra.map(([name]) => name), newKey.schema && "__key_schema_id", newValue.schema && "__value_schema_id"];
+    const kept = [...headers.values()].map((header) => header()).filter(([name]) => !replaced.some((other) => other === name));
     const record = {
-      key: it.key ? readKey() : key === "" ? "" : null,
-      value: it.format === "tombstone" ? null : it.format === "base64" ? { base64: it.value.replace(/\s/g, "") } : toText(readValue()),
+      key: newKey.bytes,
+      value: newValue.bytes,
       headers: [...kept, ...extra],
       ...(it.partition && { partition: Number(it.partition) }),
     };
-    const { offsets: [{ partition, offset }] } = await send("POST", path`topics/${topic}/records`, { records: [record] });
+    const query = search({ key_schema: newKey.schema, schema: newValue.schema, message: newValue.schema && messageName });
+    const { offsets: [{ partition, offset }] } = await send("POST", `${path`topics/${topic}/records`}${query}`, { records: [record] });
     dispatchEvent(new Event("produced"));
     return `Produced to partition ${partition} at offset ${offset}.`;
+  });
+  dialog.addEventListener("input", () => {
+    isEdited = true;
+    showMessage();
   });
 }

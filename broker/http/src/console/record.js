@@ -1,32 +1,44 @@
 // The dialog that shows one record.
 
 import { ApiError, read } from "./api.js";
-import { detailed, download, preview, toArray, toText } from "./bytes.js";
+import { detailed, download, preview, toArray, toBase64, toText } from "./bytes.js";
 import { dialog } from "./dialog.js";
-import { badge, button, figures, h, notice, path, replace, span } from "./dom.js";
+import { badge, button, figures, h, notice, path, replace, search, span } from "./dom.js";
 import { dateTime, printable, size } from "./format.js";
-import { failure } from "./live.js";
+import { failure, messageOf } from "./live.js";
 import { produce } from "./produce.js";
+import { schemaLink } from "./schemas.js";
 import { table } from "./table.js";
 
-/** @import { Bytes, Child, LogRecord } from "./types.js" */
+/** @import { Bytes, Child, LogRecord, Part } from "./types.js" */
 
 /** Marks a record that `read_committed` consumers do not get, or not yet. @param {LogRecord} record */
 export const transactionBadge = ({ transaction }) =>
   transaction === "aborted" ? badge("bad", "Aborted") : transaction === "open" && h("span", { title: "Its transaction, or an earlier one, is still open" }, badge("warn", "Pending"));
 
-/** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record @returns {Promise<LogRecord>} */
-export async function whole(record) {
-  const { topic, partition, offset, truncated } = record;
-  if (!truncated) return record;
-  const [found] = (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=1`)).records;
+/** @param {LogRecord} record */
+export const decodingBadge = ({ key_error, value_error }) =>
+  (value_error ?? key_error) && h("span", { title: printable(value_error ?? key_error ?? "") }, badge("warn", value_error ? "Not decoded" : "Key not decoded"));
+
+/** Whether the key or the value is JSON text that the broker decoded, and not what is stored. @param {LogRecord} record */
+export const isDecoded = (record) => record.key_schema_id !== undefined || record.value_schema_id !== undefined;
+
+/** @param {LogRecord} record @param {boolean} decode @returns {Promise<LogRecord>} */
+async function readAgain({ topic, partition, offset, bytes, transaction }, decode) {
+  const [found] = (await read(`${path`topics/${topic}/records`}${search({ partition, offset, limit: 1, decode })}`)).records;
   if (found?.offset !== offset) throw new ApiError(`the record at offset ${offset} has been deleted`, 404);
-  return { ...record, ...found, truncated: false };
+  return { topic, bytes, transaction, ...found, truncated: false };
 }
+
+/** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record */
+export const whole = async (record) => (record.truncated ? readAgain(record, true) : record);
+
+/** The whole record with the bytes that are stored. @param {LogRecord} record */
+export const stored = async (record) => (record.truncated || isDecoded(record) ? readAgain(record, false) : record);
 
 /** @param {string} topic @param {number} partition @param {number} offset @returns {Promise<LogRecord>} */
 export async function findRecord(topic, partition, offset) {
-  const body = { forward: true, partition, from: String(offset), until: String(offset + 1), limit: 1 };
+  const body = { decode: true, forward: true, partition, from: String(offset), until: String(offset + 1), limit: 1 };
   const { records, unavailable } = await read(path`topics/${topic}/search`, { method: "POST", body });
   if (unavailable.length) throw new ApiError(`partition ${partition} is offline`, 503);
   if (records[0]?.offset !== offset) throw new ApiError(`partition ${partition} has no record at offset ${offset}`, 404);
@@ -34,7 +46,7 @@ export async function findRecord(topic, partition, offset) {
 }
 
 /** @param {string} title @param {string} text */
-function copyButton(title, text) {
+export function copyButton(title, text) {
   return button(title, async ({ target }) => {
     const element = /** @type {HTMLElement} */ (target);
     // The clipboard API needs HTTPS or localhost.
@@ -52,16 +64,24 @@ function copyButton(title, text) {
   });
 }
 
-/** @param {LogRecord} record @param {"key" | "value"} part @param {string} absent */
-function section(record, part, absent) {
-  const [bytes, title] = [record[part], part === "key" ? "Key" : "Value"];
+/** @param {LogRecord} record @param {LogRecord} original As stored. @param {Part} part @param {string} absent */
+function section(record, original, part, absent) {
+  const [shown, bytes, title] = [record[part], original[part], part === "key" ? "Key" : "Value"];
+  const [id, error] = [record[`${part}_schema_id`], record[`${part}_error`]];
   const save = () => bytes && download(`${record.topic}-${record.partition}-${record.offset}.${part}`, [toArray(bytes)]);
-  const tools = bytes && span("buttons", copyButton(typeof bytes === "string" ? `Copy ${part}` : `Copy ${part} as base64`, toText(bytes)), part === "value" && button("Download", save));
-  return h("section", {}, h("header", {}, h("h3", {}, title), tools), bytes ? detailed(title, bytes) : preview(bytes, absent));
+  const tools = bytes && span("buttons",
+    id !== undefined && copyButton(`Copy ${part} as JSON`, toText(shown)),
+    typeof bytes === "string" && id === undefined ? copyButton(`Copy ${part}`, bytes) : copyButton(`Copy ${part} as base64`, toBase64(bytes)),
+    part === "value" && button(id === undefined ? "Download" : "Download stored bytes", save));
+  return h("section", {},
+    h("header", {}, h("h3", {}, title), tools),
+    id !== undefined && h("p", { class: "decoding faint" }, "Decoded with ", schemaLink(id, record.topic, part)),
+    error && h("div", { class: "decoding" }, notice("warn", h("strong", {}, "Not decoded."), ` ${messageOf(error)}`)),
+    shown ? detailed(title, shown) : preview(shown, absent));
 }
 
-/** @param {LogRecord} record @param {Child} actions */
-function content(record, actions) {
+/** @param {LogRecord} record @param {LogRecord} original As stored. @param {Child} actions */
+function content(record, original, actions) {
   const { topic, partition, offset, timestamp, headers, transaction } = record;
   const url = new URL(path`#/topics/${topic}/records?record=${`${partition}:${offset}`}`, location.href).href;
   const cell = (/** @type {Bytes} */ bytes) => (typeof bytes === "string" && bytes ? h("code", {}, printable(bytes)) : preview(bytes));
@@ -73,19 +93,19 @@ function content(record, actions) {
       Size: size(record.bytes),
       ...(transaction && { Transaction: transactionBadge(record) || badge("good", "Committed") }),
     }),
-    section(record, "key", "null"),
-    section(record, "value", "tombstone"),
+    section(record, original, "key", "null"),
+    section(record, original, "value", "tombstone"),
     headers.length > 0 && h("section", {},
       h("header", {}, h("h3", {}, "Headers")),
       table("Headers", [{ title: "Name", cell: (it) => cell(it[0]) }, { title: "Value", style: "wide", cell: (it) => cell(it[1]) }], headers.slice(0, 500)),
       headers.length > 500 && notice("plain", "These are the first 500 headers. Export the record to get the rest.")),
-    h("div", { class: "buttons" }, copyButton("Copy link", url), actions ?? button("Send again", () => produce(topic, record))),
+    h("div", { class: "buttons" }, copyButton("Copy link", url), actions ?? button("Send again", () => produce(topic, record, original))),
   ];
 }
 
 /** @param {Promise<LogRecord> | LogRecord} record @param {string} topic @param {Child} [actions] In place of "Send again". */
 export function showRecord(record, topic, actions) {
   const body = h("div", { class: "stack" }, h("div", { class: "card loading" }, "Loading…"));
-  Promise.resolve(record).then(whole).then((it) => replace(body, content(it, actions)), (error) => replace(body, failure(error)));
+  Promise.resolve(record).then(whole).then(async (it) => content(it, await stored(it), actions)).then((it) => replace(body, it), (error) => replace(body, failure(error)));
   return dialog(`Record in ${topic}`, body, "drawer");
 }

@@ -9,7 +9,7 @@ import { count, dateTime, NONE, position, POSITION_HELP, size } from "./format.j
 import { live } from "./live.js";
 import { PAGE_RECORDS, pager, unavailableNotice } from "./pager.js";
 import { produce } from "./produce.js";
-import { findRecord, showRecord, transactionBadge } from "./record.js";
+import { decodingBadge, findRecord, showRecord, transactionBadge } from "./record.js";
 import { go, remember } from "./route.js";
 import { table } from "./table.js";
 
@@ -48,7 +48,7 @@ function rows(page, records) {
   const value = (record) => {
     const text = record.bytes === null ? span("absent", "too large to show") : record.value === null ? badge("plain", "Tombstone") : preview(record.value);
     const click = () => open(page, recordKey(record), record);
-    return h("button", { type: "button", class: "cell", click }, span("hidden", `Open record ${recordKey(record)}: `), transactionBadge(record), text);
+    return h("button", { type: "button", class: "cell", click }, span("hidden", `Open record ${recordKey(record)}: `), transactionBadge(record), decodingBadge(record), text);
   };
   /** @type {Column<LogRecord>[]} */
   const columns = [
@@ -72,7 +72,7 @@ function tail(page, request) {
   /** @param {AbortSignal} signal */
   async function load(signal) {
     if (isPaused) return;
-    const body = { ...request, forward: false, from: null, until: [...ends.values()].join(",") || null, limit: LIVE_RECORDS };
+    const body = { ...request, decode: true, forward: false, from: null, until: [...ends.values()].join(",") || null, limit: LIVE_RECORDS };
     /** @type {SearchPage} */
     const found = await read(path`topics/${page.name}/search`, { method: "POST", body, signal });
     if (ends.size) [arrived, isBehind] = [arrived + found.scanned + found.remaining, found.remaining > 0];

@@ -10,6 +10,7 @@ import { groupsList } from "./groups.js";
 import { live } from "./live.js";
 import { recordsView } from "./records.js";
 import { go, tabs } from "./route.js";
+import { subjectNames, subjectsFigure } from "./schemas.js";
 import { settingsList } from "./settings.js";
 import { listing, selected } from "./table.js";
 import { condition, retention } from "./topics.js";
@@ -106,6 +107,8 @@ function settingsView(page) {
 
 /** @param {Page} page @returns {View} */
 export function topicPage(page) {
+  /** @type {string[]} */
+  let subjects = [];
   const summary = live(page.signal, (signal) => readTopic(page.name, signal), ({ topic }) =>
     figures({
       Records: count(topic.records),
@@ -115,7 +118,12 @@ export function topicPage(page) {
       Partitions: span("inline", count(topic.partitions), condition(topic)),
       "Replication factor": count(topic.replicas),
       Retention: retention(topic),
+      ...subjectsFigure(page.name, subjects),
     }));
+  void subjectNames(`${page.name}-`, page.signal).then((names) => {
+    subjects = names;
+    summary.redraw();
+  });
   const { content, actions } = tabs(page, {
     Records: recordsView,
     Traffic: trafficView,

@@ -124,7 +124,14 @@ export interface LogRecord {
   bytes: number | null;
   truncated: boolean;
   transaction: string | null;
+  /** If a part has a schema ID, it holds the decoded JSON text in place of the stored bytes. */
+  key_schema_id?: number;
+  value_schema_id?: number;
+  /** Why a part that seems to have a schema was not decoded. */
+  key_error?: string;
+  value_error?: string;
 }
+export type Part = "key" | "value";
 
 export interface SearchPage {
   records: LogRecord[];
@@ -169,6 +176,18 @@ export interface Job {
   payload?: Bytes;
   result?: Bytes;
   history?: JobChange[];
+}
+
+export type Subject = { subject: string; type: string; version: number; id: number; versions: number; compatibility: string };
+export type SubjectVersion = { subject: string; version: number };
+
+/** A version of a subject, as the schema registry's own API returns it. */
+export interface Schema extends SubjectVersion {
+  id: number;
+  schemaType?: string;
+  references?: (SubjectVersion & { name: string })[];
+  schema: string;
+  deleted?: boolean;
 }
 
 export type Binding = { routing_key: string; destination: string; destination_type: string; topic: string | null; rate: number; arguments: Record<string, string> };

@@ -36,15 +36,15 @@ exports.chaos = async ({ page, open, sees, press }) => {
   await sees(/^Produced to partition/);
 };
 
-const LISTS = ["overview", "topics", "groups", "queues", "jobs", "exchanges", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
+const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
 const ITEMS = [
   "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
   "groups/analytics/progress", "groups/analytics/settings",
 ];
 const TOURS = {
   empty: {
-    pages: [...LISTS, "topics/missing", "queues/missing"],
-    texts: { overview: "No topics yet", topics: "alluvium produce", groups: "--group NAME", queues: "--share-group NAME", jobs: "alluvium job submit", exchanges: "amqp.listen", "topics/missing": "Not found", "queues/missing": "Not found" },
+    pages: [...LISTS, "topics/missing", "schemas/missing", "queues/missing"],
+    texts: { overview: "No topics yet", topics: "alluvium produce", schemas: "alluvium schema register", "schemas/missing": "Not found", groups: "--group NAME", queues: "--share-group NAME", jobs: "alluvium job submit", exchanges: "amqp.listen", "topics/missing": "Not found", "queues/missing": "Not found" },
   },
   healthy: {
     pages: [...LISTS, ...ITEMS, "topics/orders/records?live=1", "topics/orders/records?record=0:0", "queues/mailers/progress", "queues/mailers/dead-letters", "queues/mailers/settings"],

@@ -1,0 +1,128 @@
+// The schema registry's pages, and records that have a schema.
+const assert = require("node:assert/strict");
+const fs = require("node:fs");
+const { MARKUP } = require("./user.cjs");
+
+async function registry(base, method, path, body) {
+  const response = await fetch(`${base}/${path}`, { method, headers: { "Content-Type": "application/json" }, ...(body && { body: JSON.stringify(body) }) });
+  assert(response.ok, `${path}: ${response.ok || (await response.text())}`);
+  return response.json();
+}
+const register = async (base, subject, schema, more) => (await registry(base, "POST", `subjects/${encodeURIComponent(subject)}/versions`, { schema, ...more })).id;
+const avro = (name, ...fields) => `{"type":"record","name":"${name}","fields":[${fields}]}`;
+const ID = '{"name":"id","type":"long","default":9007199254740993}';
+
+exports.compareSchemas = async ({ page, base, open, sees, press, type, inspect }) => {
+  const shared = `shared/${MARKUP}`;
+  await register(base, shared, avro("Address", '{"name":"city","type":"string"}'));
+  const note = `{"name":"note","type":"string","default":"${MARKUP}"}`;
+  await register(base, "orders-value", avro("Order", ID));
+  await register(base, "orders-value", avro("Order", ID, note));
+  await register(base, "orders-value", avro("Order", ID, '{"name":"to","type":["null","Address"],"default":null}'), { references: [{ name: "Address", subject: shared, version: 1 }] });
+  await registry(base, "DELETE", "subjects/orders-value/versions/1");
+  const changes = () => page.getByRole("group", { name: "Differences", exact: true }).locator(".good code, .bad code").allTextContents().then((all) => all.map((it) => it.replace(/ +/g, " ")));
+
+  await open("schemas");
+  await sees(shared);
+  await inspect("schemas");
+  await type("Filter", "ORD");
+  await page.getByText(shared).waitFor({ state: "detached" });
+  await press("orders-value");
+  await page.getByRole("group", { name: "Schema", exact: true }).getByText("9007199254740993").waitFor();
+  await sees("From version 2 to version 3");
+  assert.deepEqual((await changes()).filter((it) => it.includes('"name"')), ['Removed: "name": "note",', 'Added: "name": "to",']);
+  await inspect("subject", [["dark", 360], ["dark", 1440], ["light", 1440]]);
+  await page.getByLabel("Compare with").selectOption("Version 1 (deleted)");
+  await page.reload();
+  await sees("From version 1 to version 3");
+  assert.deepEqual((await changes()).filter((it) => it.startsWith("Removed")), []);
+  await press(`${shared}, version 1`);
+  await press("orders-value, version 3");
+  await press("Version 1 Deleted");
+  await sees("This version is soft-deleted.");
+  await registry(base, "DELETE", "subjects/orders-value");
+  await open("schemas/orders-value");
+  await page.getByRole("link", { name: "Version 3 Deleted" }).waitFor();
+
+  // Two schemas of almost 1 MiB with the same lines in opposite orders, and one with a single change.
+  const values = Array.from({ length: 140_000 }, (_, at) => at);
+  await registry(base, "PUT", "config/large", { compatibility: "NONE" });
+  for (const examples of [values.toReversed(), values, values.with(70_000, -1)]) await register(base, "large", JSON.stringify({ examples }), { schemaType: "JSON" });
+  await page.keyboard.press("/");
+  await page.keyboard.type("larg\n");
+  await sees("1 line added, 1 removed");
+  await press("Version 2");
+  await sees("The texts differ too much");
+  assert((await changes()).length < 2100);
+};
+
+exports.decodeRecords = async ({ page, base, open, sees, press, type, inspect, api }) => {
+  await api("topics", { name: "payments", partitions: 1 });
+  const id = await register(base, "payments-value", avro("Payment", ID, '{"name":"payer","type":"string"}'));
+  await register(base, "payments-key", '"string"');
+  const framed = (...bytes) => ({ base64: Buffer.from([0, 0, 0, 0, id, ...bytes]).toString("base64") });
+  // The first record has a padded varint, so encoding it again would change its bytes. The second is truncated.
+  await api("topics/payments/records", { records: [{ value: framed(0x8e, 0, 6, ...Buffer.from("ann")) }, { value: framed(0xff) }] });
+  const stored = async (query = "") => (await api(`topics/payments/records?partition=0&offset=0${query}`)).records;
+  const drawer = page.getByRole("dialog");
+
+  await open("topics/payments");
+  await sees("Not decoded");
+  await press("Produce");
+  for (const part of ["Key", "Value"]) await page.getByLabel(`${part} format`).getByText("latest schema").waitFor({ state: "attached" });
+  await type("Key", '"bob"');
+  await type("Value", '{"id":9007199254740993,"payer":"bob"}');
+  await inspect("produce-with-schema");
+  await press("Produce");
+  await sees("at offset 2.");
+  await inspect("decoded-records");
+  await open("topics/payments/records?record=0:1");
+  await drawer.getByText("Not decoded.").waitFor();
+  await inspect("undecoded-record");
+
+  await open("topics/payments/records?filter=payer = ann");
+  await sees(/^1 result/);
+  await page.getByRole("button", { name: /Open record 0:0/ }).click();
+  await drawer.getByRole("link", { name: `schema ${id} (payments-value, version 1)` }).waitFor();
+  await inspect("decoded-record");
+  await press("Send again");
+  await press("Produce");
+  await sees("at offset 3.");
+  await press("Send again");
+  await type("Value", '{"id":8,"payer":"eve"}');
+  await press("Produce");
+  await sees("at offset 4.");
+  const [records, decoded] = [await stored(), await stored("&decode=true")];
+  assert.deepEqual(records[3].value, records[0].value);
+  assert.deepEqual([decoded[2].key, decoded[2].value_schema_id, decoded[4].value_schema_id], ['"bob"', id, id]);
+  assert.match(decoded[2].value, /9007199254740993/);
+  assert.deepEqual(JSON.parse(decoded[4].value), { id: 8, payer: "eve" });
+
+  await open("topics/payments");
+  await sees("5 records");
+  const parts = (all) => all.toSorted((a, b) => a.offset - b.offset).map(({ key, value }) => ({ key, value }));
+  for (const [encoding, expected] of [["stored", records], ["decoded", decoded]]) {
+    await press("Export");
+    await page.getByLabel("Keys and values with a schema").selectOption(encoding);
+    const [download] = await Promise.all([page.waitForEvent("download"), press("Export")]);
+    assert.deepEqual(parts(fs.readFileSync(await download.path(), "utf8").trim().split("\n").map((line) => JSON.parse(line))), parts(expected));
+  }
+  await press("Value schema");
+  await page.getByRole("heading", { name: "payments-value" }).waitFor();
+
+  await api("topics", { name: "events", partitions: 1 });
+  await register(base, "events-value", 'syntax = "proto3";\r\nmessage Opened { string by = 1; }\r\nmessage Closed { string by = 1; }\r\n', { schemaType: "PROTOBUF" });
+  await open("topics/events");
+  await press("Produce");
+  await type("Protobuf message", "Closed");
+  await type("Value", '{"by":"ann"}');
+  await press("Produce");
+  await page.getByRole("button", { name: /Open record 0:0.*ann/ }).click();
+  await press("Send again");
+  await page.getByLabel("Protobuf message").waitFor();
+  await type("Value", '{"by":"bob"}');
+  await press("Produce");
+  await sees("Name the Protobuf message.");
+  await open("schemas/events-value");
+  await page.getByRole("group", { name: "Schema", exact: true }).getByText("message Closed").waitFor();
+};
