@@ -16,6 +16,7 @@ mod mirror;
 mod on_a_cluster;
 mod python;
 mod queues;
+mod schemas;
 mod security;
 mod streams;
 mod target;
