@@ -87,6 +87,8 @@ fn a_limit_in_bytes_holds_while_other_queues_use_up_the_memory_for_reading_ahead
     let mut client = Client::open(&broker.amqp);
     client.queue("large", [("x-max-priority", 1.into())]);
     client.publish(["", "large"], &["x"; 60_000].join(" "));
+    // Counting loads the queue.
+    assert!(client.count("large") > 0);
     client.queue("q", [("x-max-length-bytes", 6.into())]);
     for body in ["aa", "bb", "cc", "dd", "ee"] {
         client.publish(["", "q"], body);
