@@ -1,0 +1,29 @@
+//! The state of a schema registry, and the three schema formats. This crate does no I/O, so a schema cannot make the broker open
+//! a file or a connection.
+//!
+//! ```text
+//! registry   records of the schemas topic -> Image; a Change to an Image -> records
+//! Source     a schema's text and references -> Schema
+//! Schema     compatibility, validation, and conversion between payloads and JSON: avro, protobuf, json
+//! wire       the schema ID in front of a payload, or in a header
+//! ```
+//! Avro and JSON Schema are implemented here because their libraries cannot limit the time and the recursion that a schema or
+//! a record causes. `limits` has those limits.
+
+mod avro;
+mod compatibility;
+mod decoder;
+mod json;
+pub mod limits;
+mod protobuf;
+pub mod registry;
+mod schema;
+mod source;
+pub mod wire;
+
+pub use self::{
+    compatibility::{Level, Policy, Problem},
+    decoder::{Decoder, Notes},
+    schema::{Encoder, Encoders, JsonStyle, Schema, fuzz},
+    source::{Format, Reference, Source},
+};

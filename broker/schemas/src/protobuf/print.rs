@@ -1,0 +1,376 @@
+//! Prints a descriptor as source text that compiles to the same descriptor. Nested messages keep their order, because records
+//! name them by position.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use prost_reflect::{
+    DynamicMessage, EnumDescriptor, ExtensionDescriptor, FieldDescriptor, FileDescriptor, Kind,
+    MessageDescriptor, Syntax, Value,
+    prost_types::{
+        FieldDescriptorProto,
+        field_descriptor_proto::{Label, Type},
+    },
+};
+
+const MAX_FIELD_NUMBER: u32 = (1 << 29) - 1;
+
+#[derive(Default)]
+struct Printer {
+    out: String,
+    depth: usize,
+    /// Whether to leave out options and extensions, which need imports.
+    is_bare: bool,
+}
+
+pub(super) fn file(file: &FileDescriptor) -> String {
+    let (mut printer, proto) = (Printer::default(), file.file_descriptor_proto());
+    printer.syntax(file);
+    if !file.package_name().is_empty() {
+        printer.line(format!("package {};", file.package_name()));
+    }
+    let public = HashSet::<i32>::from_iter(proto.public_dependency.iter().copied());
+    // Descriptors from different compilers list imports in different orders.
+    for (name, at) in BTreeSet::from_iter(proto.dependency.iter().zip(0..)) {
+        printer.line(format!(
+            "import {}{};",
+            if public.contains(&at) { "public " } else { "" },
+            quoted(name.as_bytes())
+        ));
+    }
+    printer.statements(&file.options());
+    printer.types(file);
+    printer.extensions(file.extensions());
+    for service in file.services() {
+        printer.block(format!("service {}", service.name()), |printer| {
+            printer.statements(&service.options());
+            for method in service.methods() {
+                let [input, output] = [
+                    (method.is_client_streaming(), method.input()),
+                    (method.is_server_streaming(), method.output()),
+                ]
+                .map(|(streams, it)| {
+                    format!("({}.{})", if streams { "stream " } else { "" }, it.full_name())
+                });
+                printer.block(format!("rpc {}{input} returns {output}", method.name()), |it| {
+                    it.statements(&method.options())
+                });
+            }
+        });
+    }
+    printer.out
+}
+
+/// One file with the types of all imports. A package becomes a message, so that full names stay valid. AsyncAPI's tools find the
+/// first message by a comment.
+pub(super) fn with_imports(root: &FileDescriptor) -> String {
+    let (mut packages, mut imports) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    for file in root.parent_pool().files() {
+        match file.name().starts_with("google/protobuf/") {
+            true => _ = imports.insert(file.name().to_owned()),
+            false => packages
+                .entry(Vec::from_iter(file.package_name().split_terminator('.').map(str::to_owned)))
+                .or_default()
+                .push(file),
+        }
+    }
+    let mut printer = Printer { is_bare: true, ..Printer::default() };
+    printer.syntax(root);
+    let is_one_package = packages.len() == 1;
+    if is_one_package && !root.package_name().is_empty() {
+        printer.line(format!("package {};", root.package_name()));
+    }
+    imports.remove("google/protobuf/descriptor.proto");
+    imports.iter().for_each(|name| printer.line(format!("import \"{name}\";")));
+    let mut open: &[String] = &[];
+    for (package, files) in &packages {
+        let package = if is_one_package { &[] } else { &package[..] };
+        let shared = open.iter().zip(package).take_while(|(left, right)| left == right).count();
+        (shared..open.len()).for_each(|_| printer.close());
+        package[shared..].iter().for_each(|name| printer.open(format!("message {name}")));
+        open = package;
+        for file in files.iter().rev() {
+            if file == root {
+                printer.line("// @RootNode");
+            }
+            printer.types(file);
+        }
+    }
+    open.iter().for_each(|_| printer.close());
+    printer.out
+}
+
+pub(super) fn quoted(bytes: &[u8]) -> String {
+    let escaped = |char: char| match char {
+        '"' | '\\' => format!("\\{char}"),
+        _ if char.is_ascii_control() => format!("\\{:03o}", u32::from(char)),
+        _ => char.to_string(),
+    };
+    let chunks = bytes.utf8_chunks().flat_map(|it| {
+        it.valid().chars().map(escaped).chain(it.invalid().iter().map(|it| format!("\\{it:03o}")))
+    });
+    format!("\"{}\"", String::from_iter(chunks))
+}
+
+/// A value in the text format, with maps in a fixed order.
+fn literal(value: &Value, kind: &Kind) -> String {
+    match (value, kind) {
+        (Value::EnumNumber(number), Kind::Enum(it)) => {
+            it.get_value(*number).map_or(number.to_string(), |it| it.name().to_owned())
+        }
+        (Value::String(text), _) => quoted(text.as_bytes()),
+        (Value::Bytes(bytes), _) => quoted(bytes),
+        (Value::Message(message), _) => {
+            let fields =
+                entries(message, ['[', ']']).into_iter().map(|(name, value)| format!("{name}: {value} "));
+            format!("{{ {}}}", String::from_iter(fields))
+        }
+        (other, _) => other.to_string().replace("NaN", "nan"),
+    }
+}
+
+/// Each value of each field that is set. The name of an extension gets `brackets`.
+fn entries(message: &DynamicMessage, [open, close]: [char; 2]) -> Vec<(String, String)> {
+    let fields = message.fields().map(|(it, value)| (it.name().to_owned(), it.kind(), value));
+    let extensions = message
+        .extensions()
+        .map(|(it, value)| (format!("{open}{}{close}", it.full_name()), it.kind(), value));
+    let mut all = Vec::new();
+    for (name, kind, value) in fields.chain(extensions) {
+        let values = match (value, &kind) {
+            (Value::List(list), _) => list.iter().map(|it| literal(it, &kind)).collect(),
+            (Value::Map(map), Kind::Message(entry)) => {
+                let (keys, values) =
+                    (entry.map_entry_key_field().kind(), entry.map_entry_value_field().kind());
+                let pairs = map.iter().map(|(key, it)| {
+                    format!(
+                        "{{ key: {} value: {} }}",
+                        literal(&key.clone().into(), &keys),
+                        literal(it, &values)
+                    )
+                });
+                Vec::from_iter(BTreeSet::from_iter(pairs))
+            }
+            _ => vec![literal(value, &kind)],
+        };
+        all.extend(values.into_iter().map(|it| (name.clone(), it)));
+    }
+    all
+}
+
+fn type_name(kind: &Kind) -> String {
+    match kind {
+        Kind::Message(it) => format!(".{}", it.full_name()),
+        Kind::Enum(it) => format!(".{}", it.full_name()),
+        scalar => format!("{scalar:?}"),
+    }
+}
+
+/// What the compiler derives from a field's name.
+fn json_name(name: &str) -> String {
+    let mut words = name.split('_');
+    let capitalized =
+        |word: &str| word.get(..1).map_or(word.to_owned(), |first| first.to_ascii_uppercase() + &word[1..]);
+    words.next().map(str::to_owned).into_iter().chain(words.map(capitalized)).collect()
+}
+
+fn range(first: i64, last: i64, max: i64) -> String {
+    match last {
+        _ if last == first => first.to_string(),
+        _ if last >= max => format!("{first} to max"),
+        _ => format!("{first} to {last}"),
+    }
+}
+
+/// The nested message that a map or a group declares.
+fn implied(field: &FieldDescriptor) -> Option<MessageDescriptor> {
+    field.kind().as_message().filter(|_| field.is_map() || field.is_group()).cloned()
+}
+
+impl Printer {
+    fn line(&mut self, text: impl AsRef<str>) {
+        self.out.extend(["  ".repeat(self.depth).as_str(), text.as_ref(), "\n"]);
+    }
+
+    fn open(&mut self, head: String) {
+        if self.depth == 0 && !self.out.ends_with("@RootNode\n") {
+            self.out.push('\n');
+        }
+        self.line(head + " {");
+        self.depth += 1;
+    }
+
+    fn close(&mut self) {
+        self.depth -= 1;
+        self.line("}");
+    }
+
+    fn block(&mut self, head: String, body: impl FnOnce(&mut Self)) {
+        self.open(head);
+        body(self);
+        self.close();
+    }
+
+    fn syntax(&mut self, file: &FileDescriptor) {
+        self.line(format!("syntax = \"proto{}\";", if file.syntax() == Syntax::Proto3 { 3 } else { 2 }));
+    }
+
+    fn options(&self, options: &DynamicMessage) -> Vec<String> {
+        let all =
+            entries(options, ['(', ')']).into_iter().filter(|it| !self.is_bare || !it.0.starts_with('('));
+        all.filter(|it| it.0 != "uninterpreted_option")
+            .map(|(name, value)| format!("{name} = {value}"))
+            .collect()
+    }
+
+    fn statements(&mut self, options: &DynamicMessage) {
+        self.options(options).into_iter().for_each(|it| self.line(format!("option {it};")));
+    }
+
+    fn bracketed(&self, mut first: Vec<String>, options: &DynamicMessage) -> String {
+        first.extend(self.options(options));
+        if first.is_empty() { String::new() } else { format!(" [{}]", first.join(", ")) }
+    }
+
+    fn types(&mut self, file: &FileDescriptor) {
+        file.messages().for_each(|it| self.message(&it));
+        file.enums().for_each(|it| self.enumeration(&it));
+    }
+
+    fn message(&mut self, message: &MessageDescriptor) {
+        self.block(format!("message {}", message.name()), |this| this.body(message));
+    }
+
+    fn body(&mut self, message: &MessageDescriptor) {
+        self.statements(&message.options());
+        let proto = message.descriptor_proto();
+        let fields = Vec::from_iter(
+            proto.field.iter().filter_map(|it| message.get_field(it.number().cast_unsigned())),
+        );
+        let mut unprinted =
+            HashSet::<String>::from_iter(message.child_messages().map(|it| it.full_name().to_owned()));
+        let (mut nested, mut oneofs) = (message.child_messages(), HashSet::new());
+        let declared = HashSet::<String>::from_iter(
+            fields.iter().filter_map(implied).map(|it| it.full_name().to_owned()),
+        );
+        for field in &fields {
+            let oneof =
+                field.containing_oneof().filter(|_| !field.field_descriptor_proto().proto3_optional());
+            let together = match &oneof {
+                Some(oneof) if !oneofs.insert(oneof.name().to_owned()) => continue,
+                Some(oneof) => oneof.fields().collect(),
+                None => vec![field.clone()],
+            };
+            for own in together
+                .iter()
+                .filter_map(implied)
+                .filter(|it| unprinted.contains(it.full_name()))
+                .collect::<Vec<_>>()
+            {
+                for earlier in nested.by_ref().take_while(|it| *it != own) {
+                    if !declared.contains(earlier.full_name()) && unprinted.remove(earlier.full_name()) {
+                        self.message(&earlier);
+                    }
+                }
+            }
+            match oneof {
+                Some(oneof) => self.block(format!("oneof {}", oneof.name()), |this| {
+                    this.statements(&oneof.options());
+                    together.iter().for_each(|it| this.field(it, true));
+                }),
+                None => self.field(field, false),
+            }
+        }
+        nested.filter(|it| !declared.contains(it.full_name())).for_each(|it| self.message(&it));
+        message.child_enums().for_each(|it| self.enumeration(&it));
+        let numbers =
+            |it: std::ops::Range<u32>| range(it.start.into(), i64::from(it.end) - 1, MAX_FIELD_NUMBER.into());
+        message.reserved_ranges().for_each(|it| self.line(format!("reserved {};", numbers(it))));
+        message.reserved_names().for_each(|it| self.line(format!("reserved {};", quoted(it.as_bytes()))));
+        if !self.is_bare {
+            message.extension_ranges().for_each(|it| self.line(format!("extensions {};", numbers(it))));
+            self.extensions(message.child_extensions());
+        }
+    }
+
+    /// The label and the options of a field.
+    fn attributes(
+        &self,
+        proto: &FieldDescriptorProto,
+        syntax: Syntax,
+        options: &DynamicMessage,
+    ) -> (&'static str, String) {
+        let label = match proto.label() {
+            Label::Repeated => "repeated ",
+            Label::Required => "required ",
+            Label::Optional if syntax == Syntax::Proto2 || proto.proto3_optional() => "optional ",
+            Label::Optional => "",
+        };
+        let default = proto.default_value.as_ref().map(|it| match proto.r#type() {
+            Type::String => format!("default = {}", quoted(it.as_bytes())),
+            Type::Bytes => format!("default = \"{it}\""),
+            _ => format!("default = {it}"),
+        });
+        let json =
+            proto.json_name.as_ref().filter(|it| proto.extendee.is_none() && **it != json_name(proto.name()));
+        let json = json.map(|it| format!("json_name = {}", quoted(it.as_bytes())));
+        (label, self.bracketed(default.into_iter().chain(json).collect(), options))
+    }
+
+    fn field(&mut self, field: &FieldDescriptor, is_in_oneof: bool) {
+        let (label, options) =
+            self.attributes(field.field_descriptor_proto(), field.parent_file().syntax(), &field.options());
+        let (label, number) = (if is_in_oneof { "" } else { label }, field.number());
+        let kind = match implied(field) {
+            Some(group)
+                if field.is_group() && group.parent_message().as_ref() == Some(field.parent_message()) =>
+            {
+                return self.block(format!("{label}group {} = {number}{options}", group.name()), |this| {
+                    this.body(&group)
+                });
+            }
+            Some(entry) if field.is_map() => {
+                format!("map<{}>", Vec::from_iter(entry.fields().map(|it| type_name(&it.kind()))).join(", "))
+            }
+            _ => format!("{label}{}", type_name(&field.kind())),
+        };
+        self.line(format!("{kind} {} = {number}{options};", field.name()));
+    }
+
+    fn extensions(&mut self, all: impl Iterator<Item = ExtensionDescriptor>) {
+        for it in all {
+            let (label, options) =
+                self.attributes(it.field_descriptor_proto(), it.parent_file().syntax(), &it.options());
+            self.block(format!("extend .{}", it.containing_message().full_name()), |this| {
+                this.line(format!(
+                    "{label}{} {} = {}{options};",
+                    type_name(&it.kind()),
+                    it.name(),
+                    it.number()
+                ));
+            });
+        }
+    }
+
+    fn enumeration(&mut self, it: &EnumDescriptor) {
+        self.block(format!("enum {}", it.name()), |this| {
+            this.statements(&it.options());
+            for value in
+                it.enum_descriptor_proto().value.iter().filter_map(|value| it.get_value_by_name(value.name()))
+            {
+                this.line(format!(
+                    "{} = {}{};",
+                    value.name(),
+                    value.number(),
+                    this.bracketed(Vec::new(), &value.options())
+                ));
+            }
+            for reserved in it.reserved_ranges() {
+                this.line(format!(
+                    "reserved {};",
+                    range((*reserved.start()).into(), (*reserved.end()).into(), i32::MAX.into())
+                ));
+            }
+            it.reserved_names().for_each(|name| this.line(format!("reserved {};", quoted(name.as_bytes()))));
+        });
+    }
+}

@@ -1,0 +1,26 @@
+//! The state of a schema registry, which is a function of the records in the schemas topic.
+//!
+//! ```text
+//! record -> Image::apply                     on every node
+//! Change -> Image::decide -> records         on the leader of the topic's partition, one at a time
+//! ```
+//! 1. An ID never means two schemas, and a new ID is above all that were ever stored. Both survive compaction, because a
+//!    permanent deletion leaves a record with the ID.
+//! 2. A version stays as long as another version references it.
+
+mod cache;
+mod change;
+mod deletion;
+mod error;
+mod image;
+mod record;
+mod registration;
+mod settings;
+
+pub use self::{
+    change::{Change, Decision, NewSchema, Outcome, subject_name},
+    error::{Code, RegistryError},
+    image::{Entry, Image, Version, Wanted, is_in_context},
+    record::{Record, SchemaValue},
+    settings::{Config, Mode},
+};
