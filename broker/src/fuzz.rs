@@ -23,7 +23,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -40,6 +40,17 @@ pub const TARGETS: [Target; 6] = [
         seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
     },
     Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily"] },
+    Target {
+        name: "schemas",
+        parse: alluvium_schemas::fuzz,
+        seeds: &[
+            b"{\"type\":\"record\",\"name\":\"a.R\",\"fields\":[{\"name\":\"n\",\"type\":[\"null\",\"R\"],\"default\":null},{\"name\":\"m\",\"type\":{\"type\":\"map\",\"values\":\"long\"}}]}\0\0\x02\x02k\x04\0",
+            b"{\"type\":\"bytes\",\"logicalType\":\"decimal\",\"precision\":9,\"scale\":2}\0\"-1.5\"",
+            b"syntax=\"proto3\";message M{map<string,M> m=1;oneof o{string s=2;}repeated sint32 n=3 [packed=true];}\0\0\x12\x01a\x1a\x01\x02",
+            b"CgFhIhQKAU0SDwoBcxgBIAEoCVIBc0gAYgZwcm90bzM=\0{}",
+            b"{\"properties\":{\"a\":{\"$ref\":\"#\"},\"b\":{\"pattern\":\"^(?!x)\\\\d\",\"multipleOf\":0.1}},\"oneOf\":[{\"required\":[\"a\"]},{\"not\":{}}]}\0{\"a\":{},\"b\":0.3}",
+        ],
+    },
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
 ];
 

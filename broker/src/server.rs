@@ -277,6 +277,8 @@ async fn serve(
         None => None,
     };
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
+    let registry = Port::bind_registry(&config, &authenticators)?;
+    let registry_url = registry.as_ref().map(Port::url);
     let amqp = alluvium_amqp::Port::bind(&config, given.as_ref().map(|given| &given.amqp), &authenticators)?;
     let amqp_url = amqp.as_ref().map(alluvium_amqp::Port::url);
     // The listeners use duplicates of the pre-bound sockets. Drop the originals, or the ports would stay open during
@@ -329,9 +331,13 @@ async fn serve(
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
     let mut http_thread = None;
-    if let Some(port) = http {
-        let thread = http_thread
-            .insert(RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?);
+    for port in http.into_iter().chain(registry) {
+        let thread = match &mut http_thread {
+            Some(thread) => thread,
+            none => none.insert(
+                RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?,
+            ),
+        };
         accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
@@ -377,6 +383,7 @@ async fn serve(
         admin = addresses.admin.as_deref().unwrap_or("none"),
         http = addresses.http.as_deref().unwrap_or("none"),
         amqp = amqp_url,
+        schema_registry = registry_url,
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
         threads = node.workers().len(),

@@ -8,6 +8,7 @@
 //! `table` lists the settings, `setting` validates values, and `suggestions` finds the closest name to a misspelt one.
 
 mod error;
+mod schemas;
 mod setting;
 mod suggestions;
 mod table;
@@ -18,10 +19,16 @@ use self::setting::list;
 pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
+    schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
     table::{JOB_SETTINGS, QUEUE_SETTINGS, TOPIC_SETTINGS},
 };
 use crate::batch::compression::Codec;
+
+/// The settings that Apache Kafka does not have. They are listed only where they are set.
+pub fn extra_settings() -> impl Iterator<Item = &'static TopicSetting> {
+    QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).chain(SCHEMA_SETTINGS)
+}
 
 /// `cleanup.policy`: what happens to old records. Both policies may be set, or (from Kafka 4 on) neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +103,7 @@ pub struct LogConfig {
     pub dedupe_window_ms: i64,
     /// `retention.wait.for.groups`. A job topic also waits for its own group.
     pub awaited_groups: Vec<String>,
+    pub schemas: SchemaRules,
 }
 
 /// The largest segment of a topic with a key index. A new leader reads the active segment before it accepts appends.
@@ -132,6 +140,7 @@ impl Default for LogConfig {
             has_jobs: false,
             dedupe_window_ms: 5 * 60 * 1000,
             awaited_groups: Vec::new(),
+            schemas: SchemaRules::default(),
         }
     }
 }
@@ -237,6 +246,7 @@ impl LogConfig {
             "segment.index.bytes" => self.segment_index_bytes = number(value),
             "segment.jitter.ms" => self.segment_jitter_ms = number(value),
             "segment.ms" => self.segment_ms = number(value),
+            name if self.schemas.set(name, value) => {}
             _ => {
                 debug_assert!(!setting.has_effect, "{} is marked has_effect but is not applied", setting.name)
             }

@@ -82,7 +82,7 @@ use std::{
 pub use cleaner::CompactionStats;
 pub use cluster::dispatch::ClientHandler;
 pub use cluster::elections::NotMoved;
-pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
+pub use cluster::elections::unclean::{Loss, NotElected, UNCLEAN_EPOCH_STEP, UncleanElection};
 pub use cluster::reconfiguration::{Quorum, QuorumReplica};
 pub use context::events::{Event, GroupStats};
 pub use error::ReplicationError;

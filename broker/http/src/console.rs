@@ -37,7 +37,7 @@ const FILES: &[File] = files! {
     "text/javascript; charset=utf-8":
         "acls.js" "api.js" "brokers.js" "bytes.js" "chart.js" "dead-letters.js" "diagnosis.js"
         "dialog.js" "dom.js" "events.js" "export.js" "format.js" "group.js" "groups.js"
-        "exchanges.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js" "pager.js" "palette.js" "produce.js"
+        "diff.js" "exchanges.js" "schemas.js" "subject.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js" "pager.js" "palette.js" "produce.js"
         "queues.js" "record.js" "records.js" "route.js" "security.js" "seek.js" "session.js"
         "settings.js" "table.js" "topic.js" "topics.js";
 };

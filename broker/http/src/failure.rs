@@ -95,7 +95,10 @@ impl IntoResponse for HttpError {
 /// Proxy's format.
 pub(super) async fn with_error_body(response: Response, path: &str) -> Response {
     let kind = crate::admin::pages::text(response.headers(), header::CONTENT_TYPE);
-    if response.status().as_u16() < 400 || kind == "application/json" || kind.starts_with("text/html") {
+    if response.status().as_u16() < 400
+        || ["application/json", crate::registry::CONTENT_TYPE].contains(&kind)
+        || kind.starts_with("text/html")
+    {
         return response;
     }
     let (mut head, body) = response.into_parts();

@@ -16,7 +16,7 @@ use alluvium_service::{
     caller::Caller,
     config::Config,
     error::ServiceError,
-    operations::{append, groups, monitoring},
+    operations::{append, groups, monitoring, schemas},
 };
 use axum::{
     body::{Body, HttpBody, to_bytes},
@@ -29,7 +29,7 @@ use axum::{
 use super::{
     Port,
     body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
-    console, failure,
+    console, failure, registry,
 };
 use crate::{
     admin::{
@@ -96,6 +96,7 @@ impl<S: Sync> FromRequestParts<S> for User {
 pub(super) struct Guard {
     pub(super) scheme: &'static str,
     pub(super) authenticator: Option<Arc<Authenticator>>,
+    pub(super) is_registry_only: bool,
     pages: OriginPolicy,
 }
 
@@ -163,6 +164,7 @@ impl Guard {
         Self {
             scheme: port.scheme(),
             authenticator: port.authenticator.clone(),
+            is_registry_only: port.is_registry_only,
             pages: OriginPolicy::new(config),
         }
     }
@@ -188,7 +190,7 @@ impl Guard {
         if head.method == Method::OPTIONS {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        let file = console::file(&head.method, head.uri.path());
+        let file = console::file(&head.method, head.uri.path()).filter(|_| !self.is_registry_only);
         if file.is_none_or(console::File::is_page)
             && let Err(error) = self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await
         {
@@ -212,7 +214,11 @@ impl Guard {
         if let Some(payer) = &payer {
             head.extensions.insert(append::wait_for_quota(payer).await);
         }
-        let max_bytes = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
+        let max_bytes = match content {
+            Content::Records | Content::Receipts => BODY_BYTES,
+            Content::Schema => registry::BODY_BYTES,
+            Content::Other => SMALL_BODY_BYTES,
+        };
         let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
         if body.is_empty() && !budget.has_capacity() {
             // A request without a body must wait for free memory too. Otherwise the responses that this user has not
@@ -241,6 +247,7 @@ fn has_own_form(headers: &HeaderMap) -> bool {
 enum Content {
     Records,
     Receipts,
+    Schema,
     Other,
 }
 
@@ -251,6 +258,10 @@ async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceErro
     let name =
         |wanted: &str| names.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value);
     let path = head.uri.path();
+    if let Some(subject) = name("subject") {
+        return schemas::authorize_subject(user, subject.strip_prefix(":.:").unwrap_or(subject))
+            .map(|()| Content::Schema);
+    }
     let topic = name("topic").filter(|_| path.starts_with("/topics/") || path.ends_with("/records"));
     let job_queue = name("queue").filter(|_| name("id").is_none());
     match (topic.or(job_queue), name("group").filter(|_| name("verb").is_some())) {

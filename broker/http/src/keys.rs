@@ -22,6 +22,8 @@ use super::{
 pub(super) fn etag(offset: i64) -> [(HeaderName, String); 1] {
     [(header::ETAG, format!("\"{offset}\""))]
 }
+use crate::reading::with_notes;
+use alluvium_service::operations::schemas;
 
 pub(super) async fn read(
     user: &User,
@@ -29,6 +31,7 @@ pub(super) async fn read(
     key: String,
     offset: Option<&str>,
     limit: usize,
+    decodes: bool,
 ) -> Result<Response, ServiceError> {
     let from = match offset.unwrap_or_default() {
         "" | "start" => Some(0),
@@ -39,12 +42,13 @@ pub(super) async fn read(
             ))
         })?),
     };
-    let history = read_key(user, &*find(user, topic, false).await?, key.into(), from, limit).await?;
+    let mut history = read_key(user, &*find(user, topic, false).await?, key.into(), from, limit).await?;
+    let notes = schemas::decode(user, history.records.iter_mut().filter(|_| decodes).collect()).await;
     let is_complete = history.next > history.last;
     // A client that has not seen the whole history must not be able to append to it.
     let seen = if is_complete { history.last } else { history.next - 1 };
     let records = Records {
-        records: history.records.into_iter().map(Record::from).collect(),
+        records: with_notes(history.records, notes).map(Record::from).collect(),
         next: format!("{}:{}", history.partition, history.next),
         complete: Some(is_complete),
     };

@@ -9,6 +9,7 @@
 
 mod acls;
 pub mod admin;
+mod asyncapi;
 mod authentication;
 mod body;
 mod brokers;
@@ -26,6 +27,7 @@ mod producing;
 mod queues;
 mod reading;
 mod redrive;
+mod registry;
 mod rest_proxy;
 mod schedules;
 mod search;
@@ -73,13 +75,17 @@ use crate::admin::{
 /// The return type of JSON handlers.
 type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 
-/// The HTTP port, bound but not yet serving.
+const REGISTRY_LISTEN: &str = "schema.registry.listen";
+
+/// An HTTP port, bound but not yet serving.
 pub struct Port {
     socket: std::net::TcpListener,
     address: SocketAddr,
     /// Index of the Kafka listener whose TLS and SASL settings also apply to HTTP.
     listener: usize,
     authenticator: Option<Arc<Authenticator>>,
+    /// Whether this is `schema.registry.listen`.
+    is_registry_only: bool,
 }
 
 impl Port {
@@ -103,12 +109,42 @@ impl Port {
         let bound = bound.filter(|bound| bound.is_ok() || !is_default);
         let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
         let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;
+        Self::new(config, "http.listen", socket, authenticators).map(Some)
+    }
+
+    /// Binds the address in `schema.registry.listen`, if there is one.
+    pub fn bind_registry(
+        config: &Config,
+        authenticators: &[Option<Arc<Authenticator>>],
+    ) -> anyhow::Result<Option<Self>> {
+        let address = &config.values[REGISTRY_LISTEN].0;
+        if address.is_empty() {
+            return Ok(None);
+        }
+        let socket = alluvium_security::socket::listen(None, address).with_context(|| {
+            format!("could not serve the schema registry on {address} ({REGISTRY_LISTEN})")
+        })?;
+        Self::new(config, REGISTRY_LISTEN, socket, authenticators).map(Some)
+    }
+
+    fn new(
+        config: &Config,
+        setting: &str,
+        socket: std::net::TcpListener,
+        authenticators: &[Option<Arc<Authenticator>>],
+    ) -> anyhow::Result<Self> {
         socket.set_nonblocking(true)?;
         let (address, listener) = (socket.local_addr()?, config.listener_for("http.listener.name"));
         if authenticators[listener].is_none() && !address.ip().is_loopback() {
-            tracing::warn!("http.listen has no TLS and no authentication: keep it on a private network");
+            tracing::warn!("{setting} has no TLS and no authentication: keep it on a private network");
         }
-        Ok(Some(Self { socket, address, listener, authenticator: authenticators[listener].clone() }))
+        Ok(Self {
+            socket,
+            address,
+            listener,
+            authenticator: authenticators[listener].clone(),
+            is_registry_only: setting == REGISTRY_LISTEN,
+        })
     }
 
     pub fn url(&self) -> String {
@@ -138,7 +174,9 @@ impl Port {
     pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
         let guard = Arc::new(Guard::new(&broker.config, &self));
         // Build the router lazily, so that it costs nothing if HTTP is never used.
-        let router = LazyLock::new(|| router(guard));
+        let router = LazyLock::new(|| {
+            guarded(if guard.is_registry_only { registry_router() } else { router(guard.scheme) }, guard)
+        });
         let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
         let admission = Admission::new(&broker, by_address);
         loop {
@@ -198,7 +236,18 @@ fn describe_responses(description: &mut OpenApi) {
     }
 }
 
-fn router(guard: Arc<Guard>) -> Router {
+fn guarded(router: Router, guard: Arc<Guard>) -> Router {
+    router.layer(DefaultBodyLimit::disable()).layer(middleware::from_fn_with_state(guard, guard::admit))
+}
+
+/// Tools check a registry with `GET /`.
+fn registry_router() -> Router {
+    registry::routes()
+        .merge(registry::summaries().split_for_parts().0)
+        .route("/", get(async || Json(serde_json::json!({}))))
+}
+
+fn router(scheme: &'static str) -> Router {
     let api = OpenApiRouter::with_openapi(OpenApi::new(
         Info::new("Alluvium", env!("CARGO_PKG_VERSION")),
         Paths::new(),
@@ -221,6 +270,8 @@ fn router(guard: Arc<Guard>) -> Router {
         history::routes(),
         users::routes(),
         acls::routes(),
+        registry::summaries(),
+        asyncapi::routes(),
     ];
     let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
     // List every authentication scheme as optional, because the listener's settings decide which apply.
@@ -234,7 +285,6 @@ fn router(guard: Arc<Guard>) -> Router {
     describe_responses(&mut description);
     router
         .route("/v1/openapi.json", get(async move || Json(description)))
-        .merge(rest_proxy::routes(guard.scheme))
-        .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(guard, guard::admit))
+        .merge(rest_proxy::routes(scheme))
+        .merge(registry::routes())
 }

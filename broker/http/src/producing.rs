@@ -7,10 +7,12 @@ use alluvium_formats::{
     text_input::{TextInput, decode_text},
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::{Encoders, JsonStyle, wire::Part};
 use alluvium_service::{
     error::ServiceError,
     operations::{
         append::{AppendedRecords, MAX_RECORDS, WithinQuota, append, single_use_producer_id},
+        schemas,
         topics::find,
     },
 };
@@ -59,6 +61,32 @@ struct Defaults {
     key: Option<String>,
     /// Default partition for records that do not specify one.
     partition: Option<i32>,
+    /// Encode the JSON values with this schema: an ID, or `latest` for the subject `TOPIC-value`.
+    schema: Option<String>,
+    /// The Protobuf message of the values. The default is the schema's first.
+    message: Option<String>,
+    /// The same for the keys.
+    key_schema: Option<String>,
+    key_message: Option<String>,
+}
+
+impl Defaults {
+    async fn encoders(&self, user: &User, topic: &str) -> Result<Encoders, ServiceError> {
+        let find = async |part: Part, schema: &Option<String>, message: &Option<String>| match schema {
+            Some(wanted) => Ok(Some(
+                schemas::encoder(user, &part.subject_of(topic), wanted, message.as_deref(), JsonStyle::Plain)
+                    .await?,
+            )),
+            None if message.is_some() => {
+                Err(ServiceError::invalid("a message can only be chosen together with a schema"))
+            }
+            None => Ok(None),
+        };
+        Ok(Encoders {
+            key: find(Part::Key, &self.key_schema, &self.key_message).await?,
+            value: find(Part::Value, &self.schema, &self.message).await?,
+        })
+    }
 }
 
 /// The result of a produce request, with one entry in `offsets` per record, in request order.
@@ -178,11 +206,13 @@ async fn produce(
         }
     };
     warnings.extend(warnings_of(&records));
+    let encoders = defaults.encoders(&user, &topic).await?;
     let key = defaults.key.map(Bytes::from);
     for record in &mut records {
         (record.key, record.partition) =
             (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
     }
+    let mut records = schemas::encode(&user, encoders, records).await?;
     let is_conditional = add_precondition(&headers, &mut records)?;
     // The same records under another condition are another request.
     let condition = records

@@ -21,6 +21,8 @@ use super::{
     reading::{Record, limit_of, wait_of},
 };
 use crate::parameters::{Path, Query, duration_ms};
+use crate::reading::with_notes;
+use alluvium_service::operations::schemas;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle))
@@ -37,6 +39,9 @@ struct ReceiveParams {
     limit: Option<usize>,
     /// How long to wait for the first record: seconds, or a duration such as `500ms`. At most one minute.
     wait: Option<String>,
+    /// Show keys and values that name a schema as JSON text.
+    #[serde(default)]
+    decode: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -74,8 +79,10 @@ async fn receive(
         lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
-    let received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
-    let records = received.records.into_iter().map(|it| Delivery {
+    let mut received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
+    let decoded = received.records.iter_mut().filter(|_| query.decode).map(|it| &mut it.record);
+    let notes = schemas::decode(&user, decoded.collect()).await;
+    let records = with_notes(received.records, notes).map(|(it, notes)| Delivery {
         job: it
             .record
             .key
@@ -83,7 +90,7 @@ async fn receive(
             .filter(|_| received.are_jobs)
             .map(|id| String::from_utf8_lossy(id).into_owned()),
         lock_ms: received.lock_ms,
-        record: it.record.into(),
+        record: (it.record, notes).into(),
         delivery_count: it.delivery_count,
         receipt: it.receipt.to_string(),
     });

@@ -1,11 +1,12 @@
 //! Reading records by long polling, server-sent events or WebSocket.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, mem::take, time::Duration};
 
 use alluvium_formats::{
     records::json::{ConsumedRecord, bytes_to_json, headers_to_json},
     time::parse_duration,
 };
+use alluvium_schemas::{JsonStyle, Notes};
 use alluvium_service::{
     error::ServiceError,
     operations::{
@@ -67,15 +68,42 @@ pub(super) struct Record {
     value: Value,
     /// A list of name-value pairs.
     headers: Value,
+    /// With `decode`: the ID of the schema with which the key or value was turned into JSON text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_schema_id: Option<i32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_schema_id: Option<i32>,
+    /// With `decode`: why a key or value that names a schema is shown as it is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_error: Option<String>,
 }
 
-impl From<ConsumedRecord> for Record {
-    fn from(
-        ConsumedRecord { topic, partition, offset, timestamp, key, value, headers }: ConsumedRecord,
-    ) -> Self {
+/// Pairs records with their notes, which may be missing.
+pub(super) fn with_notes<T>(records: Vec<T>, notes: Vec<Notes>) -> impl Iterator<Item = (T, Notes)> {
+    records.into_iter().zip(notes.into_iter().chain(std::iter::repeat_with(Notes::default)))
+}
+
+impl From<(ConsumedRecord, Notes)> for Record {
+    fn from((record, notes): (ConsumedRecord, Notes)) -> Self {
+        let ConsumedRecord { topic, partition, offset, timestamp, key, value, headers } = record;
+        let Notes { key_schema_id, value_schema_id, key_error, value_error } = notes;
         let [key, value] = [key, value].map(|bytes| bytes_to_json(bytes.as_deref()));
         let headers = headers_to_json(headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
-        Self { topic: topic.to_string(), partition, offset, timestamp, key, value, headers }
+        Self {
+            topic: topic.to_string(),
+            partition,
+            offset,
+            timestamp,
+            key,
+            value,
+            headers,
+            key_schema_id,
+            value_schema_id,
+            key_error,
+            value_error,
+        }
     }
 }
 
@@ -91,6 +119,9 @@ struct ReadParams {
     key: Option<String>,
     /// Only records with this text in their key, value or headers.
     filter: Option<String>,
+    /// Show keys and values that name a schema as JSON text. The filter then applies to that text.
+    #[serde(default)]
+    decode: bool,
     /// `read_uncommitted` (the default) or `read_committed`.
     isolation: Option<String>,
     /// Maximum number of records per response (default 100, at most 10000).
@@ -129,7 +160,11 @@ impl ReadParams {
         let topic = find(user, topic, false).await?;
         let start = self.offset.as_deref().filter(|it| !it.is_empty()).unwrap_or(default_offset);
         let cursor = Cursor::open(user, topic, self.partition, start, reads_committed).await?;
-        Ok(Cursor { filter: self.filter.unwrap_or_default(), ..cursor })
+        Ok(Cursor {
+            filter: self.filter.unwrap_or_default(),
+            decodes: self.decode.then_some(JsonStyle::Plain),
+            ..cursor
+        })
     }
 }
 
@@ -157,10 +192,11 @@ async fn read(
         if query.partition.is_some() || query.filter.is_some() || !wait.is_zero() {
             return Err(ServiceError::invalid("a read by key takes only offset and limit").into());
         }
-        return Ok(keys::read(&user, &topic, key, query.offset.as_deref(), limit).await?);
+        return Ok(keys::read(&user, &topic, key, query.offset.as_deref(), limit, query.decode).await?);
     }
     let mut cursor = query.cursor(&user, &topic, "start").await?;
-    let records = cursor.next(&user, limit, wait).await?.into_iter().map(Record::from).collect();
+    let records = cursor.next(&user, limit, wait).await?;
+    let records = with_notes(records, take(&mut cursor.notes)).map(Record::from).collect();
     Ok(Json(Records { records, next: format_cursor(&cursor.positions), complete: None }).into_response())
 }
 
@@ -185,12 +221,15 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
     let reads = stream::unfold(Some((user, cursor)), |state| async move {
         let (user, mut cursor) = state.filter(|(user, _)| user.may_continue())?;
         let mut positions = cursor.positions.clone();
-        let streamed = move |record: ConsumedRecord| {
+        let streamed = move |(record, notes): (ConsumedRecord, Notes)| {
             positions.insert(record.partition, record.offset + 1);
-            Ok(Streamed { record: Some(record.into()), next: format_cursor(&positions) })
+            Ok(Streamed { record: Some((record, notes).into()), next: format_cursor(&positions) })
         };
         Some(match cursor.next(&user, MAX_RECORDS, Duration::from_secs(2)).await {
-            Ok(records) => (stream::iter(records).map(streamed).boxed(), Some((user, cursor))),
+            Ok(records) => (
+                stream::iter(with_notes(records, take(&mut cursor.notes))).map(streamed).boxed(),
+                Some((user, cursor)),
+            ),
             Err(error) => (stream::iter([Err(error)]).boxed(), None),
         })
     });

@@ -1,13 +1,15 @@
-//! Endpoints compatible with Confluent REST Proxy v2, for the `json` and `binary` embedded formats.
+//! Endpoints compatible with Confluent REST Proxy v2, in all its embedded formats.
 
 mod consumers;
 mod instance;
+mod schemas;
 
 use alluvium_formats::records::{
     json::{ProducedRecord, decode_base64, encode_base64},
     json_text::canonical_with_numbers,
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::Format as SchemaFormat;
 use alluvium_service::{
     error::ServiceError,
     operations::{
@@ -62,10 +64,11 @@ pub(super) fn routes(scheme: &'static str) -> Router {
         }))
 }
 
-/// Removes a trailing slash from REST Proxy paths, since REST Proxy accepts both forms.
+/// Removes a trailing slash from the paths of REST Proxy and the schema registry, which accept both forms.
 pub(super) fn strip_trailing_slash(uri: &mut Uri) {
     if let Some(path) = uri.path().strip_suffix('/')
-        && ["/topics", "/consumers", "/brokers"].iter().any(|root| path.starts_with(root))
+        && (["/topics", "/consumers", "/brokers"].iter().any(|root| path.starts_with(root))
+            || crate::registry::has_path(path))
         && let Ok(shorter) =
             format!("{path}{}{}", uri.query().map_or("", |_| "?"), uri.query().unwrap_or_default()).parse()
     {
@@ -112,23 +115,35 @@ fn no_partition(error: ServiceError) -> Rejection {
 enum Format {
     Binary,
     Json,
+    Schema(SchemaFormat),
 }
 
 impl Format {
+    const ALL: [(&str, Self); 5] = [
+        ("binary", Self::Binary),
+        ("json", Self::Json),
+        ("avro", Self::Schema(SchemaFormat::Avro)),
+        ("protobuf", Self::Schema(SchemaFormat::Protobuf)),
+        ("jsonschema", Self::Schema(SchemaFormat::Json)),
+    ];
+
     fn named(name: Option<&str>) -> Result<Self, ServiceError> {
-        match name.map(str::to_ascii_lowercase).as_deref() {
-            None | Some("binary") => Ok(Self::Binary),
-            Some("json") => Ok(Self::Json),
-            Some(other) => {
-                Err(ServiceError::invalid(format!("the format '{other:.40}' is neither json nor binary")))
-            }
-        }
+        let name = name.unwrap_or("binary");
+        Self::ALL.into_iter().find(|it| it.0.eq_ignore_ascii_case(name)).map(|it| it.1).ok_or_else(|| {
+            ServiceError::invalid(format!(
+                "the format '{name:.40}' is not one of {}",
+                Self::ALL.map(|it| it.0).join(", ")
+            ))
+        })
     }
 
     fn content_type(self) -> &'static str {
         match self {
             Self::Binary => "application/vnd.kafka.binary.v2+json",
             Self::Json => "application/vnd.kafka.json.v2+json",
+            Self::Schema(SchemaFormat::Avro) => "application/vnd.kafka.avro.v2+json",
+            Self::Schema(SchemaFormat::Protobuf) => "application/vnd.kafka.protobuf.v2+json",
+            Self::Schema(SchemaFormat::Json) => "application/vnd.kafka.jsonschema.v2+json",
         }
     }
 
@@ -138,7 +153,7 @@ impl Format {
         as_text: fn(&RawValue) -> String,
     ) -> Result<Option<Bytes>, ServiceError> {
         let bytes = value.map(|value| match self {
-            Self::Json => Ok(as_text(&value).into()),
+            Self::Json | Self::Schema(_) => Ok(as_text(&value).into()),
             Self::Binary => serde_json::from_str(value.get())
                 .ok()
                 .and_then(|text: String| decode_base64(&text))
@@ -148,13 +163,16 @@ impl Format {
         bytes.transpose()
     }
 
-    /// Encodes a key or value. In the JSON format, invalid JSON is returned as a string, so that one bad record cannot
-    /// block a consumer.
+    /// Encodes a key or value. So that one bad record cannot block a consumer, invalid JSON is returned as a string, and
+    /// what a schema cannot decode as base64.
     fn write(self, bytes: Option<Bytes>) -> Option<Box<RawValue>> {
         let bytes = bytes?;
         let json = match self {
             Self::Json => {
                 serde_json::from_slice(&bytes).or_else(|_| to_raw_value(&String::from_utf8_lossy(&bytes)))
+            }
+            Self::Schema(_) => {
+                serde_json::from_slice(&bytes).or_else(|_| to_raw_value(&encode_base64(&bytes)))
             }
             Self::Binary => to_raw_value(&encode_base64(&bytes)),
         };
@@ -227,6 +245,10 @@ async fn offsets(user: User, Path(target): Path<Target>) -> Result<Json<Value>, 
 struct NewRecords {
     #[serde(deserialize_with = "bounded")]
     records: Vec<NewRecord>,
+    key_schema: Option<String>,
+    key_schema_id: Option<Number<i32>>,
+    value_schema: Option<String>,
+    value_schema_id: Option<Number<i32>>,
 }
 
 #[derive(Deserialize)]
@@ -244,7 +266,7 @@ async fn produce(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Rejection> {
-    let formats = [Format::Json, Format::Binary];
+    let formats = Format::ALL.map(|it| it.1);
     let Some(format) =
         formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
     else {
@@ -254,22 +276,29 @@ async fn produce(
         ));
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, HttpError(error)).into_response());
     };
-    let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
-        |(at, NewRecord { key, value, partition })| {
-            let read = |value, as_text| {
-                format.read(value, as_text).map_err(|it| it.of(format_args!("records[{at}]")))
-            };
-            Ok(ProducedRecord {
-                key: read(key, canonical_with_numbers)?,
-                value: read(value, RawValue::to_string)?,
-                partition: partition.map(|it| it.0).or(target.partition),
-                ..Default::default()
-            })
-        },
-    );
-    let records = records.collect::<Result<Vec<_>, ServiceError>>()?;
-    let producer =
-        producer_id(&user, &headers, &body, None, matches!(format, Format::Binary).then_some("base64"));
+    let NewRecords { records, key_schema, key_schema_id, value_schema, value_schema_id } = parse(&body)?;
+    let records = records.into_iter().enumerate().map(|(at, NewRecord { key, value, partition })| {
+        let read =
+            |value, as_text| format.read(value, as_text).map_err(|it| it.of(format_args!("records[{at}]")));
+        Ok(ProducedRecord {
+            key: read(key, canonical_with_numbers)?,
+            value: read(value, RawValue::to_string)?,
+            partition: partition.map(|it| it.0).or(target.partition),
+            ..Default::default()
+        })
+    });
+    let (mut records, mut ids) = (records.collect::<Result<Vec<_>, ServiceError>>()?, [None; 2]);
+    let mut label = matches!(format, Format::Binary).then_some("base64");
+    if let Format::Schema(format) = format {
+        let given = [(key_schema, key_schema_id), (value_schema, value_schema_id)]
+            .map(|(text, id)| (text, id.map(|it| it.0)));
+        (records, ids) = match schemas::encode(&user, &target.topic, format, given, records).await {
+            Ok(encoded) => encoded,
+            Err(response) => return Ok(*response),
+        };
+        label = Some(format.name());
+    }
+    let producer = producer_id(&user, &headers, &body, None, label);
     let topic = find(&user, &target.topic, true).await?;
     for index in records.iter().filter_map(|it| it.partition) {
         topic.check_partition(index).map_err(no_partition)?;
@@ -286,13 +315,14 @@ async fn produce(
             error: Some(it.reason),
         },
     });
-    Ok(Json(Produced { key_schema_id: (), value_schema_id: (), offsets: offsets.collect() }).into_response())
+    Ok(Json(Produced { key_schema_id: ids[0], value_schema_id: ids[1], offsets: offsets.collect() })
+        .into_response())
 }
 
 #[derive(Serialize)]
 struct Produced {
-    key_schema_id: (),
-    value_schema_id: (),
+    key_schema_id: Option<i32>,
+    value_schema_id: Option<i32>,
     offsets: Vec<Placed>,
 }
 

@@ -46,6 +46,8 @@ struct SearchRequest {
     #[schema(example = "customer.id = 7")]
     field: Option<String>,
     match_case: bool,
+    /// Match and show keys and values that name a schema as JSON text.
+    decode: bool,
 }
 
 impl SearchRequest {
@@ -103,7 +105,8 @@ async fn search_records(
 ) -> Reply<SearchPage> {
     let topic = find(&user, &topic, false).await?;
     let search = Search {
-        matcher: request.matcher().map_err(ServiceError::invalid)?,
+        matcher: request.matcher().map_err(ServiceError::invalid)?.into(),
+        decodes: request.decode,
         is_backward: !request.forward,
         from: request.from,
         until: request.until,
@@ -112,7 +115,7 @@ async fn search_records(
     };
     let page = search::search(&user, &topic, &search).await?;
     let records = page.records.into_iter().map(|it| FoundRecord {
-        record: it.record.into(),
+        record: (it.record, it.notes).into(),
         bytes: it.bytes,
         truncated: it.is_truncated,
         transaction: it.transaction.map(|it| match it {

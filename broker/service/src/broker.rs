@@ -20,7 +20,7 @@ use replication::{Node, metadata::BrokerInfo};
 use crate::{
     access::quotas::Quotas, amqp::Amqp, budget::Budget, clock::Clock, config::Config,
     coordinators::memory::StateMemory, groups::Groups, keys::Keys, limits::Limits, metrics::Metrics,
-    monitoring::Monitor, partitions::Partitions, queues::Queues, stopping::Stopping,
+    monitoring::Monitor, partitions::Partitions, queues::Queues, schemas::Schemas, stopping::Stopping,
     transactions::Transactions,
 };
 
@@ -61,6 +61,7 @@ pub struct Broker {
     pub(crate) keys: Keys,
     /// The state that the AMQP connections of this node share.
     pub(crate) amqp: Amqp,
+    pub(crate) schemas: Schemas,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
     /// Counts the calls of [`Broker::worker`].
@@ -93,6 +94,7 @@ impl Broker {
             queues: Queues::default(),
             keys: Keys::default(),
             amqp: Amqp::default(),
+            schemas: Schemas::default(),
             transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),
             quotas: Quotas::new(config.security.quota_burst),

@@ -32,6 +32,7 @@ mod partitions;
 mod producer_memory;
 mod queues;
 mod routing;
+mod schemas;
 pub mod stopping;
 mod topics;
 mod transactions;

@@ -5,6 +5,7 @@
 //! its watermarks, and each coordinator only to copy its committed offsets.
 
 mod queues;
+mod schemas;
 
 use std::{
     collections::BTreeMap,
@@ -368,6 +369,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     // metrics first, before other metrics can use up the limit.
     groups(broker, &lags, &mut families, &mut budget);
     queues::add(broker, &mut families).await;
+    schemas::add(broker, &mut families);
     topics(broker, &mut families, &mut budget);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(

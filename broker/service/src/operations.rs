@@ -21,6 +21,7 @@ pub mod keys;
 pub mod monitoring;
 pub mod queues;
 pub mod read;
+pub mod schemas;
 pub mod security;
 pub mod topics;
 pub mod transactions;

@@ -6,6 +6,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest},
 };
+use log_store::config::SCHEMA_OWNER;
 use replication::{
     ReplicationError,
     metadata::{Configs, MetadataError, NewTopic, TopicInfo},
@@ -62,9 +63,9 @@ pub(crate) fn creation_error(name: &str) -> Option<String> {
     name_error(name)
 }
 
-/// Checks the settings that concern the key index. `current` is `None` for a new topic. The index is fixed at creation,
+/// Checks the settings that depend on each other. `current` is `None` for a new topic. The key index is fixed at creation,
 /// because it relies on every record having passed its rules.
-pub(crate) fn check_index_settings(current: Option<&Configs>, next: &Configs) -> Result<(), ServiceError> {
+pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Result<(), ServiceError> {
     let is_on = |configs: &Configs, name: &str| configs.get(name).is_some_and(|it| it == "true");
     let is_changed = |name: &&str| current.is_some_and(|current| is_on(current, name) != is_on(next, name));
     let reason = match ["jobs.enable", "key.index.enable"].into_iter().find(is_changed) {
@@ -74,6 +75,13 @@ pub(crate) fn check_index_settings(current: Option<&Configs>, next: &Configs) ->
         {
             "a job topic cannot be compacted".to_owned()
         }
+        None if is_on(next, SCHEMA_OWNER) && next.get("cleanup.policy").is_none_or(|it| it != "compact") => {
+            "the schema registry's topic needs cleanup.policy=compact, or retention would delete schemas"
+                .to_owned()
+        }
+        None if is_on(next, SCHEMA_OWNER) && is_on(next, "key.index.enable") => {
+            "the schema registry's topic cannot have a key index".to_owned()
+        }
         None => return Ok(()),
     };
     Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
@@ -81,6 +89,11 @@ pub(crate) fn check_index_settings(current: Option<&Configs>, next: &Configs) ->
 
 /// The default replication factor, if there are enough brokers.
 const DEFAULT_REPLICAS: usize = 3;
+
+/// The replication factor of the broker's own topics: 3 as in Kafka, or the number of brokers if there are fewer.
+pub(crate) fn internal_factor(broker: &Broker) -> i16 {
+    broker.node.metadata().eligible_nodes().len().clamp(1, DEFAULT_REPLICAS) as i16
+}
 
 /// The replication factor for a topic that is created without one.
 pub(crate) fn default_factor(broker: &Broker) -> i16 {
@@ -207,21 +220,28 @@ pub(crate) async fn create_with_defaults(
     broker: &Broker,
     name: &str,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
-    let image = broker.node.metadata();
-    let brokers = image.eligible_nodes();
-    // Kafka's default replication factor for the coordinator topics is 3. Limit it to the number of brokers, so that
-    // consumer groups work on a single broker.
-    let coordinators = brokers.len().clamp(1, DEFAULT_REPLICAS) as i16;
-    let config = &broker.config;
+    let (coordinators, config) = (internal_factor(broker), &broker.config);
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         _ => (config.num_partitions, default_factor(broker), &[][..]),
     };
+    create_for_broker(broker, name, partitions, factor, configs).await
+}
+
+/// Creates a topic without authorization, or returns the one that exists.
+pub(crate) async fn create_for_broker(
+    broker: &Broker,
+    name: &str,
+    partitions: i32,
+    factor: i16,
+    configs: &[(&'static str, &'static str)],
+) -> Result<Arc<TopicInfo>, MetadataError> {
     if !broker.node.handles_metadata_changes() {
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
-    let placed = place_replicas(&candidates(broker, factor), image.topics.len(), partitions, factor)?;
+    let placed =
+        place_replicas(&candidates(broker, factor), broker.node.metadata().topics.len(), partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };

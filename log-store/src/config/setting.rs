@@ -2,8 +2,9 @@
 
 use super::{
     error::SettingError,
+    extra_settings,
     suggestions::closest,
-    table::{JOB_SETTINGS, QUEUE_SETTINGS, REMOVED, TOPIC_SETTINGS},
+    table::{REMOVED, TOPIC_SETTINGS},
 };
 
 /// The type and valid range of a setting. Bounds are inclusive.
@@ -62,11 +63,8 @@ impl TopicSetting {
     /// # Errors
     /// [`SettingError::Removed`] or [`SettingError::Unknown`].
     pub fn find(name: &str) -> Result<&'static Self, SettingError> {
-        if let Some(setting) = TOPIC_SETTINGS
-            .iter()
-            .chain(QUEUE_SETTINGS)
-            .chain(JOB_SETTINGS)
-            .find(|setting| setting.name == name)
+        if let Some(setting) =
+            TOPIC_SETTINGS.iter().chain(extra_settings()).find(|setting| setting.name == name)
         {
             return Ok(setting);
         }
@@ -81,7 +79,7 @@ impl TopicSetting {
         Err(of_broker.unwrap_or_else(|| {
             let suggestion = closest(
                 name.trim_start_matches("log."),
-                TOPIC_SETTINGS.iter().chain(QUEUE_SETTINGS).chain(JOB_SETTINGS).map(|setting| setting.name),
+                TOPIC_SETTINGS.iter().chain(extra_settings()).map(|setting| setting.name),
             );
             SettingError::Unknown { name, suggestion }
         }))

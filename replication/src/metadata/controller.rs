@@ -14,7 +14,7 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS};
+use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS, SCHEMA_SETTINGS};
 use uuid::Uuid;
 
 use super::{
@@ -279,7 +279,12 @@ impl Controller {
         image: &MetadataImage,
         configs: &Configs,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let needed = [(QUEUE_SETTINGS, features::QUEUES), (JOB_SETTINGS, features::JOBS)].into_iter();
+        let needed = [
+            (QUEUE_SETTINGS, features::QUEUES),
+            (JOB_SETTINGS, features::JOBS),
+            (SCHEMA_SETTINGS, features::SCHEMAS),
+        ]
+        .into_iter();
         let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));
         self.first_use_of(image, needed.map(|(_, feature)| feature))
     }

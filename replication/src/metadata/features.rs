@@ -40,6 +40,9 @@ pub const JOB_GROUP_SETTINGS: [&str; 3] = ["share.order", "share.record.ttl.ms",
 /// Enables the definitions that hold AMQP's exchanges, queues, bindings and consumers.
 pub const AMQP: &str = "amqp.version";
 
+/// Enables the topic settings of the schema registry.
+pub const SCHEMAS: &str = "schema.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -83,6 +86,11 @@ pub const FEATURES: &[Feature] = &[
         newest: 2,
         meaning: "1: AMQP exchanges, queues and bindings; 2: the queue arguments x-max-length-bytes and \
                   x-consumer-timeout; each set on first use",
+    },
+    Feature {
+        name: SCHEMAS,
+        newest: 1,
+        meaning: "1: the schema registry and schema validation; set on first use",
     },
 ];
 

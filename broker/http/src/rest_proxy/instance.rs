@@ -8,6 +8,7 @@ use std::{
 
 use alluvium_formats::records::json::ConsumedRecord;
 use alluvium_protocol::Str;
+use alluvium_schemas::JsonStyle;
 use alluvium_service::{
     budget::Share,
     caller::Caller,
@@ -181,9 +182,10 @@ impl Instance {
             let wait = if self.cursors.len() == 1 { end - Instant::now() } else { Duration::ZERO };
             for cursor in rotate_randomly(self.cursors.values_mut().collect()) {
                 // Read with a clone of the cursor, so that a cancelled request leaves the positions unchanged.
-                let mut next = Cursor { max_bytes, ..cursor.clone() };
+                let decodes = matches!(self.format, Format::Schema(_)).then_some(JsonStyle::Specified);
+                let mut next = Cursor { max_bytes, decodes, ..cursor.clone() };
                 let records = next.next(&self.caller, 500, wait).await?;
-                *cursor = Cursor { memory: None, ..next };
+                *cursor = Cursor { memory: None, notes: Vec::new(), ..next };
                 if !records.is_empty() {
                     self.has_uncommitted = true;
                     return Ok(records);

@@ -430,6 +430,19 @@ pub const SETTINGS: &[Setting] = &[
          http.listener.name.",
     ),
     setting(
+        "schema.registry.listen",
+        Kind::Text,
+        "",
+        "An additional address that serves only the schema registry's API, such as 127.0.0.1:8081. It has the TLS and \
+         authentication settings of http.listener.name.",
+    ),
+    setting(
+        "kafkastore.topic",
+        Kind::Text,
+        "_schemas",
+        "The topic that stores the schema registry. It must be the same on all nodes.",
+    ),
+    setting(
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",

@@ -78,11 +78,14 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
     if text("wal.file.bytes").parse::<usize>().is_ok_and(|bytes| bytes % DIRECT_ALIGNMENT != 0) {
         problems.push(("wal.file.bytes", format!("expected a multiple of {DIRECT_ALIGNMENT}")));
     }
-    for name in ["admin.listen", "http.listen"] {
+    for name in ["admin.listen", "http.listen", "schema.registry.listen"] {
         if !text(name).is_empty() && !has_port(text(name)) {
             problems.push((name, "expected HOST:PORT or an empty value".to_owned()));
         }
     }
+    let store = text("kafkastore.topic");
+    let reserved = crate::topics::is_internal(store).then(|| format!("'{store}' is an internal topic"));
+    problems.extend(crate::topics::creation_error(store).or(reserved).map(|it| ("kafkastore.topic", it)));
     let url = text("http.advertised.url").trim_end_matches('/');
     let is_authority =
         |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || "-._:[]".contains(it));

@@ -1,4 +1,4 @@
-//! Inter-node RPCs for queues, the key index, jobs and AMQP, which are accepted only on the peer port. The `operations` module checks permissions on
+//! Inter-node RPCs for queues, the key index, jobs, AMQP and schemas, which are accepted only on the peer port. The `operations` module checks permissions on
 //! the sending node, so the receiving node does not check them.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
@@ -37,6 +37,7 @@ use crate::{
     groups::settings::Reset,
     jobs::{calls::JobCall, transitions::Report},
     keys::calls::KeyCall,
+    schemas::calls::SchemaCall,
     topics::CONSUMER_OFFSETS,
 };
 
@@ -200,6 +201,7 @@ pub(crate) enum Call {
         group: String,
         partition: PartitionId,
     },
+    Schemas(SchemaCall),
 }
 
 impl Call {
@@ -390,6 +392,7 @@ impl Call {
                 return counts::depth(broker, &group, partition, consumer).await.map(done);
             }
             Self::Amqp(call) => return Box::pin(call.handle(broker)).await,
+            Self::Schemas(call) => return Box::pin(call.handle(broker)).await,
             Self::Acknowledge { consumer: member, partition, acks } => {
                 queues.acknowledge(broker, &member, partition, &acks)?.await?
             }

@@ -43,7 +43,7 @@ use crate::{
 
 /// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
 /// missed. Clients remember the epochs of those elections, so the new epoch must jump past them.
-const EPOCH_STEP: u64 = 1 << 16;
+pub const UNCLEAN_EPOCH_STEP: u64 = 1 << 16;
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -149,9 +149,9 @@ fn choose<'a>(
 
 impl Partition {
     /// Whether this partition may ever have had an unclean election. Every unclean election raises the leader epoch by
-    /// `EPOCH_STEP`, so an epoch below that value rules one out.
+    /// `UNCLEAN_EPOCH_STEP`, so an epoch below that value rules one out.
     pub fn had_unclean_election(&self) -> bool {
-        self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
+        self.vote().is_some_and(|vote| vote.term >= UNCLEAN_EPOCH_STEP)
     }
 
     /// Forces this replica to be its Raft group's only voter, keeping its whole log, and waits until it is leader.
@@ -162,8 +162,9 @@ impl Partition {
         // Raft cannot change the voters without a majority. So pass the membership entry to the local Raft task in a
         // made-up AppendEntries request, as if a leader of a later term had sent it.
         let last = self.log().last_log_id();
-        let term = self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + EPOCH_STEP;
-        if i32::try_from(term + EPOCH_STEP).is_err() {
+        let term =
+            self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + UNCLEAN_EPOCH_STEP;
+        if i32::try_from(term + UNCLEAN_EPOCH_STEP).is_err() {
             return Err(failed("its leader epochs are used up".to_owned()));
         }
         let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });

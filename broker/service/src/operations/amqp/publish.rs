@@ -21,6 +21,7 @@ use crate::{
     budget::Share,
     error::ServiceError,
     operations::append::quota,
+    schemas::validation::check_records,
 };
 
 /// What a further copy of a message takes in memory while it waits. The body is shared.
@@ -113,6 +114,13 @@ impl Session {
             }
             if let Some(address) = replies::parse_address(&message.routing_key) {
                 is_routed |= Box::pin(replies::send(broker, address, message)).await;
+            }
+        }
+        for queue in &queues {
+            let topic = broker.partitions.topic_by_id(queue.storage.topic_id);
+            if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
+                let checked = Box::pin(check_records(broker, &topic, &[message.to_record()])).await;
+                checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
             }
         }
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);

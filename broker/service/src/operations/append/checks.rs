@@ -1,5 +1,5 @@
 //! Asynchronous checks that must pass before a batch is appended. A transactional batch may need verification by its
-//! coordinator.
+//! coordinator, and the schemas of its records may need a lookup or decoding.
 //!
 //! Validating a very large batch would block the network thread for too long. Such batches are therefore validated on a
 //! blocking thread, one at a time, with bounded memory and CPU time. To preserve ordering, the connection does not
@@ -15,6 +15,9 @@ use log_store::{
 use replication::{Acks, Completion, Partition, VerificationGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Semaphore, oneshot};
+
+use super::AppendError;
+use crate::{broker::Broker, keys::produce::Admitted, partitions::Topic, schemas::validation};
 
 /// CPU time limit for validating one batch. It is many times what 2 GB of records need.
 const CPU_TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -36,10 +39,13 @@ pub(super) enum Rejection {
     Batch(BatchError),
     /// Transaction verification failed for the batch with this header.
     Transaction(ErrorCode, BatchHeader),
+    /// A record does not fit its schema, or the schema registry is unavailable.
+    Schema(AppendError, BatchHeader),
 }
 
+pub(super) type CheckResult = oneshot::Receiver<Result<Checked, Rejection>>;
+
 /// A batch check in progress, with the arguments for the append that follows.
-#[derive(Debug)]
 pub(super) struct Check {
     /// Index into `PendingAppend::slots`.
     pub(super) slot: usize,
@@ -47,23 +53,18 @@ pub(super) struct Check {
     pub(super) acks: Acks,
     /// Receives the result of the append.
     pub(super) completion: Completion,
-    pub(super) check_result: oneshot::Receiver<Result<Checked, Rejection>>,
+    pub(super) check_result: CheckResult,
+    /// Set if the key index makes the append.
+    pub(super) admitted: Option<(Arc<Broker>, Admitted)>,
+}
+
+impl std::fmt::Debug for Check {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Check").field("slot", &self.slot).finish_non_exhaustive()
+    }
 }
 
 impl Check {
-    /// Starts validating `batch` in the background. Dropping the returned `Check` cancels the validation.
-    pub(super) fn start(
-        batch: LongBatch,
-        slot: usize,
-        partition: Arc<Partition>,
-        acks: Acks,
-        completion: Completion,
-    ) -> Self {
-        let (sender, check_result) = oneshot::channel();
-        tokio::spawn(check_long(batch, None, sender));
-        Self { slot, partition, acks, completion, check_result }
-    }
-
     /// Polls for the validated batch or its rejection. `Ready(None)` means that the check ended without a result, for
     /// example by a panic.
     pub(super) fn poll(
@@ -94,6 +95,30 @@ pub(super) async fn check_long(
     // If validation panics, the `check_result` sender is dropped, which its receiver notices.
     let _ = work.await;
     drop(permit);
+}
+
+/// Checks the schemas of a batch once it has passed the `earlier` checks. Stops if the result's receiver is dropped.
+pub(super) fn check_schemas(broker: &Arc<Broker>, topic: &Arc<Topic>, earlier: CheckResult) -> CheckResult {
+    let ((mut sender, check_result), broker, topic) =
+        (oneshot::channel(), Arc::clone(broker), Arc::clone(topic));
+    let check = async move {
+        Some(match earlier.await.ok()? {
+            Ok(checked) => match validation::check_batch(&broker, &topic, &checked.batch).await {
+                Ok(()) => Ok(checked),
+                Err(error) => Err(Rejection::Schema(error, checked.batch.header())),
+            },
+            rejected => rejected,
+        })
+    };
+    tokio::spawn(async move {
+        tokio::select! {
+            result = check => if let Some(result) = result {
+                let _ = sender.send(result);
+            },
+            () = sender.closed() => {}
+        }
+    });
+    check_result
 }
 
 fn thread_cpu_time() -> Duration {

@@ -118,7 +118,15 @@ impl PendingAppend {
             let error = match check_result {
                 Some(Ok(Checked { batch, verification })) => {
                     self.set_size(check.slot, &batch);
-                    check.partition.append_in_transaction(batch, check.acks, check.completion, verification);
+                    match check.admitted {
+                        Some((broker, admitted)) => admitted.submit(&broker, batch, check.completion),
+                        None => check.partition.append_in_transaction(
+                            batch,
+                            check.acks,
+                            check.completion,
+                            verification,
+                        ),
+                    }
                     continue;
                 }
                 Some(Err(Rejection::Batch(error))) => error.into(),
@@ -127,6 +135,12 @@ impl PendingAppend {
                         check.partition.note_rejection(&header);
                     }
                     AppendError::from_static(code, "the partition is not part of the producer's transaction")
+                }
+                Some(Err(Rejection::Schema(error, header))) => {
+                    if error.code.is_retriable() {
+                        check.partition.note_rejection(&header);
+                    }
+                    error
                 }
                 None => {
                     AppendError::from_static(ErrorCode::UnknownServerError, "the batch could not be checked")

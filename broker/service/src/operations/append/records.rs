@@ -62,6 +62,9 @@ pub async fn append(
         validate_record(topic, record, now_ms).map_err(|it| it.of(format_args!("records[{at}]")))?;
         by_partition.entry(index).or_default().push(at);
     }
+    if topic.config.schemas.validates_any() {
+        Box::pin(crate::schemas::validation::check_records(&caller.broker, topic, records)).await?;
+    }
     if keyed::is_needed(topic, records) {
         return Box::pin(keyed::append(caller, topic, records, producer, keyless as i32)).await;
     }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 use super::{
     AppendError,
-    checks::Check,
+    checks::{Check, Checked, check_long, check_schemas},
     pending::PendingAppend,
     transactions::{Transaction, UnverifiedBatch, verify_all},
 };
@@ -36,6 +36,7 @@ use crate::{
     partitions::{RequiredInSync, Topic, TopicCounters, TopicKey},
     producer_memory,
     queues::length,
+    schemas::{self, validation},
 };
 
 /// A practically infinite timeout for acks=0 and acks=1. As in Kafka, only acks=all requests can time out. With acks=0
@@ -197,6 +198,9 @@ impl<'a> Submission<'a> {
         if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
             return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
         }
+        if schemas::is_owned(self.broker, topic) {
+            return reject(ErrorCode::PolicyViolation, schemas::OWNED);
+        }
         let partition = match self.broker.partitions.replica(topic, index) {
             Ok(partition) => partition,
             Err(code @ ErrorCode::NotLeaderOrFollower) => {
@@ -262,33 +266,41 @@ impl<'a> Submission<'a> {
             Completion::Queue(Arc::clone(self.completions), PendingAppend::token(self.number, slot));
         let header = batch.header();
         let producer = (header.producer_id, header.producer_epoch);
-        if header.is_transactional()
-            && let Some(verification) = partition.start_verification(producer.0, producer.1)
+        let verification =
+            header.is_transactional().then(|| partition.start_verification(producer.0, producer.1)).flatten();
+        // The broker's own batches are dead letters, or were checked record by record. A retry was checked the first time.
+        let needs_schemas = topic.config.schemas.validates_any()
+            && !self.context.is_broker_request
+            && !matches!(&batch, Validated::Whole(batch) if validation::passes_at_once(self.broker, topic, batch))
+            && !partition.is_duplicate(&header);
+        if verification.is_none()
+            && !needs_schemas
+            && let Validated::Whole(batch) = batch
         {
-            let (sender, check_result) = oneshot::channel();
-            self.unverified.push(UnverifiedBatch {
+            self.pending.set_size(slot, &batch);
+            return match admitted {
+                Some(admitted) => admitted.submit(self.broker, batch, completion),
+                None => partition.append(batch, acks, completion),
+            };
+        }
+        let (sender, mut check_result) = oneshot::channel();
+        match (batch, verification) {
+            (batch, Some(verification)) => self.unverified.push(UnverifiedBatch {
                 topic: Arc::clone(&topic.info.name),
                 partition: index,
                 producer,
                 batch,
                 verification,
                 check_result: sender,
-            });
-            self.pending.checks.push(Check { slot, partition, acks, completion, check_result });
-            return;
+            }),
+            (Validated::Long(batch), None) => _ = tokio::spawn(check_long(batch, None, sender)),
+            (Validated::Whole(batch), None) => _ = sender.send(Ok(Checked { batch, verification: None })),
         }
-        match batch {
-            Validated::Whole(batch) => {
-                self.pending.set_size(slot, &batch);
-                match admitted {
-                    Some(admitted) => admitted.submit(self.broker, batch, completion),
-                    None => partition.append(batch, acks, completion),
-                }
-            }
-            Validated::Long(batch) => {
-                self.pending.checks.push(Check::start(batch, slot, partition, acks, completion))
-            }
+        if needs_schemas {
+            check_result = check_schemas(self.broker, topic, check_result);
         }
+        let admitted = admitted.map(|it| (Arc::clone(self.broker), it));
+        self.pending.checks.push(Check { slot, partition, acks, completion, check_result, admitted });
     }
 }
 

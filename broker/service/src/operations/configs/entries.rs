@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use alluvium_protocol::Str;
-use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS, SettingKind, TOPIC_SETTINGS, TopicSetting};
+use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting, extra_settings};
 use replication::cluster::placement::NODE_SETTINGS;
 
 use crate::{
@@ -68,11 +68,10 @@ pub(crate) fn topic_entries(
         !setting.name.starts_with("internal.") && keys.is_none_or(|keys| keys.contains(setting.name))
     };
     // Alluvium-specific settings are listed only when set, so that tools can copy a topic's config to a Kafka cluster.
-    let of_queues =
-        QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).filter(|setting| own.contains_key(setting.name));
+    let extra = extra_settings().filter(|setting| own.contains_key(setting.name));
     TOPIC_SETTINGS
         .iter()
-        .chain(of_queues)
+        .chain(extra)
         .filter(is_selected)
         .map(|setting| topic_entry(broker, setting, own))
         .collect()

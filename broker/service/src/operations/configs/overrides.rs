@@ -43,7 +43,7 @@ pub(super) async fn update(
             })?;
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
-                topics::check_index_settings(Some(current), &next)?;
+                topics::check_settings(Some(current), &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)

@@ -1,6 +1,6 @@
 //! A consumer inside the broker, for front ends whose clients receive records rather than batches.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::ControlFlow, sync::Arc, time::Duration};
 
 use alluvium_formats::records::{
     self,
@@ -8,10 +8,12 @@ use alluvium_formats::records::{
     json::ConsumedRecord,
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::{Decoder, JsonStyle, Notes};
 use futures_util::{
     FutureExt,
     future::{join_all, select_all},
 };
+use log_store::batch::record::Record;
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
@@ -29,6 +31,7 @@ use crate::{
     operations::append::quota::{charge, throttle},
     partitions::Topic,
     queues::reading::corrupt,
+    schemas::decoding,
 };
 
 /// Maximum wait of a single fetch, and maximum time that a read spends scanning for records that match its filter.
@@ -38,6 +41,8 @@ const NODE_FETCH_BYTES: usize = 2 << 20;
 const DEFAULT_MAX_BYTES: usize = 8 << 20;
 /// A read ends once its decoded records take this much memory.
 const MAX_MEMORY: usize = 16 << 20;
+/// A batch that takes longer to decode is continued by the next fetch.
+const DECODING_TIME: Duration = Duration::from_millis(200);
 
 /// Reads a topic, tracking the next offset of each partition.
 #[derive(Clone)]
@@ -52,6 +57,10 @@ pub struct Cursor {
     pub restarts: bool,
     /// If not empty, only records whose key, value or headers contain this text are returned.
     pub filter: String,
+    /// If set, keys and values that name a schema are returned, and filtered, as JSON text.
+    pub decodes: Option<JsonStyle>,
+    /// With `decodes`, one entry for each of the most recently returned records.
+    pub notes: Vec<Notes>,
     /// Soft size limit for a response: the record that reaches it is the last one included.
     pub max_bytes: usize,
     /// Memory reserved for the most recently returned records. It is held until `next` is called again.
@@ -67,6 +76,8 @@ impl Cursor {
             reads_committed: false,
             restarts: false,
             filter: String::new(),
+            decodes: None,
+            notes: Vec::new(),
             max_bytes: DEFAULT_MAX_BYTES,
             memory: None,
         }
@@ -101,6 +112,8 @@ impl Cursor {
         let budget = caller.budget();
         let mut found = Found {
             records: Vec::new(),
+            decoder: self.decodes.map(Decoder::new),
+            notes: Vec::new(),
             limit,
             bytes_left: self.max_bytes,
             memory: budget.charge(0),
@@ -158,7 +171,7 @@ impl Cursor {
             if found.is_full()
                 || is_over && (!has_moved || !wait.is_zero() || started.elapsed() >= POLL_TIMEOUT)
             {
-                self.memory = Some(Arc::new(found.memory));
+                (self.memory, self.notes) = (Some(Arc::new(found.memory)), found.notes);
                 return Ok(found.records);
             }
             if !has_moved {
@@ -226,33 +239,69 @@ impl Cursor {
         if let Some(code) = response.error {
             return Err(code.into());
         }
-        let has = |bytes: &[u8]| records::has_text(bytes, &self.filter);
         let (mut bytes, mut too_large) = (0, None);
         for (batch, is_visible) in
             records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?
         {
             bytes += batch.size();
+            let (mut decoded, mut stopped_at) = (None, None);
+            if let Some(decoder) = found.decoder.as_mut().filter(|_| is_visible) {
+                let (topic, filter) = (Arc::clone(&self.topic.info.name), self.filter.clone());
+                let room =
+                    (found.limit - found.records.len(), MAX_MEMORY.saturating_sub(found.memory.bytes()));
+                let step = move |(kept, memory): &mut (VecDeque<_>, usize),
+                                 _: Record<'_>,
+                                 record: Record<'_>,
+                                 notes| {
+                    if has_text(&record, &filter) {
+                        *memory += memory_as_json(&record);
+                        kept.push_back((
+                            ConsumedRecord::new(&topic, index, record),
+                            notes,
+                            sizes_of(&record),
+                        ));
+                    }
+                    // `found` is full after the same record.
+                    if kept.len() >= room.0 || *memory >= room.1 {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                };
+                let folded = decoding::fold(
+                    caller,
+                    decoder,
+                    (&batch, *position..i64::MAX, DECODING_TIME),
+                    Default::default(),
+                    step,
+                );
+                let ((kept, _), offset) = folded.await?;
+                (decoded, stopped_at) = (Some(kept), offset);
+            }
             let mut is_whole = true;
             bounded::for_each(&batch, |record| {
                 match record {
                     _ if !is_visible => return ControlFlow::Break(()),
                     Err(oversized) if oversized.offset >= *position => too_large = Some(oversized.offset),
                     Ok(record) if record.offset >= *position => {
-                        let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
-                        let parts = headers.chain([record.key, record.value]).flatten();
-                        let next = record.offset + 1;
-                        if self.filter.is_empty() || parts.clone().any(has) {
-                            let memory = memory_as_json(&record);
-                            if !found.budget.has_capacity_for_record(memory) {
-                                (is_whole, found.lacks_memory) = (false, true);
-                                return ControlFlow::Break(());
+                        match &mut decoded {
+                            None if has_text(&record, &self.filter) && found.admit(sizes_of(&record)) => {
+                                found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
                             }
-                            found.bytes_left =
-                                found.bytes_left.saturating_sub(parts.map(|part| part.len() + 1).sum());
-                            found.memory.charge(memory);
-                            found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
+                            Some(kept) => {
+                                let next = kept.pop_front_if(|it| it.0.offset == record.offset);
+                                if let Some((record, notes, _)) = next.filter(|it| found.admit(it.2)) {
+                                    found.records.push(record);
+                                    found.notes.push(notes);
+                                }
+                            }
+                            _ => {}
                         }
-                        *position = next;
+                        if found.lacks_memory || stopped_at == Some(record.offset) {
+                            is_whole = false;
+                            return ControlFlow::Break(());
+                        }
+                        *position = record.offset + 1;
                     }
                     _ => {}
                 }
@@ -281,8 +330,23 @@ impl Cursor {
     }
 }
 
+fn parts_of<'a>(record: &Record<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    record.headers.flat_map(|(name, value)| [Some(name), value]).chain([record.key, record.value]).flatten()
+}
+
+fn has_text(record: &Record<'_>, filter: &str) -> bool {
+    filter.is_empty() || parts_of(record).any(|it| records::has_text(it, filter))
+}
+
+/// What a record takes of the memory budget, and of `Cursor::max_bytes`.
+fn sizes_of(record: &Record<'_>) -> (usize, usize) {
+    (memory_as_json(record), parts_of(record).map(|part| part.len() + 1).sum())
+}
+
 struct Found {
     records: Vec<ConsumedRecord>,
+    decoder: Option<Decoder>,
+    notes: Vec<Notes>,
     limit: usize,
     bytes_left: usize,
     budget: Budget,
@@ -292,6 +356,16 @@ struct Found {
 }
 
 impl Found {
+    /// Charges a record, unless it does not fit in the memory budget.
+    fn admit(&mut self, (memory, bytes): (usize, usize)) -> bool {
+        self.lacks_memory |= !self.budget.has_capacity_for_record(memory);
+        if !self.lacks_memory {
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            self.memory.charge(memory);
+        }
+        !self.lacks_memory
+    }
+
     fn is_full(&self) -> bool {
         let is_short_of_memory = || {
             self.memory.bytes() >= MAX_MEMORY || !self.records.is_empty() && self.budget.is_under_pressure()

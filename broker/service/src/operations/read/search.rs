@@ -15,6 +15,7 @@ use alluvium_formats::{
     offset_spec::Bound,
     records::{json::ConsumedRecord, matcher::Matcher},
 };
+use alluvium_schemas::Notes;
 use futures_util::future::try_join_all;
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
@@ -46,7 +47,9 @@ pub struct Search {
     /// Where to stop.
     pub until: Option<String>,
     pub partition: Option<i32>,
-    pub matcher: Matcher,
+    pub matcher: Arc<Matcher>,
+    /// Whether keys and values that name a schema are matched and returned as JSON text.
+    pub decodes: bool,
     pub limit: usize,
 }
 
@@ -68,6 +71,7 @@ pub struct Page {
 pub struct Found {
     /// Holds only the beginning of a long key, value or header list.
     pub record: ConsumedRecord,
+    pub notes: Notes,
     pub is_truncated: bool,
     /// The size of the key, value and headers. `None` if the record is too large to decompress, in which case only its
     /// offset and timestamp are known.

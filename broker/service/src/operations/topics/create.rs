@@ -158,7 +158,7 @@ fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
     }
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
-    topics::check_index_settings(None, &configs)?;
+    topics::check_settings(None, &configs)?;
     if topics::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
         return Err(ServiceError::new(
             ErrorCode::InvalidConfig,

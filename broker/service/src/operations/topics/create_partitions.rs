@@ -97,6 +97,7 @@ async fn add(
         let reason = "a topic with a key index cannot get more partitions, because its keys would move";
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
+    crate::schemas::require_unowned(broker, info.id)?;
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());

@@ -94,6 +94,7 @@ async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i
             Err(ServiceError::invalid("duplicate topic in the request"))
         } else {
             find(&image, topic)
+                .and_then(|info| crate::schemas::require_unowned(broker, info.id).map(|()| info))
         };
         // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));

@@ -6,12 +6,15 @@
 use std::{
     collections::VecDeque,
     ops::{ControlFlow, Range},
+    sync::Arc,
     time::Duration,
 };
 
 use alluvium_formats::records::{self, bounded, bounded::Bounded, json::ConsumedRecord};
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::{Decoder, JsonStyle, Notes};
 use bytes::Bytes;
+use log_store::{RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 
 use super::{Found, Outcome, Search};
@@ -27,6 +30,7 @@ use crate::{
     },
     partitions::Topic,
     queues::reading::corrupt,
+    schemas::decoding,
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -40,6 +44,8 @@ const HEADER_BYTES: usize = 4 << 10;
 const OVERHEAD: usize = 100;
 /// A partition is reported as unavailable after this many failed fetches, which outlast an ordinary failover.
 const ATTEMPTS: u32 = 5;
+/// For decoding one batch.
+const DECODING_TIME: Duration = Duration::from_secs(10);
 pub(super) const BACKOFF: Duration = Duration::from_millis(300);
 
 pub(super) struct Scan {
@@ -139,6 +145,7 @@ impl Scan {
             false => self.unread.clone(),
         };
         let (mut next, mut bytes, mut timestamp, mut has_overflowed) = (chunk.start, 0, None, false);
+        let mut decoder = search.decodes.then(|| Decoder::new(JsonStyle::Plain));
         while next < chunk.end && bytes <= MAX_CHUNK_BYTES && (search.is_backward || bytes == 0) {
             let max_bytes = ((chunk.end - next).min(span) as usize * bytes_per_offset)
                 .max(bytes)
@@ -167,6 +174,21 @@ impl Scan {
                     (true, true) => Outcome::Committed,
                     (true, false) => Outcome::Aborted,
                 });
+                let mut decoded = None;
+                if let Some(decoder) = &mut decoder {
+                    let place = (Arc::clone(topic.name()), self.index, transaction);
+                    decoded = Some(
+                        decoded_matches(
+                            caller,
+                            decoder,
+                            (&batch, chunk.clone()),
+                            search,
+                            self.capacity + 1,
+                            place,
+                        )
+                        .await?,
+                    );
+                }
                 let visit = |record: Bounded<'_>| {
                     let (offset, at_ms) = record
                         .as_ref()
@@ -175,18 +197,19 @@ impl Scan {
                         return ControlFlow::Continue(());
                     }
                     timestamp = if search.is_backward { timestamp.or(Some(at_ms)) } else { Some(at_ms) };
-                    if record.as_ref().is_ok_and(|it| !search.matcher.matches(it)) {
-                        return ControlFlow::Continue(());
-                    }
+                    let found = match (record, &mut decoded) {
+                        (Ok(_), Some(matches)) => matches.pop_front_if(|it| it.record.offset == offset),
+                        (Ok(record), None) if !search.matcher.matches(&record) => None,
+                        _ => Some(preview(topic.name(), self.index, record, transaction)),
+                    };
+                    let Some(found) = found else { return ControlFlow::Continue(()) };
                     has_overflowed |= self.found.len() == self.capacity;
                     match (search.is_backward, has_overflowed) {
                         (false, true) => return ControlFlow::Break(()),
-                        (false, false) => {
-                            self.found.push_back(preview(topic, self.index, record, transaction))
-                        }
+                        (false, false) => self.found.push_back(found),
                         (true, _) => {
                             self.found.truncate(self.capacity - 1);
-                            self.found.push_front(preview(topic, self.index, record, transaction));
+                            self.found.push_front(found);
                         }
                     }
                     ControlFlow::Continue(())
@@ -246,6 +269,43 @@ impl Scan {
     }
 }
 
+/// The first `count` records of a batch, in the order of the search, that match once they are decoded. Sorted by offset.
+async fn decoded_matches(
+    caller: &Caller,
+    decoder: &mut Decoder,
+    (batch, offsets): (&RecordBatch, Range<i64>),
+    search: &Search,
+    count: usize,
+    (topic, partition, transaction): (Arc<str>, i32, Option<Outcome>),
+) -> Result<VecDeque<Found>, ServiceError> {
+    let (matcher, is_backward) = (Arc::clone(&search.matcher), search.is_backward);
+    let step = move |matches: &mut VecDeque<Found>, stored: Record<'_>, decoded: Record<'_>, notes| {
+        if matcher.matches(&decoded) {
+            let found = preview(&topic, partition, Ok(decoded), transaction);
+            let size =
+                |it: Record<'_>| [it.key, it.value].into_iter().flatten().map(<[u8]>::len).sum::<usize>();
+            let bytes = found.bytes.map(|it| it + size(stored) - size(decoded));
+            matches.drain(..(matches.len() + 1).saturating_sub(count));
+            matches.push_back(Found { notes, bytes, ..found });
+        }
+        if matches.len() == count && !is_backward {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    };
+    match decoding::fold(caller, decoder, (batch, offsets, DECODING_TIME), VecDeque::new(), step).await? {
+        (matches, None) => Ok(matches),
+        (_, Some(offset)) => {
+            let reason = format!(
+                "the batch at offset {offset} takes more than {} s to decode: search without decode",
+                DECODING_TIME.as_secs()
+            );
+            Err(ServiceError::new(ErrorCode::MessageTooLarge, reason))
+        }
+    }
+}
+
 /// Copies at most `limit` bytes. Text is cut between characters, so that it is still valid UTF-8.
 fn beginning(bytes: &[u8], limit: usize) -> Bytes {
     let end = str::from_utf8(bytes).map_or(limit.min(bytes.len()), |text| text.floor_char_boundary(limit));
@@ -263,8 +323,8 @@ fn memory_of(found: &Found) -> usize {
     size_of(&found.record) + OVERHEAD * (1 + found.record.headers.len())
 }
 
-fn preview(topic: &Topic, partition: i32, whole: Bounded<'_>, transaction: Option<Outcome>) -> Found {
-    let topic = std::sync::Arc::clone(topic.name());
+fn preview(topic: &Arc<str>, partition: i32, whole: Bounded<'_>, transaction: Option<Outcome>) -> Found {
+    let topic = Arc::clone(topic);
     let mut record = ConsumedRecord {
         topic,
         partition,
@@ -278,7 +338,7 @@ fn preview(topic: &Topic, partition: i32, whole: Bounded<'_>, transaction: Optio
         Ok(whole) => whole,
         Err(it) => {
             (record.offset, record.timestamp) = (it.offset, it.timestamp);
-            return Found { record, is_truncated: true, bytes: None, transaction };
+            return Found { record, notes: Notes::default(), is_truncated: true, bytes: None, transaction };
         }
     };
     (record.offset, record.timestamp) = (whole.offset, whole.timestamp);
@@ -295,5 +355,5 @@ fn preview(topic: &Topic, partition: i32, whole: Bounded<'_>, transaction: Optio
         }
     }
     let is_truncated = size_of(&record) < bytes || record.headers.len() < headers;
-    Found { record, is_truncated, bytes: Some(bytes), transaction }
+    Found { record, notes: Notes::default(), is_truncated, bytes: Some(bytes), transaction }
 }

@@ -1,0 +1,139 @@
+//! Describes topics, their schemas and their consumers as an AsyncAPI 3.1 document. Its keys are sorted, so two can be compared.
+
+use alluvium_protocol::ErrorCode;
+use alluvium_schemas::{Format, registry::Version, wire::Part};
+use alluvium_service::{
+    error::ServiceError,
+    operations::{
+        monitoring,
+        schemas::{self, Registry},
+        topics::{self, TopicMetadata},
+    },
+};
+use axum::Json;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use utoipa::IntoParams;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User};
+use crate::parameters::Query;
+
+const BINDING_VERSION: &str = "0.5.0";
+/// The size of all schemas in one document.
+const SCHEMA_BYTES: usize = 16 << 20;
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(asyncapi))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct Selection {
+    /// Only the topics whose names begin with this.
+    prefix: Option<String>,
+}
+
+/// Describe topics, their latest schemas and their consumer groups as AsyncAPI 3.1
+#[utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = Failure)))]
+async fn asyncapi(user: User, Query(selection): Query<Selection>) -> Reply<Value> {
+    let (metadata, registry) = (topics::list(&user).await?, Registry::current(&user).await?);
+    let (mut channels, mut components, mut memory) = (Map::new(), Map::new(), user.budget().charge(0));
+    for topic in metadata.topics.iter().filter(|it| !it.is_internal) {
+        let name = topic.name.as_deref().unwrap_or_default();
+        if !name.starts_with(selection.prefix.as_deref().unwrap_or_default())
+            || schemas::is_registry_topic(&user, name)
+        {
+            continue;
+        }
+        let versions = Part::BOTH.map(|part| registry.latest(&part.subject_of(name)));
+        for version in versions.into_iter().flatten() {
+            let schema = component(&registry, version).await?;
+            memory.charge(schema.to_string().len());
+            if memory.bytes() > SCHEMA_BYTES {
+                let reason = format!(
+                    "the schemas have more than {} MiB: select topics with a prefix",
+                    SCHEMA_BYTES >> 20
+                );
+                return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason).into());
+            }
+            components.insert(version.subject.to_string(), schema);
+        }
+        channels.insert(name.to_owned(), channel(name, topic, versions));
+    }
+    let mut operations = Map::new();
+    for (group, status) in monitoring::groups(&user).await?.groups {
+        for topic in status.lags.iter().map(|it| &*it.topic).filter(|it| channels.contains_key(*it)) {
+            let operation = json!({
+                "action": "receive",
+                "channel": {"$ref": format!("#/channels/{topic}")},
+                "bindings": {"kafka": {"groupId": {"type": "string", "enum": [group]}, "bindingVersion": BINDING_VERSION}},
+                "x-group-type": status.kind,
+            });
+            operations.insert(format!("{group} receives {topic}"), operation);
+        }
+    }
+    let servers = metadata.brokers.iter().map(|it| {
+        (
+            format!("node-{}", it.node_id),
+            json!({"host": format!("{}:{}", it.host, it.port), "protocol": "kafka"}),
+        )
+    });
+    Ok(Json(json!({
+        "asyncapi": "3.1.0",
+        "info": {"title": "Alluvium topics", "version": "1"},
+        "servers": Map::from_iter(servers),
+        "channels": channels,
+        "operations": operations,
+        "components": {"schemas": components},
+    })))
+}
+
+fn channel(name: &str, topic: &TopicMetadata, [key, value]: [Option<&Version>; 2]) -> Value {
+    let reference = |it: &Version| json!({"$ref": format!("#/components/schemas/{}", it.subject)});
+    let mut message = json!({"name": name});
+    if key.or(value).is_some() {
+        message["bindings"]["kafka"] = json!({
+            "schemaIdLocation": "payload",
+            "schemaIdPayloadEncoding": "confluent",
+            "schemaLookupStrategy": "TopicNameStrategy",
+            "bindingVersion": BINDING_VERSION,
+        });
+    }
+    if let Some(key) = key {
+        message["bindings"]["kafka"]["key"] = reference(key);
+    }
+    if let Some(value) = value {
+        message["payload"] = reference(value);
+        message["contentType"] = json!(match value.entry.source.format {
+            Format::Avro => "application/avro",
+            Format::Json => "application/json",
+            Format::Protobuf => "application/x-protobuf",
+        });
+    }
+    let replicas = topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(1);
+    json!({
+        "address": name,
+        "messages": {"record": message},
+        "bindings": {"kafka": {"topic": name, "partitions": topic.partitions.len(), "replicas": replicas, "bindingVersion": BINDING_VERSION}},
+    })
+}
+
+async fn component(registry: &Registry<'_>, version: &Version) -> Result<Value, ServiceError> {
+    let (parsed, place) =
+        (registry.parse(&version.entry).await?, format!("#/components/schemas/{}/schema", version.subject));
+    let inlined = schemas::run(registry.caller(), move || parsed?.inlined(&place)).await?;
+    let format = match (version.entry.source.format, &inlined) {
+        (Format::Avro, Ok(_)) => "application/vnd.apache.avro+json;version=1.9.0",
+        (Format::Protobuf, Ok(Value::String(text))) if text.starts_with("syntax = \"proto2") => {
+            "application/vnd.google.protobuf;version=2"
+        }
+        (Format::Protobuf, Ok(_)) => "application/vnd.google.protobuf;version=3",
+        _ => "application/schema+json;version=draft-07",
+    };
+    let schema =
+        inlined.unwrap_or_else(|reason| json!({"description": format!("The schema is left out: {reason}")}));
+    Ok(
+        json!({"schemaFormat": format, "schema": schema, "x-schema-id": version.entry.id, "x-schema-version": version.number}),
+    )
+}

@@ -1,0 +1,201 @@
+//! Subjects and their versions: registration, lookup, compatibility checks and deletion.
+
+use std::collections::BTreeSet;
+
+use alluvium_schemas::registry::{Change, Code, Outcome, Wanted};
+use alluvium_service::{
+    error::ServiceError,
+    operations::schemas::{Registry, change},
+};
+use axum::{
+    Json, Router,
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use bytes::Bytes;
+use serde::Serialize;
+use serde_json::json;
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Options, Rejection, Reply, Target, new_schema, schemas::bare_text};
+use crate::{Failure, User, parameters::Query};
+
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/subjects", get(subjects))
+        .route("/subjects/{subject}", post(look_up).delete(delete))
+        .route("/subjects/{subject}/metadata", get(with_metadata))
+        .route("/subjects/{subject}/versions", get(versions).post(register))
+        .route("/subjects/{subject}/versions/{version}", get(version).delete(delete))
+        .route("/subjects/{subject}/versions/{version}/schema", get(schema))
+        .route("/subjects/{subject}/versions/{version}/referencedby", get(referenced_by))
+        .route("/compatibility/subjects/{subject}/versions", post(check))
+        .route("/compatibility/subjects/{subject}/versions/{version}", post(check))
+}
+
+impl Target {
+    fn wanted(&self) -> Result<Option<Wanted>, Rejection> {
+        Ok(self.version.as_deref().map(str::parse).transpose()?)
+    }
+}
+
+async fn subjects(user: User, Query(options): Query<Options>) -> Reply {
+    let registry = Registry::current(&user).await?;
+    let listed = registry.subjects().filter(|versions| {
+        let is_live = versions.iter().any(|it| !it.is_deleted);
+        options.has_prefix(versions[0])
+            && if options.deleted_only { !is_live } else { is_live || options.deleted }
+    });
+    Ok(Json(options.page(listed).map(|versions| &*versions[0].subject).collect()))
+}
+
+async fn versions(user: User, target: Target, Query(options): Query<Options>) -> Reply {
+    let registry = Registry::current(&user).await?;
+    let versions = registry.versions(target.subject(), options.deleted || options.deleted_only)?;
+    Ok(Json(options.page(versions.into_iter().filter(|it| options.shows(it))).map(|it| it.number).collect()))
+}
+
+async fn version(user: User, target: Target, Query(options): Query<Options>) -> Reply {
+    let (wanted, registry) = (target.wanted()?.unwrap_or(Wanted::Latest), Registry::current(&user).await?);
+    Ok(Json(options.describe(&registry, registry.version(target.subject(), wanted, options.deleted)?).await?))
+}
+
+async fn schema(user: User, target: Target, options: Query<Options>) -> Result<Response, Rejection> {
+    Ok(bare_text(&version(user, target, options).await?.0))
+}
+
+/// The latest version whose metadata has all given properties.
+async fn with_metadata(
+    user: User,
+    target: Target,
+    Query(options): Query<Options>,
+    Query(pairs): Query<Vec<(String, String)>>,
+) -> Reply {
+    let named = |wanted: &'static str| pairs.iter().filter(move |it| it.0 == wanted).map(|it| it.1.as_str());
+    let registry = Registry::current(&user).await?;
+    let found = registry.versions(target.subject(), options.deleted)?.into_iter().rfind(|version| {
+        named("key").zip(named("value")).all(|(key, value)| {
+            version.entry.metadata.as_ref().is_some_and(|it| it["properties"][key] == value)
+        })
+    });
+    let found = found.ok_or_else(|| Code::SCHEMA_NOT_FOUND.because("No version has this metadata."))?;
+    Ok(Json(options.describe(&registry, found).await?))
+}
+
+async fn referenced_by(user: User, target: Target, Query(options): Query<Options>) -> Reply {
+    let (wanted, registry) = (target.wanted()?.unwrap_or(Wanted::Latest), Registry::current(&user).await?);
+    let referrers = registry.referrers(registry.version(target.subject(), wanted, true)?);
+    Ok(Json(options.page(BTreeSet::from_iter(referrers.map(|it| it.entry.id))).collect()))
+}
+
+async fn register(user: User, target: Target, Query(options): Query<Options>, body: Bytes) -> Reply {
+    let (subject, schema) = (target.subject().to_owned(), new_schema(&body, &options)?);
+    let Outcome::Registered { id, version } = change(&user, Change::Register { subject, schema }).await?
+    else {
+        return Err(ServiceError::invalid("the leader responded to another request").into());
+    };
+    // The schema is committed, so a failure to describe it must not fail the request.
+    let mut registry = Registry::known(&user);
+    if registry.version(target.subject(), Wanted::Number(version), true).is_err() {
+        registry = Registry::current(&user).await.unwrap_or(registry);
+    }
+    Ok(Json(
+        match registry
+            .version(target.subject(), Wanted::Number(version), true)
+            .ok()
+            .filter(|it| it.entry.id == id)
+        {
+            Some(stored) => options.describe(&registry, stored).await?,
+            None => json!({"id": id, "version": version}),
+        },
+    ))
+}
+
+async fn look_up(user: User, target: Target, Query(options): Query<Options>, body: Bytes) -> Reply {
+    let (schema, registry) = (new_schema(&body, &options)?, Registry::current(&user).await?);
+    let found = registry.look_up(target.subject(), schema, options.deleted).await?;
+    Ok(Json(options.describe(&registry, &found).await?))
+}
+
+async fn check(user: User, target: Target, Query(options): Query<Options>, body: Bytes) -> Reply {
+    let (schema, wanted) = (new_schema(&body, &options)?, target.wanted()?);
+    let problems = Registry::current(&user).await?.check(target.subject(), schema, wanted).await?;
+    let mut response = json!({"is_compatible": problems.is_empty()});
+    if options.verbose {
+        response["messages"] = problems.into();
+    }
+    Ok(Json(response))
+}
+
+async fn delete(user: User, target: Target, Query(options): Query<Options>) -> Result<Response, Rejection> {
+    // A retry of the change must not take the next version for the latest.
+    let version = match target.wanted()? {
+        Some(Wanted::Latest) => Some(
+            Registry::current(&user)
+                .await?
+                .version(target.subject(), Wanted::Latest, options.permanent)?
+                .number,
+        ),
+        Some(Wanted::Number(number)) => Some(number),
+        None => None,
+    };
+    let deletion = Change::Delete {
+        subject: target.subject().to_owned(),
+        version,
+        is_permanent: options.permanent,
+        last: None,
+    };
+    Ok(match change(&user, deletion).await? {
+        Outcome::Deleted(versions) if version.is_none() => Json(versions).into_response(),
+        _ => Json(version).into_response(),
+    })
+}
+
+pub(crate) fn summaries() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(list_subjects)).routes(routes!(adopt_schemas))
+}
+
+#[derive(Serialize, ToSchema)]
+struct Subjects {
+    subjects: Vec<Subject>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Subject {
+    subject: String,
+    /// `AVRO`, `PROTOBUF` or `JSON`.
+    r#type: &'static str,
+    /// The latest version, and its schema ID.
+    version: i32,
+    id: i32,
+    /// The number of versions that are not deleted.
+    versions: usize,
+    compatibility: &'static str,
+}
+
+/// List the schema registry's subjects with their latest versions
+#[utoipa::path(get, path = "/v1/subjects", responses((status = 200, body = Subjects), (status = "default", body = Failure)))]
+async fn list_subjects(user: User) -> crate::Reply<Subjects> {
+    let (registry, mut subjects) = (Registry::current(&user).await?, Vec::new());
+    for mut versions in registry.subjects() {
+        versions.retain(|it| !it.is_deleted);
+        let Some(latest) = versions.last() else { continue };
+        subjects.push(Subject {
+            subject: latest.subject.to_string(),
+            r#type: latest.entry.source.format.name(),
+            version: latest.number,
+            id: latest.entry.id,
+            versions: versions.len(),
+            compatibility: registry.config(Some(&latest.subject))?.0.level().name,
+        });
+    }
+    Ok(Json(Subjects { subjects }))
+}
+
+/// Take over the schemas topic of another registry or of a backup, and skip 1,000 schema IDs
+#[utoipa::path(post, path = "/v1/schemas/adopt", responses((status = 200, body = Subjects), (status = "default", body = Failure)))]
+async fn adopt_schemas(user: User) -> crate::Reply<Subjects> {
+    change(&user, Change::Adopt).await?;
+    list_subjects(user).await
+}

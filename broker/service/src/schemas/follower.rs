@@ -1,0 +1,260 @@
+//! Keeps this node's image of the registry, by reading the topic from its leader.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use alluvium_formats::records;
+use alluvium_protocol::ErrorCode;
+use alluvium_schemas::registry::Image;
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use replication::{ReplicationError, UNCLEAN_EPOCH_STEP};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep, timeout},
+};
+use uuid::Uuid;
+
+use super::{calls::SchemaCall, writer::OWN_RECORD};
+use crate::{
+    broker::Broker,
+    caller::{RetryBackoff, RouteTarget},
+    error::ServiceError,
+    partitions::Topic,
+    queues::{calls::Call, reading::corrupt},
+};
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// A leader that takes longer for a chunk has probably been replaced.
+const READ_TIMEOUT: Duration = Duration::from_millis(2500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
+/// Between reads that nobody waits for. They keep an image useful for when the leader is unavailable.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When the last confirmed read started, and its result.
+type ConfirmedRead = (Instant, Result<(), ServiceError>);
+
+#[derive(Default)]
+pub(super) struct Follower {
+    pub(super) loaded: ArcSwapOption<Loaded>,
+    /// Held while reading.
+    reading: Arc<Mutex<Option<ConfirmedRead>>>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Loaded {
+    pub(super) image: Arc<Image>,
+    /// Nil if there is no topic.
+    pub(super) topic: Uuid,
+    pub(super) offset: i64,
+    /// The leader epoch of the last read.
+    epoch: i32,
+    /// Whether another registry wrote the last record.
+    has_foreign_tail: bool,
+    /// The leader epoch of the last record.
+    tail_epoch: i32,
+}
+
+impl Loaded {
+    /// Whether IDs may have been issued that the topic does not have: by another registry, or before an unclean election.
+    pub(super) fn may_lack_ids(&self) -> bool {
+        let [then, now] =
+            [self.tail_epoch, self.epoch].map(|it| u64::from(it.unsigned_abs()) / UNCLEAN_EPOCH_STEP);
+        self.has_foreign_tail || then != now
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Chunk {
+    batches: Bytes,
+    end: i64,
+    epoch: i32,
+}
+
+/// An image with every change that was acknowledged before this call.
+pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Image>, ServiceError> {
+    current_within(broker, CATCH_UP_TIMEOUT).await
+}
+
+pub(crate) async fn current_within(
+    broker: &Arc<Broker>,
+    limit: Duration,
+) -> Result<Arc<Image>, ServiceError> {
+    let (retries, mut last) = (RetryBackoff::new(), ServiceError::from(ErrorCode::RequestTimedOut));
+    let attempts = async {
+        loop {
+            match catch_up(broker, true).await {
+                Ok(loaded) => return Ok(Arc::clone(&loaded.image)),
+                Err(error) => last = error,
+            }
+            retries.back_off(last.clone()).await?;
+        }
+    };
+    let result = timeout(limit, attempts).await.unwrap_or_else(|_| Err(last));
+    result.map_err(|it| {
+        it.of(format_args!("the schema registry's topic '{}' is unavailable", super::topic_name(broker)))
+    })
+}
+
+/// One attempt. Callers that arrive during a read share the next one.
+pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc<Loaded>, ServiceError> {
+    let (asked, follower) = (Instant::now(), &broker.schemas.follower);
+    let mut last = Arc::clone(&follower.reading).lock_owned().await;
+    if let Some((_, result)) = last.as_ref().filter(|(started, _)| *started > asked) {
+        result.clone()?;
+    } else {
+        // A long load goes on even if its caller gives up.
+        let own = Arc::clone(broker);
+        let read = tokio::spawn(async move {
+            let (started, result) = (Instant::now(), load(&own, confirms).await);
+            if confirms {
+                *last = Some((started, result.clone()));
+            }
+            result
+        });
+        read.await.map_err(|_| ReplicationError::Stopping)??;
+    }
+    Ok(follower.loaded.load_full().unwrap_or_default())
+}
+
+async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> {
+    let (slot, mut loaded) = (&broker.schemas.follower.loaded, Loaded::default());
+    let before = slot.load_full();
+    let topic = if confirms {
+        super::topic(broker).await?
+    } else {
+        broker.partitions.topic(super::topic_name(broker))
+    };
+    if let Some(topic) = topic {
+        let empty = || Loaded { topic: topic.id(), ..Loaded::default() };
+        let known = before.as_deref().filter(|it| it.topic == topic.id()).cloned();
+        loaded = match extend(broker, &topic, known.unwrap_or_else(empty), confirms).await? {
+            Some(loaded) => loaded,
+            None => extend(broker, &topic, empty(), confirms).await?.ok_or(ErrorCode::NotLeaderOrFollower)?,
+        };
+    }
+    let skipped = loaded.image.skipped.saturating_sub(before.as_ref().map_or(0, |it| it.image.skipped));
+    if skipped > 0 {
+        tracing::warn!(
+            topic = super::topic_name(broker),
+            skipped,
+            "skipped schema records that are unreadable or reuse an ID"
+        );
+    }
+    slot.store(Some(Arc::new(loaded)));
+    if before.is_none() {
+        tokio::spawn(refresh(Arc::downgrade(broker)));
+    }
+    Ok(())
+}
+
+/// Reads up to the leader's end. Returns `None` if the image must be built anew: the log was truncated, or compaction has
+/// removed records that this node has not seen, which may include tombstones.
+async fn extend(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    mut loaded: Loaded,
+    confirms: bool,
+) -> Result<Option<Loaded>, ServiceError> {
+    let allows_gaps = loaded.offset == 0;
+    loop {
+        let call = Call::Schemas(SchemaCall::Read {
+            topic: topic.id(),
+            offset: loaded.offset,
+            epoch: loaded.epoch,
+            confirms,
+        });
+        let sent = timeout(READ_TIMEOUT, call.send_to(broker, RouteTarget::Leader(&topic.info, 0))).await;
+        let Some(Chunk { batches, end, epoch }) = sent.map_err(|_| ErrorCode::RequestTimedOut)?? else {
+            return Ok(None);
+        };
+        let has_gap;
+        (loaded, has_gap) = match batches.is_empty() {
+            true => (Loaded { offset: end, ..loaded }, end > loaded.offset),
+            false => broker.schemas.loading.run(move || apply(loaded, batches)).await?.map_err(corrupt)?,
+        };
+        loaded.epoch = epoch;
+        if has_gap && !allows_gaps {
+            return Ok(None);
+        }
+        if loaded.offset >= end {
+            return Ok(Some(loaded));
+        }
+    }
+}
+
+/// Also returns whether offsets were missing.
+fn apply(mut loaded: Loaded, batches: Bytes) -> Result<(Loaded, bool), String> {
+    let (image, mut has_gap) = (Arc::make_mut(&mut loaded.image), false);
+    for (batch, is_visible) in records::batches(batches, Vec::new())? {
+        has_gap |= batch.next_offset() - loaded.offset > batch.record_count().into();
+        if is_visible {
+            loaded.tail_epoch = batch.leader_epoch();
+            records::bounded::for_each(&batch, |record| {
+                let (key, value, mut headers) = match record {
+                    Ok(it) => (it.key, it.value, Some(it.headers)),
+                    Err(_) => (None, None, None),
+                };
+                image.apply(key, value);
+                loaded.has_foreign_tail = !headers.iter_mut().flatten().any(|it| it.0 == OWN_RECORD);
+                std::ops::ControlFlow::Continue(())
+            })?;
+        }
+        loaded.offset = batch.next_offset();
+    }
+    Ok((loaded, has_gap))
+}
+
+/// Boxed, because it leads back to the function that spawns it.
+fn refresh(broker: Weak<Broker>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            sleep(REFRESH_INTERVAL).await;
+            let Some(broker) = broker.upgrade().filter(|it| !it.stopping.is_set()) else { return };
+            // The next request that needs a current image reports any error.
+            let _ = catch_up(&broker, false).await;
+        }
+    })
+}
+
+/// Serves `SchemaCall::Read` on the leader.
+pub(super) async fn read(
+    broker: &Broker,
+    topic: Uuid,
+    (offset, epoch): (i64, i32),
+    confirms: bool,
+) -> Result<Option<Chunk>, ServiceError> {
+    let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
+    let partition = broker.partitions.replica(&topic, 0)?;
+    if confirms {
+        partition.confirm_leadership().await?;
+    }
+    let offsets = partition.offsets()?;
+    if offset > 0 {
+        // An unconfirmed leader may be a former one, whose log is merely behind.
+        if offsets.epoch < epoch && !confirms {
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
+        let is_cut = epoch != offsets.epoch
+            && partition.end_offset_for_epoch(epoch)?.is_some_and(|(_, end)| end < offset);
+        if is_cut || offset > offsets.high_watermark {
+            return if confirms { Ok(None) } else { Err(ErrorCode::NotLeaderOrFollower.into()) };
+        }
+    }
+    let (start, end) = (offset.max(offsets.log_start), offsets.high_watermark);
+    let batches = match start < end {
+        true => {
+            let read = move || {
+                records::joined(&partition.read_applied(start, CHUNK_BYTES, end)?)
+                    .map_err(|it| corrupt(it.to_string()))
+            };
+            tokio::task::spawn_blocking(read).await.map_err(|_| ReplicationError::Stopping)??
+        }
+        false => Bytes::new(),
+    };
+    Ok(Some(Chunk { batches, end, epoch: offsets.epoch }))
+}

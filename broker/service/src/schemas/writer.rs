@@ -1,0 +1,182 @@
+//! Commits changes to the registry.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_schemas::registry::{Change, Code, Decision, Image, Outcome, Record, RegistryError};
+use futures_util::future::join_all;
+use log_store::{batch::BatchBuilder, config::SCHEMA_OWNER};
+use replication::{Acks, Completion, ReplicationError, metadata::features::SCHEMAS};
+use tokio::{sync::oneshot, time::timeout};
+use uuid::Uuid;
+
+use super::{calls::SchemaCall, follower, topic_name};
+use crate::{
+    broker::Broker,
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    error::ServiceError,
+    features,
+    operations::{append::check_writable, configs},
+    partitions::Topic,
+    queues::calls::Call,
+    topics,
+};
+
+/// The header of the records that this registry writes.
+pub(super) const OWN_RECORD: &[u8] = b"alluvium-registry";
+const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), (SCHEMA_OWNER, "true")];
+/// How long a permanent deletion waits for the other nodes to learn of it.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Changed = Result<Result<Outcome, RegistryError>, ServiceError>;
+
+async fn decide(
+    broker: &Broker,
+    image: Arc<Image>,
+    change: Change,
+) -> Result<Result<Decision, RegistryError>, ServiceError> {
+    broker.schemas.parsing.run(move || image.decide(&change)).await
+}
+
+/// Has the leader make a change. `image` must be current.
+pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: Change) -> Changed {
+    // Most registrations repeat an earlier one, and neither these nor rejected ones need the leader.
+    let expected = match decide(broker, image, change.clone()).await? {
+        Ok(Decision { records, outcome }) if !records.is_empty() => outcome,
+        settled => return Ok(settled.map(|it| it.outcome)),
+    };
+    let topic = match owned_topic(broker, matches!(change, Change::Adopt)).await? {
+        Ok(topic) => topic,
+        Err(error) => return Ok(Err(error)),
+    };
+    let (retries, mut is_retry) = (RetryBackoff::new(), false);
+    let result = loop {
+        let call = Call::Schemas(SchemaCall::Write { topic: topic.id(), change: change.clone() });
+        let sent = timeout(REQUEST_TIMEOUT, call.send_to(broker, RouteTarget::Leader(&topic.info, 0))).await;
+        match sent.unwrap_or_else(|_| Err(ErrorCode::RequestTimedOut.into())) {
+            // An earlier attempt made the deletion, and its response was lost.
+            Ok(Err::<_, RegistryError>(error)) if is_retry && is_gone(error.code) => break Ok(expected),
+            Ok(result) => break result,
+            Err(error) => retries.back_off(error).await?,
+        }
+        is_retry = true;
+        if let (Change::Delete { last, .. }, Outcome::Deleted(versions)) = (&mut change, &expected) {
+            *last = versions.last().copied();
+        }
+    };
+    if result.is_ok() && matches!(change, Change::Delete { is_permanent: true, .. }) {
+        // Nodes answer for a known ID without asking the leader.
+        let nodes = Vec::from_iter(
+            broker.node.metadata().brokers.keys().copied().filter(|it| broker.node.is_alive(*it)),
+        );
+        let calls = nodes.into_iter().map(|node| Call::Schemas(SchemaCall::CatchUp).send::<()>(broker, node));
+        let _ = timeout(NOTIFY_TIMEOUT, join_all(Vec::from_iter(calls))).await;
+    }
+    Ok(result)
+}
+
+fn is_gone(code: Code) -> bool {
+    [Code::SUBJECT_NOT_FOUND, Code::VERSION_NOT_FOUND, Code::SUBJECT_SOFT_DELETED, Code::VERSION_SOFT_DELETED]
+        .contains(&code)
+}
+
+/// Creates the topic if there is none. With `adopts`, takes over one that exists.
+async fn owned_topic(
+    broker: &Arc<Broker>,
+    adopts: bool,
+) -> Result<Result<Arc<Topic>, RegistryError>, ServiceError> {
+    let (name, retries) = (topic_name(broker), RetryBackoff::new());
+    if let Some(topic) =
+        broker.partitions.topic(name).filter(|it| it.config.schemas.is_owned && it.partition_count() == 1)
+    {
+        return Ok(Ok(topic));
+    }
+    let prepare = async || {
+        broker.node.confirmed_metadata().await?;
+        match broker.partitions.topic(name) {
+            None => {
+                features::raise(broker, (SCHEMAS, 1)).await?;
+                topics::create_for_broker(broker, name, 1, topics::internal_factor(broker), &CONFIGS).await?;
+            }
+            Some(topic) if adopts && topic.partition_count() == 1 => {
+                features::raise(broker, (SCHEMAS, 1)).await?;
+                let values = CONFIGS.map(|(name, value)| (name.into(), Some(value.into())));
+                configs::alter(&Caller::of(broker), configs::TOPIC, name, values.into()).await?;
+            }
+            Some(_) => {}
+        }
+        broker.partitions.topic(name).ok_or(ServiceError::from(ErrorCode::UnknownTopicOrPartition))
+    };
+    loop {
+        match prepare().await {
+            Ok(topic) => return Ok(require_owned(&topic).map(|()| topic)),
+            Err(error) => retries.back_off(error).await?,
+        }
+    }
+}
+
+fn require_owned(topic: &Topic) -> Result<(), RegistryError> {
+    let reason = match topic.partition_count() {
+        1 if topic.config.schemas.is_owned => return Ok(()),
+        1 => "belongs to another registry: stop that one, then run 'alluvium schema adopt'".to_owned(),
+        count => format!("has {count} partitions, and a registry needs one"),
+    };
+    Err(Code::NOT_PERMITTED
+        .because(format!("the registry is read-only, because the topic '{}' {reason}", topic.name())))
+}
+
+/// Serves `SchemaCall::Write` on the leader.
+pub(super) async fn write(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {
+    let turn = timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.schemas.writing).lock_owned()).await;
+    let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
+    // The task keeps its turn until the append has ended, even if the caller gives up.
+    let written = tokio::spawn(async move {
+        let _turn = turn;
+        write_in_turn(&broker, topic, change).await
+    });
+    written.await.map_err(|_| ReplicationError::Stopping)?
+}
+
+async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {
+    let find = || broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId);
+    if !find()?.config.schemas.is_owned {
+        broker.node.confirmed_metadata().await?;
+    }
+    let topic = find()?;
+    if let Err(error) = require_owned(&topic) {
+        return Ok(Err(error));
+    }
+    if **topic.name() != *topic_name(broker) {
+        return Err(ServiceError::new(
+            ErrorCode::InvalidConfig,
+            "kafkastore.topic differs between the nodes",
+        ));
+    }
+    let partition = broker.partitions.replica(&topic, 0)?;
+    loop {
+        check_writable(broker, &topic, &partition, Acks::All)?;
+        let (epoch, loaded) = (partition.offsets()?.epoch, follower::catch_up(broker, true).await?);
+        let offsets = partition.offsets()?;
+        // The decision must rest on the whole log that it is appended to.
+        if (loaded.topic, loaded.offset, epoch) != (topic.id(), offsets.log_end, offsets.epoch) {
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
+        let adopts_first = loaded.may_lack_ids() && !matches!(change, Change::Adopt);
+        let next = if adopts_first { Change::Adopt } else { change.clone() };
+        let Decision { records, outcome } = match decide(broker, Arc::clone(&loaded.image), next).await? {
+            Ok(decision) => decision,
+            Err(error) => return Ok(Err(error)),
+        };
+        if !records.is_empty() {
+            let (mut batch, (sender, committed)) = (BatchBuilder::default(), oneshot::channel());
+            for Record { key, value } in &records {
+                batch.append(broker.clock.now_ms(), Some(key), value.as_deref(), &[(OWN_RECORD, None)]);
+            }
+            partition.append_in_epoch(epoch, batch.build(), Completion::Once(sender), None);
+            committed.await.map_err(|_| ReplicationError::NotLeader)??;
+        }
+        if !adopts_first {
+            return Ok(Ok(outcome));
+        }
+    }
+}
