@@ -233,6 +233,17 @@ pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
+/// The settings of an HTTP client that trusts the system's certificate authorities.
+pub fn web_client() -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
+    use ureq::tls::{Certificate, RootCerts, TlsConfig};
+    let roots = rustls_native_certs::load_native_certs().certs;
+    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider())
+        .root_certs(RootCerts::new_with_certs(&roots));
+    ureq::Agent::config_builder().tls_config(tls.build())
+}
+
 /// The rustls crypto provider.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())

@@ -22,15 +22,19 @@ use alluvium_formats::{
     time::{Rfc3339, UTC_ASSUMED},
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::Notes;
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    Context, interrupted,
+    Context,
+    http::UrlArgs,
+    interrupted,
     notice::{note, waiting_for, warn},
     output::{Column, OutputMode, RowStream, Terminal, count_of},
     record_format::RecordFormat,
+    schema::codecs::Decoding,
     topic::resolve_topics,
 };
 use crate::cli::error::CommandError;
@@ -72,6 +76,11 @@ pub(super) struct ConsumeArgs {
     /// Print keys and values in hexadecimal
     #[arg(long)]
     hex: bool,
+    /// Print keys and values that name a schema of the registry as JSON text
+    #[arg(long, conflicts_with = "hex")]
+    decode: bool,
+    #[command(flatten)]
+    urls: UrlArgs,
     /// Read as a member of this group, and commit what was printed
     #[arg(short, long, value_name = "GROUP", conflicts_with = "partitions")]
     group: Option<String>,
@@ -110,7 +119,16 @@ enum Sink<'a> {
 }
 
 impl Sink<'_> {
-    fn record(&mut self, record: &ConsumedRecord, human: bool) -> Result<(), CommandError> {
+    fn record(&mut self, record: &ConsumedRecord, notes: &Notes, human: bool) -> Result<(), CommandError> {
+        let to_json = |record| {
+            let mut row = to_json(record);
+            if *notes != Notes::default()
+                && let (Value::Object(row), Value::Object(notes)) = (&mut row, json!(notes))
+            {
+                row.extend(notes);
+            }
+            row
+        };
         match self {
             Sink::Rows(rows, hex) => {
                 let mut row = to_json(record);
@@ -251,6 +269,10 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         };
         return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
     }
+    let decoding = match arguments.decode {
+        true => Some(Decoding::connect(context, &arguments.urls).await?),
+        false => None,
+    };
     let sink = match (format, arguments.jsonl) {
         (Some(format), _) => Sink::Format(format, Vec::new()),
         (None, true) => Sink::Jsonl(Vec::new()),
@@ -270,6 +292,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     };
     let mut reading = ConsumeState {
         sink,
+        decoding,
         terminal: &context.terminal,
         from_offset: match (spec.from, &arguments.group) {
             (Bound::Offset(offset), None) => offset,
@@ -338,6 +361,7 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
+    decoding: Option<Decoding>,
     terminal: &'a Terminal,
     /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
     /// end instead. Fetches may then return records below this offset, and those records are skipped.
@@ -363,8 +387,25 @@ struct ConsumeState<'a> {
 const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 impl ConsumeState<'_> {
-    /// Prints the fetched records that are within the requested offset and time range.
-    fn take(&mut self, fetched: &Fetched) -> Result<(), CommandError> {
+    /// Fetches the schemas that `print` needs for these records.
+    async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
+        match &mut self.decoding {
+            Some(decoding) => decoding.prepare(records).await,
+            None => Ok(()),
+        }
+    }
+
+    fn print(&mut self, record: &ConsumedRecord) -> Result<(), CommandError> {
+        let human = matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide);
+        match self.decoding.as_mut().map(|it| it.decode(record)) {
+            Some((decoded, notes)) => self.sink.record(&decoded, &notes, human),
+            None => self.sink.record(record, &Notes::default(), human),
+        }
+    }
+
+    /// Prints the fetched records that are within the requested offset and time range. Cancel-safe.
+    async fn take(&mut self, fetched: &Fetched) -> Result<(), CommandError> {
+        self.prepare(&fetched.records).await?;
         if let Some(failure) = &fetched.offline {
             self.skip_offline(&fetched.partition, failure.clone());
             return Ok(());
@@ -381,8 +422,7 @@ impl ConsumeState<'_> {
             if !self.wants(record) {
                 continue;
             }
-            let human = matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide);
-            self.sink.record(record, human)?;
+            self.print(record)?;
             self.silent_since = self.silent_since.map(|_| Instant::now());
             if let Some(left) = &mut self.left {
                 *left -= 1;
@@ -488,7 +528,10 @@ async fn consume_partitions(
         tokio::select! {
             fetched = fetcher.next() => match fetched {
                 Some(Ok(fetched)) => {
-                    reading.take(&fetched)?;
+                    match reading.take(&fetched).await {
+                        Err(CommandError::Failure(failure)) => return reading.fail(failure),
+                        taken => taken?,
+                    }
                     if reading.is_done() {
                         return reading.finish(Exit::Success);
                     }
@@ -651,7 +694,7 @@ impl Membership<'_> {
         loop {
             tokio::select! {
                 Some(fetched) = fetcher.next() => {
-                    reading.take(&fetched?)?;
+                    reading.take(&fetched?).await?;
                     if reading.is_done() {
                         return Ok(true);
                     }

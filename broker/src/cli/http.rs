@@ -66,6 +66,11 @@ pub(super) struct Request {
 impl Request {
     /// `path` follows `/v1/`.
     pub(super) fn new(method: Method, path: String) -> Self {
+        Self::at_root(method, format!("v1/{path}"))
+    }
+
+    /// `path` follows `/`, as in the schema registry's API.
+    pub(super) fn at_root(method: Method, path: String) -> Self {
         let idempotency_key = uuid::Uuid::new_v4().to_string();
         Self { method, path, body: Bytes::new(), timeout: ATTEMPT_TIMEOUT, idempotency_key }
     }
@@ -225,7 +230,7 @@ impl Api {
         connected.set(Some(Instant::now()));
         let mut head = hyper::Request::builder()
             .method(&request.method)
-            .uri(format!("{}/v1/{}", url.path().trim_end_matches('/'), request.path))
+            .uri(format!("{}/{}", url.path().trim_end_matches('/'), request.path))
             .header(header::HOST, url.authority().map_or("", |it| it.as_str()))
             .header("idempotency-key", &request.idempotency_key);
         if let Some(authorization) = &self.authorization {
@@ -293,7 +298,7 @@ pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
     let name = body["error"].as_str().unwrap_or("HTTP");
     let code = (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name);
     let exit = match status {
-        400 | 413 => Exit::Usage,
+        400 | 413 | 422 => Exit::Usage,
         401 | 403 => Exit::Denied,
         404 => Exit::NotFound,
         _ => Exit::Failed,

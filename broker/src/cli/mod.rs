@@ -11,6 +11,7 @@
 
 mod acl;
 mod api;
+mod asyncapi;
 mod bench;
 mod bundle;
 mod certificates;
@@ -35,6 +36,7 @@ mod queue;
 mod quota;
 mod record_format;
 mod recover;
+mod schema;
 mod seek;
 mod server;
 mod settings;
@@ -98,6 +100,9 @@ enum Command {
     #[command(subcommand)]
     Exchange(exchange::ExchangeCommand),
     Work(work::WorkArgs),
+    #[command(subcommand)]
+    Schema(schema::SchemaCommand),
+    Asyncapi(asyncapi::AsyncapiArgs),
     /// List, describe and abort transactions
     #[command(subcommand)]
     Transaction(transactions::TransactionCommand),
@@ -272,6 +277,8 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
         Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
         Command::Exchange(command) => (command.name(), interruptible(exchange::run(context, command)).await),
+        Command::Schema(command) => (command.name(), interruptible(schema::run(context, command)).await),
+        Command::Asyncapi(arguments) => ("asyncapi", interruptible(asyncapi::run(context, arguments)).await),
         Command::Job(command) => (command.name(), interruptible(job::run(context, command)).await),
         Command::Work(arguments) => ("work", work::run(context, arguments).await),
         Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),

@@ -19,6 +19,7 @@ use alluvium_formats::{
     text_input::{InputError, TextInput},
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_schemas::limits::STACK_BYTES;
 use bytes::Bytes;
 use clap::Args;
 use log_store::{batch::compression::Codec, config::closest};
@@ -32,6 +33,7 @@ use super::{
     notice::{note, warn},
     output::{Column, Progress, Report},
     record_format::{RecordFormat, RecordReader},
+    schema::codecs::{EncodeArgs, with_stack},
 };
 use crate::cli::error::CommandError;
 
@@ -71,6 +73,8 @@ pub(super) struct ProduceArgs {
     jsonl: bool,
     #[command(flatten)]
     table: CsvArgs,
+    #[command(flatten)]
+    encoding: EncodeArgs,
     /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
     #[arg(long, value_name = "TEXT", conflicts_with = "jsonl")]
     null: Option<String>,
@@ -150,6 +154,24 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     if arguments.tx.is_some() && arguments.acks != -1 {
         return Err(Failure::usage("--tx", "--tx needs --acks all").into());
     }
+    let encoders = arguments.encoding.encoders(context, &arguments.topic).await?;
+    let (key, partition) = (arguments.key.clone().map(Bytes::from), arguments.partition);
+    let complete = move |mut record: ProducedRecord| {
+        record.key = record.key.or_else(|| key.clone());
+        record.partition = partition.or(record.partition);
+        record.headers.extend(headers.iter().cloned());
+        encoders.encode(&mut record).map(|()| record)
+    };
+    let values = arguments
+        .values
+        .iter()
+        .map(|it| Some(Bytes::from(it.clone())))
+        .chain(arguments.tombstone.then_some(None));
+    let given = values.zip(1..).map(|(value, number)| {
+        complete(ProducedRecord { value, ..Default::default() })
+            .map_err(|reason| Failure::usage("VALUE", format!("value {number}: {reason}; nothing was sent")))
+    });
+    let given: Vec<_> = with_stack(|| given.collect::<Result<_, _>>())?;
     let client = Client::connect(&context.settings).await?;
     let transaction = match &arguments.tx {
         Some(id) => Some(Transaction::begin(&client, id).await?),
@@ -164,20 +186,14 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         }
         made => made?,
     };
-    let complete = |mut record: ProducedRecord| {
-        record.key = record.key.or_else(|| arguments.key.clone().map(Bytes::from));
-        record.partition = arguments.partition.or(record.partition);
-        record.headers.extend(headers.iter().cloned());
-        record
-    };
     let produced = match opened {
-        None => produce_values(context, &arguments, producer, deliveries, complete).await,
+        None => produce_values(context, &arguments, producer, deliveries, given).await,
         Some(text) => {
             if arguments.file.is_none() && io::stdin().is_terminal() && io::stderr().is_terminal() {
                 note("each line becomes a record; press Ctrl-D to finish");
             }
-            let input = Input::start(text, reader, arguments.from_line);
-            produce_stream(context, &arguments, producer, deliveries, input, complete).await
+            let input = Input::start(text, reader, arguments.from_line, complete);
+            produce_stream(context, &arguments, producer, deliveries, input).await
         }
     };
     if let Some(transaction) = transaction {
@@ -269,8 +285,13 @@ struct Input {
 }
 
 impl Input {
-    /// Reads on a separate thread, because standard input can block indefinitely.
-    fn start(text: TextInput, reader: Reader, from: u64) -> Self {
+    /// Reads on a separate thread, because standard input can block indefinitely. `complete` applies the flags to a record.
+    fn start(
+        text: TextInput,
+        reader: Reader,
+        from: u64,
+        complete: impl Fn(ProducedRecord) -> Result<ProducedRecord, String> + Send + 'static,
+    ) -> Self {
         let unit = match &reader {
             Reader::Json(_) | Reader::Csv(..) => "line",
             Reader::Format(reader) => reader.unit(),
@@ -278,7 +299,7 @@ impl Input {
         let name = text.name().to_owned();
         // Keep the channel small: a record can be megabytes.
         let (sender, records) = mpsc::channel(64);
-        std::thread::spawn(move || {
+        let read_all = move || {
             let (mut read, mut is_all_skipped) = (reader.into_records(text), from > 1);
             loop {
                 let next = match read() {
@@ -288,7 +309,9 @@ impl Input {
                     Ok(None) => return,
                     Ok(Some((number, _))) if number < from => continue,
                     Err(invalid) if invalid.number < from && !invalid.last => continue,
-                    Ok(Some(next)) => Ok(next),
+                    Ok(Some((number, record))) => complete(record)
+                        .map(|it| (number, it))
+                        .map_err(|reason| InputError { number, reason, hint: None, last: false }),
                     Err(invalid) => Err(invalid),
                 };
                 is_all_skipped = false;
@@ -297,7 +320,8 @@ impl Input {
                     return;
                 }
             }
-        });
+        };
+        std::thread::Builder::new().stack_size(STACK_BYTES).spawn(read_all).expect("a thread can be started");
         Self { name, unit, records }
     }
 
@@ -330,7 +354,7 @@ async fn produce_values(
     arguments: &ProduceArgs,
     mut producer: Producer,
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
-    complete: impl Fn(ProducedRecord) -> ProducedRecord,
+    records: Vec<ProducedRecord>,
 ) -> Result<Exit, CommandError> {
     let mut report = Report::new(
         "produce",
@@ -341,15 +365,10 @@ async fn produce_values(
             Column::right("LATENCY-MS", "latency_ms"),
         ],
     );
-    let values: Vec<Option<Bytes>> = match arguments.tombstone {
-        true => vec![None],
-        false => arguments.values.iter().map(|value| Some(Bytes::from(value.clone()))).collect(),
-    };
     let mut interrupt = std::pin::pin!(interrupted());
     let began = Instant::now();
     // Send one record at a time, so that the reported latency excludes client-side queueing.
-    for (token, value) in (0_u64..).zip(values) {
-        let record = complete(ProducedRecord { value, ..Default::default() });
+    for (token, record) in (0_u64..).zip(records) {
         let sent = async {
             pace(began, token, arguments.rate).await;
             let sent_at = Instant::now();
@@ -523,7 +542,6 @@ async fn produce_stream(
     producer: Producer,
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
     mut input: Input,
-    complete: impl Fn(ProducedRecord) -> ProducedRecord,
 ) -> Result<Exit, CommandError> {
     let began = Instant::now();
     let mut report = Report::new(
@@ -582,7 +600,6 @@ async fn produce_stream(
                     if are_lines && number == 1 && let Some(warning) = input_format_warning(&input.name, record.value.as_deref().unwrap_or_default()) {
                         warn(format!("{}: {warning}", input.name));
                     }
-                    let record = complete(record);
                     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Bytes::len));
                     let Some(sending) = &mut producer else { continue };
                     if stats.completed() == stats.sent {

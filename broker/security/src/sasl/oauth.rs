@@ -11,11 +11,9 @@ use alluvium_formats::text_input::decode_text;
 use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::time::Instant;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use self::keys::{Key, part_of};
 use super::{AUTHZID_MISMATCH, Authenticated, gs2_header};
-use crate::tls::provider;
 
 /// The error challenge sent for a rejected token.
 pub const REJECTION: &str = r#"{"status":"invalid_token"}"#;
@@ -179,12 +177,7 @@ fn read(url: &str) -> Result<Keys, String> {
 }
 
 fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(provider())
-        .root_certs(RootCerts::new_with_certs(&roots));
-    let config = ureq::Agent::config_builder().tls_config(tls.build()).https_only(url.starts_with("https:"));
+    let config = crate::tls::web_client().https_only(url.starts_with("https:"));
     config.timeout_global(Some(TIMEOUT)).build().new_agent().get(url).call()?.body_mut().read_to_vec()
 }
 

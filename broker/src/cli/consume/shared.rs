@@ -33,7 +33,6 @@ use crate::cli::{
     group::settings_of,
     interrupted,
     notice::{note, warn},
-    output::OutputMode,
 };
 
 /// The total time that the fetches of one poll may wait. The brokers are polled one after another, so this time is
@@ -270,7 +269,7 @@ impl Member<'_> {
                         .iter()
                         .map(|it| (it.first_offset..=it.last_offset).count())
                         .sum::<usize>();
-                    partitions.push(self.print(topic.topic_id, response, reading)?);
+                    partitions.push(self.print(topic.topic_id, response, reading).await?);
                 }
             }
             topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
@@ -301,7 +300,7 @@ impl Member<'_> {
     }
 
     /// Prints a partition's acquired records and returns the acknowledgements to send for them.
-    fn print(
+    async fn print(
         &self,
         topic: Uuid,
         response: PartitionData,
@@ -320,11 +319,8 @@ impl Member<'_> {
             )
         };
         let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(corrupt)?;
-        for record in &records {
-            reading
-                .sink
-                .record(record, matches!(reading.terminal.mode, OutputMode::Table | OutputMode::Wide))?;
-        }
+        reading.prepare(&records).await?;
+        records.iter().try_for_each(|it| reading.print(it))?;
         reading.left = reading.left.map(|left| left.saturating_sub(records.len() as u64));
         // Acknowledge type 0 marks a gap: an offset with no record.
         let ack_type =

@@ -10,7 +10,7 @@ use alluvium_client::{
 use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
 use alluvium_service::operations::configs::Source;
 use clap::{Args, Subcommand};
-use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS, SettingError, TopicSetting, closest};
+use log_store::config::{SettingError, TopicSetting, closest, extra_settings};
 use serde_json::json;
 
 use super::{
@@ -171,7 +171,7 @@ async fn settings_of(
             continue;
         }
         // A broker lists Alluvium's own settings only where they are set.
-        for setting in QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).filter(|it| keys.contains(&it.name)) {
+        for setting in extra_settings().filter(|it| keys.contains(&it.name)) {
             if configs.iter().all(|it| *it.name != *setting.name) {
                 let (name, value) = (setting.name.into(), Some(setting.default.into()));
                 configs.push(DescribeConfigsResourceResult {
