@@ -18,5 +18,6 @@ mod jobs;
 mod limits;
 mod operations;
 mod queues;
+mod schemas;
 mod security;
 mod upgrade;

@@ -18,6 +18,7 @@ mod outputs;
 mod produce;
 mod readme;
 mod reference;
+mod schemas;
 mod topics;
 
 use std::{
@@ -230,7 +231,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 34] = [
+const PRINT_OTHERWISE: [&str; 35] = [
     "queue redrive",
     "transaction list",
     "transaction describe",
@@ -252,6 +253,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
     "cluster decommission",
     "cluster moves",
     "server",
+    "asyncapi",
     "demo",
     "consume",
     "doctor",
@@ -267,7 +269,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
     "generate man",
 ];
 
-/// Every CLI command must be listed in `PRINT_ROWS`, `jobs::COMMANDS`, `exchanges::COMMANDS` or `PRINT_OTHERWISE`.
+/// Every CLI command must be listed in `PRINT_ROWS`, `jobs::COMMANDS`, `exchanges::COMMANDS`, `schemas::COMMANDS` or `PRINT_OTHERWISE`.
 #[test]
 fn no_command_is_left_out() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -282,6 +284,7 @@ fn no_command_is_left_out() {
         .iter()
         .chain(&jobs::COMMANDS)
         .chain(&exchanges::COMMANDS)
+        .chain(&schemas::COMMANDS)
         .map(|(line, _)| *line)
         .chain(PRINT_OTHERWISE);
     for command in commands.iter().filter(is_leaf) {

@@ -22,7 +22,7 @@ mod model;
 mod offsets;
 mod operations;
 mod produce;
-mod requests;
+pub(crate) mod requests;
 mod settings;
 pub(crate) mod transactions;
 mod versions;

@@ -10,6 +10,7 @@ mod permissions;
 mod quotas;
 mod requests;
 mod sasl;
+mod schemas;
 mod tls;
 
 use std::process::Command;

@@ -26,7 +26,7 @@ use crate::amqp::client::Client;
 use crate::support::{
     broker::Broker,
     cluster::{Cluster, StopMode},
-    http::{each, ok},
+    http::{each, ok, send_json},
     peer::{self, Connection},
     wait::eventually,
 };
@@ -327,7 +327,7 @@ fn format_8_of_a_stopped_node_opens_intact() {
 /// are ready for delivery.
 #[test]
 fn format_10_of_a_stopped_node_opens_intact() {
-    use crate::support::http::{each, ok};
+    use crate::support::http::{each, ok, send_json};
     assert_opens_intact("format-10", "stopped");
     let (temporary, _) = unpack("format-10", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
@@ -429,14 +429,7 @@ fn format_12_of_a_killed_node_opens_intact() {
 /// The fixture has exchanges, bindings, a queue with a held and a waiting message, and a dead consumer.
 #[test]
 fn format_13_of_a_killed_node_opens_intact() {
-    assert_opens_intact("format-13", "killed");
-    let (temporary, _) = unpack("format-13", "killed");
-    let settings = [
-        "--set=log.retention.ms=-1",
-        "--set=offsets.retention.minutes=2147483647",
-        "--set=amqp.listen=127.0.0.1:0",
-    ];
-    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    let (_data, broker) = open_killed("format-13");
     let mut client = Client::open(&broker.amqp);
     client.queue("billing", [("x-max-priority", 5.into())]);
     client.publish(["shop", "order.new"], "routed");
@@ -458,17 +451,45 @@ fn format_13_of_a_killed_node_opens_intact() {
 /// The fixture has a queue with a limit of 6 bytes, which has dropped the first of four messages.
 #[test]
 fn format_14_of_a_killed_node_opens_intact() {
-    assert_opens_intact("format-14", "killed");
-    let (temporary, _) = unpack("format-14", "killed");
+    let (_data, broker) = open_killed("format-14");
+    let mut client = Client::open(&broker.amqp);
+    client.publish(["", "small"], "ee");
+    assert_eq!(client.drain("small"), "cc dd ee");
+}
+
+#[test]
+fn format_15_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-15");
+    let get = |path: &str| ok(&broker.http, &format!("GET /{path}"), Value::Null);
+    assert_eq!(get("subjects?deleted=true"), json!(["id", "orders-value", "soft", "users-value"]));
+    assert_eq!(
+        (get("subjects/id/versions/1/referencedby"), get("config/orders-value")),
+        (json!([3]), json!({"compatibilityLevel": "FULL"}))
+    );
+    assert_eq!(get("v1/topics/orders/records?decode=true")["records"][0]["value"], r#"{"id":7}"#);
+    assert_eq!(send_json(&broker.http, "POST /v1/topics/orders/records", json!([{"value": "text"}])).0, 400);
+    // The stored fingerprints must still match, and the permanently deleted ID 5 must stay unused.
+    let register = |schema: &str| {
+        ok(&broker.http, "POST /subjects/new/versions", json!({"schemaType": "PROTOBUF", "schema": schema}))["id"].take()
+    };
+    assert_eq!(
+        ["syntax='proto3';message Id{int32 id=1;}", "syntax='proto3';message Id{}"].map(register),
+        [2, 6]
+    );
+}
+
+/// Checks the topics of a killed node's directory, and returns a broker on a fresh copy of it.
+fn open_killed(format: &str) -> (tempfile::TempDir, Broker) {
+    assert_opens_intact(format, "killed");
+    let (temporary, _) = unpack(format, "killed");
     let settings = [
         "--set=log.retention.ms=-1",
         "--set=offsets.retention.minutes=2147483647",
         "--set=amqp.listen=127.0.0.1:0",
+        "--set=http.listen=127.0.0.1:0",
     ];
     let broker = Broker::on(&temporary.path().join("data"), &settings);
-    let mut client = Client::open(&broker.amqp);
-    client.publish(["", "small"], "ee");
-    assert_eq!(client.drain("small"), "cc dd ee");
+    (temporary, broker)
 }
 
 /// Unpacks the data directories of a killed three-node cluster, starts the nodes at new addresses, and checks their
