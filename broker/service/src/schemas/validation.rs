@@ -141,6 +141,16 @@ impl Checker {
     }
 }
 
+/// The magic byte and the schema ID as one number. Data that is absent or not validated, and data that is too short, have their own.
+#[inline(always)]
+fn prefix_of(data: Option<&[u8]>, is_validated: bool) -> u64 {
+    match data {
+        Some(&[magic, a, b, c, d, ..]) if is_validated => u64::from_le_bytes([magic, a, b, c, d, 0, 0, 0]),
+        Some(_) if is_validated => u64::MAX - 1,
+        _ => u64::MAX,
+    }
+}
+
 /// Whether a batch is valid by what this node has in memory. Looks only at IDs, so it may run on a thread that serves clients.
 pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch) -> bool {
     let Some(image) = broker.schemas.known().filter(|_| !topic.config.schemas.validates_payload) else {
@@ -151,12 +161,11 @@ pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch
     let mut passed = None;
     let read = records::for_each(batch, |record| {
         // Nearly all records repeat the prefixes of the one before.
-        let prefixes = [record.key, record.value].map(|it| it.map(|it| it.first_chunk::<5>().copied()));
-        let prefixes = Some([prefixes[0].filter(|_| validates[0]), prefixes[1].filter(|_| validates[1])]);
+        let prefixes = (prefix_of(record.key, validates[0]), prefix_of(record.value, validates[1]));
         let is_plain = is_by_topic && record.headers.is_empty();
-        if !(is_plain && passed == prefixes) && checker.invalid.is_empty() {
+        if !(is_plain && passed == Some(prefixes)) && checker.invalid.is_empty() {
             let _ = checker.record(Some(record.into()));
-            passed = prefixes.filter(|_| is_plain);
+            passed = is_plain.then_some(prefixes);
         }
     });
     read.is_ok() && checker.invalid.is_empty()
