@@ -327,7 +327,7 @@ fn format_8_of_a_stopped_node_opens_intact() {
 /// are ready for delivery.
 #[test]
 fn format_10_of_a_stopped_node_opens_intact() {
-    use crate::support::http::{each, ok, send_json};
+    use crate::support::http::{each, ok};
     assert_opens_intact("format-10", "stopped");
     let (temporary, _) = unpack("format-10", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
