@@ -5,7 +5,7 @@
 //! threads "worker-N"       runtimes for client connections, partitions and their replication (`node.threads`)
 //! thread "heartbeat"       runtime for heartbeats and votes between nodes, in a cluster
 //! thread "admin"           runtime for metrics, signals, clock correction and housekeeping
-//! thread "http"            runtime for the HTTP API, if enabled
+//! thread "http"            runtime for the HTTP API and gRPC, if enabled
 //! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
 //! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
@@ -32,7 +32,7 @@ use std::{
 };
 
 use alluvium_http::{
-    Port, admin,
+    Http2Server, Port, admin,
     admin::{Admin, pages::OriginPolicy},
 };
 use alluvium_kafka::{KafkaBroker, api, connection};
@@ -338,7 +338,9 @@ async fn serve(
                 RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?,
             ),
         };
-        accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
+        let grpc: Http2Server =
+            |stream, caller, authenticator| Box::pin(alluvium_grpc::serve(stream, caller, authenticator));
+        accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), grpc)));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));

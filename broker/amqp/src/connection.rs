@@ -57,7 +57,8 @@ pub(crate) async fn serve(stream: TcpStream, mut caller: Caller, authenticator: 
     }
     match authenticator.as_deref() {
         Some(secure @ Authenticator { tls: Some(tls), .. }) => {
-            if let Ok(Socket::Tls(stream)) = secure.handshake(tls, &broker, stream, &mut caller.context).await
+            if let Ok(Socket::Tls(stream)) =
+                secure.handshake(tls, &[], &broker, stream, &mut caller.context).await
             {
                 Box::pin(serve_on(tokio::io::split(stream), caller, authenticator)).await;
             }

@@ -1,16 +1,11 @@
 //! Middleware for every HTTP request: origin check, authentication, authorization and body size limit.
 
-use std::{
-    ops::Deref,
-    sync::{Arc, Mutex},
-};
+use std::{ops::Deref, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
+use alluvium_security::sasl::Mechanism;
 use alluvium_service::{
-    access::{
-        connections::{ConnectionSlot, UserConnectionSlot},
-        listener::Authenticator,
-    },
+    access::{authorization::ConnectionUser, connections::ConnectionSlot, listener::Authenticator},
     broker::Broker,
     budget::Budget,
     caller::Caller,
@@ -52,9 +47,7 @@ pub(super) struct User {
 /// limits until the last reference to this struct is dropped.
 pub(super) struct Connection {
     _slot: ConnectionSlot,
-    /// This connection's slot in the per-user connection limit. The connection counts against the user who sent its
-    /// most recent request.
-    pub(super) of_user: Mutex<Option<UserConnectionSlot>>,
+    user: ConnectionUser,
     pub(super) buffered: Arc<Buffered>,
 }
 
@@ -64,7 +57,7 @@ impl User {
         Self {
             caller,
             expires_ms: None,
-            connection: Arc::new(Connection { _slot: slot, of_user: Mutex::default(), buffered }),
+            connection: Arc::new(Connection { _slot: slot, user: ConnectionUser::default(), buffered }),
         }
     }
 
@@ -131,8 +124,7 @@ pub(super) async fn admit(
             if uses_form && challenge.starts_with("Basic") { r#"Form realm="Alluvium""# } else { challenge };
         response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
-    let is_unauthenticated =
-        guard.challenges().next().is_some() && alluvium_service::lock(&connection.of_user).is_none();
+    let is_unauthenticated = guard.challenges().next().is_some() && !connection.user.is_known();
     if status == StatusCode::TOO_MANY_REQUESTS
         || is_unauthenticated && status != StatusCode::SWITCHING_PROTOCOLS
     {
@@ -167,6 +159,27 @@ impl Guard {
             is_registry_only: port.is_registry_only,
             pages: OriginPolicy::new(config),
         }
+    }
+
+    /// The values of `WWW-Authenticate`.
+    pub(super) fn challenges(&self) -> impl Iterator<Item = &'static str> {
+        let mechanisms =
+            || self.authenticator.iter().flat_map(|it| &it.sasl).flat_map(|it| &it.settings.mechanisms);
+        let basic = mechanisms()
+            .any(|it| *it != Mechanism::OauthBearer)
+            .then_some(r#"Basic realm="Alluvium", charset="UTF-8""#);
+        let bearer =
+            mechanisms().any(|it| *it == Mechanism::OauthBearer).then_some(r#"Bearer realm="Alluvium""#);
+        basic.into_iter().chain(bearer)
+    }
+
+    async fn authenticate(&self, user: &mut User, authorization: &str) -> Result<(), ServiceError> {
+        user.expires_ms = user
+            .connection
+            .user
+            .authenticate(self.authenticator.as_ref(), &mut user.caller, authorization)
+            .await?;
+        Ok(())
     }
 
     fn check_host_and_origin(&self, broker: &Broker, headers: &HeaderMap) -> Result<(), String> {

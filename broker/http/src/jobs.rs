@@ -256,15 +256,7 @@ struct Jobs {
 #[utoipa::path(get, path = "/v1/jobs/{queue}", params(ListParams),
     responses((status = 200, body = Jobs), (status = "default", body = Failure)))]
 async fn list_jobs(user: User, Path(queue): Path<String>, Query(query): Query<ListParams>) -> Reply<Jobs> {
-    let position = |it: &str| {
-        it.split_once(':').and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)))
-    };
-    let cursor = query.cursor.filter(|it| !it.is_empty()).map(|text| {
-        let cursor: Option<_> = text.split(',').map(position).collect();
-        cursor.ok_or_else(|| {
-            ServiceError::invalid(format!("cursor={text:.100} is not the next of an earlier response"))
-        })
-    });
+    let cursor = query.cursor.as_deref().filter(|it| !it.is_empty()).map(jobs::parse_cursor);
     let (cursor, limit) = (cursor.transpose()?, limit_of(query.limit.unwrap_or(100))?.min(MAX_LISTED));
     let list = jobs::list(&user, &*jobs::find(&user, &queue).await?, query.state, cursor, limit).await?;
     Ok(Json(Jobs {

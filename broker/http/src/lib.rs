@@ -10,7 +10,7 @@
 mod acls;
 pub mod admin;
 mod asyncapi;
-mod authentication;
+
 mod body;
 mod brokers;
 mod console;
@@ -54,6 +54,7 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
+use futures_util::future::BoxFuture;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
@@ -76,6 +77,12 @@ use crate::admin::{
 type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 
 const REGISTRY_LISTEN: &str = "schema.registry.listen";
+
+/// Serves a connection whose client speaks HTTP/2, which this crate does not.
+pub type Http2Server = fn(Box<dyn Stream>, Caller, Option<Arc<Authenticator>>) -> BoxFuture<'static, ()>;
+
+/// For TLS's ALPN, in order of preference. Browsers and curl offer HTTP/2 too, but need HTTP/1.1 here.
+const PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// An HTTP port, bound but not yet serving.
 pub struct Port {
@@ -171,7 +178,8 @@ impl Port {
         if self.authenticator.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
     }
 
-    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
+    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress, http2: Http2Server) {
+        let http2 = (!self.is_registry_only).then_some(http2);
         let guard = Arc::new(Guard::new(&broker.config, &self));
         // Build the router lazily, so that it costs nothing if HTTP is never used.
         let router = LazyLock::new(|| {
@@ -185,7 +193,7 @@ impl Port {
             let mut context = Context::new(peer, self.listener);
             (context.client_id, context.api) = ("http".into(), "HTTP");
             let user = User::new(Caller { broker: Arc::clone(&broker), context }, slot);
-            tokio::spawn(serve_connection(stream, user, self.authenticator.clone(), router.clone()));
+            tokio::spawn(serve_connection(stream, user, self.authenticator.clone(), router.clone(), http2));
         }
     }
 }
@@ -195,20 +203,30 @@ async fn serve_connection(
     mut user: User,
     authenticator: Option<Arc<Authenticator>>,
     router: Router,
+    http2: Option<Http2Server>,
 ) {
     let broker = Arc::clone(&user.broker);
     if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {
         return;
     }
-    let stream: Box<dyn Stream> = match authenticator.as_deref() {
+    let (stream, is_http2): (Box<dyn Stream>, _) = match authenticator.as_deref() {
         Some(authenticator @ Authenticator { tls: Some(tls), .. }) => {
-            match authenticator.handshake(tls, &broker, stream, &mut user.caller.context).await {
-                Ok(Socket::Tls(stream)) => stream,
+            match authenticator.handshake(tls, &PROTOCOLS, &broker, stream, &mut user.caller.context).await {
+                Ok(Socket::Tls(stream)) => {
+                    let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+                    (stream, is_http2)
+                }
                 _ => return,
             }
         }
-        _ => Box::new(stream),
+        _ => match connection::has_http2_preface(&stream, broker.stopping.wait()).await {
+            Some(is_http2) => (Box::new(stream), is_http2),
+            None => return,
+        },
     };
+    if let Some(serve) = http2.filter(|_| is_http2) {
+        return serve(stream, user.caller.clone(), authenticator).await;
+    }
     let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);
     let stream = Timed::new(stream, write_timeout, Some(Arc::clone(&user.connection.buffered)));
     let routes = TowerToHyperService::new(router);

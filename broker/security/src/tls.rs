@@ -125,7 +125,19 @@ impl Tls {
     /// # Errors
     /// The client does not use TLS, or does not present an acceptable certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
-        let config = Arc::clone(&self.loaded.load().server);
+        self.accept_for(&[], stream).await
+    }
+
+    /// Like `accept`, and agrees by ALPN on the first of `protocols` that the client offers.
+    pub async fn accept_for<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        protocols: &[&[u8]],
+        stream: S,
+    ) -> io::Result<TlsStream<S>> {
+        let mut config = Arc::clone(&self.loaded.load().server);
+        if !protocols.is_empty() {
+            Arc::make_mut(&mut config).alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
+        }
         TlsAcceptor::from(config).accept(stream).await
     }
 }

@@ -1,6 +1,7 @@
 //! Authentication, authorization, quotas and the audit log.
 
 pub mod audit;
+pub mod authorization;
 pub mod connections;
 pub mod listener;
 pub mod quotas;

@@ -70,6 +70,8 @@ pub struct Metrics {
     pub amqp_unroutable: IntCounter,
     /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
+    /// gRPC calls that have ended, by status code.
+    pub grpc_calls: IntCounterVec,
     /// Closed connections, by reason.
     pub connections_closed: IntCounterVec,
     /// Authentication attempts, by mechanism and result.
@@ -219,6 +221,7 @@ impl Metrics {
                 "HTTP requests received on http.listen",
                 &["status"],
             )?,
+            grpc_calls: counters("alluvium_grpc_calls_total", "gRPC calls that have ended", &["code"])?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
                 "Connections closed by the broker",

@@ -18,6 +18,7 @@ use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
     time::{Sleep, sleep},
 };
 
@@ -137,6 +138,17 @@ impl AsyncWrite for Timed {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_shutdown(context);
         self.with_write_timeout(context, polled)
+    }
+}
+
+/// Looks at the first bytes without taking them. `None` if the client sends none in time, or before `stop`.
+pub async fn has_http2_preface(stream: &TcpStream, stop: impl Future<Output = ()>) -> Option<bool> {
+    let mut start = [0; 3];
+    tokio::select! {
+        biased;
+        peeked = stream.peek(&mut start) => peeked.ok().map(|_| start == *b"PRI"),
+        () = sleep(FIRST_REQUEST_TIMEOUT) => None,
+        () = stop => None,
     }
 }
 

@@ -58,7 +58,7 @@ async fn establish(
     mut context: Context,
 ) -> Result<Admitted, Close> {
     let socket = match &authenticator.tls {
-        Some(tls) => authenticator.handshake(tls, broker, stream, &mut context).await?,
+        Some(tls) => authenticator.handshake(tls, &[], broker, stream, &mut context).await?,
         None => Socket::Plain(stream),
     };
     let mut admitted = Admitted::new(socket, context);

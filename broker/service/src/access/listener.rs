@@ -43,6 +43,7 @@ impl Authenticator {
     pub async fn handshake(
         &self,
         tls: &Tls,
+        protocols: &[&[u8]],
         broker: &Broker,
         stream: TcpStream,
         context: &mut Context,
@@ -52,7 +53,7 @@ impl Authenticator {
             HandshakeError::Rejected(reason)
         };
         let stream = tokio::io::BufReader::with_capacity(32 << 10, stream);
-        let stream = match timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
+        let stream = match timeout(HANDSHAKE_TIME, tls.accept_for(protocols, stream)).await {
             Ok(Ok(stream)) => stream,
             // Not an authentication failure: load balancer health checks connect and immediately disconnect.
             Ok(Err(error)) if error.kind() != std::io::ErrorKind::InvalidData => {

@@ -446,7 +446,7 @@ pub const SETTINGS: &[Setting] = &[
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",
-        "The address of the HTTP API (records and queues) and the console. An empty value disables them. A broker with \
+        "The address of the HTTP API, gRPC, the schema registry and the console. An empty value disables them. A broker with \
          TLS, SASL or ACLs serves them only if this is set explicitly. If it is not set, a free port is picked when \
          the default port is in use or the first listener has port 0.",
     ),

@@ -299,6 +299,17 @@ async fn list_partitions(
     stream::iter(calls).buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
+/// Parses the text form of `JobList::next`.
+pub fn parse_cursor(text: &str) -> Result<BTreeMap<i32, i64>, ServiceError> {
+    let position = |it: &str| {
+        it.split_once(':').and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)))
+    };
+    let cursor: Option<_> = text.split(',').map(position).collect();
+    cursor.ok_or_else(|| {
+        ServiceError::invalid(format!("cursor={text:.100} is not the next of an earlier response"))
+    })
+}
+
 /// Lists up to `limit` jobs. Each call searches for a limited time, so it may return fewer although `next` is not empty.
 pub async fn list(
     caller: &Caller,

@@ -1,0 +1,27 @@
+//! gRPC, on connections that the HTTP port hands over. `broker/GRPC.md` is the manual, and `proto/alluvium/v1.proto` the API.
+//!
+//! ```text
+//! connection: HTTP/2, keepalive -> call: authentication, deadline, status -> topics, queues, work, jobs -> service operations
+//!                                  inbox: messages from DATA frames          outbox: messages to DATA frames
+//! ```
+//! This crate uses HTTP/2 directly, because a gRPC library would buffer and decode messages before the memory budget has
+//! granted them.
+
+#![recursion_limit = "256"]
+
+mod call;
+mod connection;
+mod health;
+mod inbox;
+mod inflow;
+mod jobs;
+mod messages;
+mod outbox;
+mod queues;
+mod records;
+mod reflection;
+mod status;
+mod topics;
+mod work;
+
+pub use self::{connection::serve, inbox::fuzz};

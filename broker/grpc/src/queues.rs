@@ -1,0 +1,203 @@
+//! `Receive` and `Settle` of the service `Queues`.
+
+use std::{collections::BTreeMap, mem::take};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    caller::Caller,
+    error::ServiceError,
+    operations::queues::{self, AckFailure, Receipt, ReceiveOptions, Received, Report},
+};
+use consumer_groups::share::queue::{AckType, receipts::Settlement};
+use futures_util::{StreamExt, stream};
+use tokio::{
+    runtime::Handle,
+    sync::oneshot,
+    time::{Duration, Instant, timeout},
+};
+
+use crate::{
+    call::{CALL_BYTES, User, wait_of},
+    messages::{
+        Action, Delivery, Failure, ReceiveRequest, ReceiveResponse, Record, SettleRequest, SettleResponse,
+        Verdict,
+    },
+    records::{RESPONSE_BYTES, RESPONSE_RECORDS},
+    topics::POLL_INTERVAL,
+};
+
+/// Verdicts that differ in their partition, action, reason or duration are separate operations, of which this many run at a time.
+const CONCURRENT_SETTLEMENTS: usize = 64;
+/// So is a verdict with a larger result or progress, which would fail the others if it exceeded a limit.
+const SHARED_RESULT_BYTES: usize = 64 << 10;
+const SHARED_PROGRESS_BYTES: usize = 256;
+/// What a verdict takes while it is applied, besides its request.
+const VERDICT_BYTES: usize = 800;
+/// A partition without a leader must not delay the next renewal until the locks on the others have expired.
+pub(crate) const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Records that are locked, but not yet on their way to the client.
+struct Undelivered {
+    received: Received,
+    caller: Caller,
+    queue: String,
+}
+
+impl Drop for Undelivered {
+    fn drop(&mut self) {
+        give_back(
+            &self.caller,
+            &self.queue,
+            take(&mut self.received.records).into_iter().map(|it| it.receipt),
+        );
+    }
+}
+
+/// Returns records to the queue in the background, without a delivery attempt. If that fails, their locks expire.
+pub(crate) fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Receipt>) {
+    let receipts = Vec::from_iter(receipts);
+    if let Some(runtime) = Handle::try_current().ok().filter(|_| !receipts.is_empty()) {
+        let (caller, queue) = (caller.clone(), queue.to_owned());
+        let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
+        runtime.spawn(async move { drop(queues::acknowledge(&caller, &queue, receipts, settlement).await) });
+    }
+}
+
+/// Cancel-safe: the records are acquired by a task, which outlives the call by at most `options.max_wait`.
+async fn acquire(
+    caller: Caller,
+    (queue, topic): (String, String),
+    options: ReceiveOptions,
+) -> Result<Undelivered, ServiceError> {
+    let (memory, (sender, result)) = (caller.budget().charge(CALL_BYTES), oneshot::channel());
+    tokio::spawn(async move {
+        let received = queues::receive(&caller, queue.clone(), &topic, options, || !sender.is_closed()).await;
+        drop((sender.send(received.map(|received| Undelivered { received, caller, queue })), memory));
+    });
+    result.await.map_err(|_| ErrorCode::UnknownServerError)?
+}
+
+pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<ReceiveResponse, ServiceError> {
+    let ReceiveRequest { queue, topic, limit, wait_ms, lock_ms } = request;
+    if queue.is_empty() {
+        return Err(ServiceError::invalid("the request names no queue"));
+    }
+    let (max_records, deadline) =
+        ((limit as usize).clamp(1, RESPONSE_RECORDS), Instant::now() + wait_of(wait_ms));
+    let names = (queue.clone(), if topic.is_empty() { queue } else { topic });
+    let received = &mut loop {
+        let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
+        let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
+        let acquired = acquire(Caller::clone(user), names.clone(), options).await?;
+        if !acquired.received.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
+            break acquired;
+        }
+    }
+    .received;
+    let deliveries = take(&mut received.records).into_iter().map(|it| Delivery {
+        record: Some(Record::new(it.record, Default::default())),
+        receipt: it.receipt.to_string(),
+        delivery_count: it.delivery_count.into(),
+    });
+    Ok(ReceiveResponse { deliveries: deliveries.collect(), lock_ms: received.lock_ms })
+}
+
+pub(crate) async fn settle(
+    user: &User,
+    SettleRequest { queue, verdicts }: SettleRequest,
+) -> Result<SettleResponse, ServiceError> {
+    validate(&verdicts)?;
+    let failures = apply(user, &queue, verdicts).await?;
+    // A response with failures is a success for the client's library, so it is kept for what concerns single records.
+    match failures.iter().find(|(error, _)| *error != ErrorCode::InvalidRecordState) {
+        Some((error, failure)) => Err(ServiceError::new(*error, &*failure.message)),
+        None => Ok(SettleResponse { failures: failures.into_iter().map(|it| it.1).collect() }),
+    }
+}
+
+fn ack_type_of(verdict: &Verdict) -> Result<AckType, &'static str> {
+    let (has_reason, has_duration, has_result) =
+        (verdict.reason.is_some(), verdict.duration_ms.is_some(), verdict.result.is_some());
+    match verdict.action() {
+        Action::Unspecified => Err("it has no action"),
+        Action::Ack | Action::Renew if has_reason => Err("only RELEASE and REJECT take a reason"),
+        Action::Ack | Action::Reject if has_duration => Err("only RELEASE and RENEW take a duration"),
+        _ if verdict.duration_ms.is_some_and(i64::is_negative) => Err("its duration is negative"),
+        Action::Ack => Ok(AckType::Accept),
+        _ if has_result => Err("only ACK takes a result"),
+        Action::Release => Ok(AckType::Release),
+        Action::Reject => Ok(AckType::Reject),
+        Action::Renew => Ok(AckType::Renew),
+    }
+}
+
+fn parse(at: usize, verdict: &Verdict) -> Result<(AckType, Receipt), ServiceError> {
+    let invalid = |reason| ServiceError::invalid(format!("verdicts[{at}]: {reason}"));
+    let ack_type = ack_type_of(verdict).map_err(invalid)?;
+    Ok((ack_type, Receipt::parse(&verdict.receipt).ok_or_else(|| invalid("its receipt is not valid"))?))
+}
+
+/// Checks the verdicts of one request.
+pub(crate) fn validate(verdicts: &[Verdict]) -> Result<(), ServiceError> {
+    if verdicts.len() > RESPONSE_RECORDS {
+        let reason =
+            format!("the request has {} verdicts, and the limit is {RESPONSE_RECORDS}", verdicts.len());
+        return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
+    }
+    verdicts.iter().enumerate().try_for_each(|(at, it)| parse(at, it).map(drop))
+}
+
+/// Applies verdicts, and returns those that failed. Of several for one receipt the last counts, but RENEW replaces no other action.
+pub(crate) async fn apply(
+    caller: &Caller,
+    queue: &str,
+    verdicts: Vec<Verdict>,
+) -> Result<Vec<(ErrorCode, Failure)>, ServiceError> {
+    let _memory = caller.budget().charge(verdicts.len() * VERDICT_BYTES);
+    let mut last = BTreeMap::<String, (_, AckType, Receipt)>::new();
+    for (at, mut verdict) in verdicts.into_iter().enumerate() {
+        let (ack_type, mut receipt) = parse(at, &verdict)?;
+        if ack_type == AckType::Renew && last.get(&verdict.receipt).is_some_and(|it| it.1 != AckType::Renew) {
+            continue;
+        }
+        let is_large = verdict.result.as_ref().is_some_and(|it| it.len() > SHARED_RESULT_BYTES)
+            || verdict.progress.as_ref().is_some_and(|it| it.len() > SHARED_PROGRESS_BYTES);
+        receipt.report = Report { result: verdict.result, progress: verdict.progress };
+        // The partition stands between the member and the offset.
+        let partition =
+            verdict.receipt.split_once('.').and_then(|it| Some(it.1.rsplit_once('.')?.0.to_owned()));
+        let terms =
+            ((verdict.action, partition, is_large.then_some(at)), verdict.duration_ms, verdict.reason);
+        last.insert(take(&mut verdict.receipt), (terms, ack_type, receipt));
+    }
+    let mut groups = BTreeMap::<_, (_, Vec<_>, Vec<_>)>::new();
+    for (text, (terms, ack_type, receipt)) in last {
+        let (_, texts, receipts) = groups.entry(terms).or_insert_with(|| (ack_type, Vec::new(), Vec::new()));
+        texts.push(text);
+        receipts.push(receipt);
+    }
+    let settle = |((_, delay_ms, reason), (ack_type, mut texts, receipts)): (_, (_, Vec<String>, _))| async move {
+        let settlement = Settlement { ack_type: Some(ack_type), delay_ms, reason };
+        let result = queues::acknowledge(caller, queue, receipts, settlement);
+        let result = match ack_type {
+            AckType::Renew => timeout(RENEW_TIMEOUT, result).await.unwrap_or_else(|_| {
+                let (failed, error) = (Vec::from_iter(0..texts.len()), ErrorCode::RequestTimedOut.into());
+                Err(AckFailure { failed, cancelled: Vec::new(), error })
+            }),
+            _ => result.await,
+        };
+        let Err(AckFailure { failed, mut cancelled, error }) = result else { return Vec::new() };
+        cancelled.sort_unstable();
+        let failure = |at: usize| Failure {
+            receipt: take(&mut texts[at]),
+            error: error.error.name().to_owned(),
+            message: error.reason.clone(),
+            cancelled: cancelled.binary_search(&at).is_ok(),
+        };
+        failed.into_iter().map(failure).map(|it| (error.error, it)).collect()
+    };
+    Ok(stream::iter(Vec::from_iter(groups.into_iter().map(settle)))
+        .buffer_unordered(CONCURRENT_SETTLEMENTS)
+        .concat()
+        .await)
+}

@@ -1,0 +1,263 @@
+//! `Queues/Work`: a worker's stream, on which the broker holds the locks.
+//!
+//! ```text
+//! listen    credit and verdicts from the worker
+//! deliver   receives as many records as there is credit for
+//! renew     extends the locks of the records that the worker holds
+//! ```
+//! The locks are ordinary ones, so they expire if this node fails. When the stream ends, the held records are released,
+//! unless the node or the token has failed: the worker then resumes them on another stream.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Mutex,
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    budget::Share, caller::Caller, error::ServiceError, lock, operations::queues::Receipt,
+};
+use futures_util::FutureExt;
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{Instant, sleep},
+};
+
+use crate::{
+    call::User,
+    inbox::Inbox,
+    messages::{Action, ReceiveRequest, Verdict, WorkRequest, WorkResponse},
+    outbox::Outbox,
+    queues::{RENEW_TIMEOUT, apply, give_back, receive, validate},
+    records::RESPONSE_RECORDS,
+    status::{Code, Status},
+    topics::has_next,
+};
+
+const LOCK_MS: i64 = 30_000;
+const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_MS: u32 = 2000;
+/// What this node keeps of a held record.
+const RECEIPT_BYTES: usize = 150;
+/// Requests are merged up to this size, in which each counts with an overhead.
+const MERGED_BYTES: usize = 256 << 10;
+const REQUEST_BYTES: usize = 100;
+
+struct Worker<'a> {
+    user: &'a User,
+    outbox: &'a Outbox,
+    queue: String,
+    state: Mutex<State>,
+    /// Signals new credit, or room for more records.
+    may_deliver: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    credit: usize,
+    held: HashSet<String>,
+    /// The held records of a response that is not sent in full yet.
+    unsent: Vec<String>,
+}
+
+/// Requests that have arrived together, and share their commits.
+#[derive(Default)]
+struct Requests {
+    credit: u32,
+    verdicts: Vec<Verdict>,
+    memory: Vec<Share>,
+}
+
+impl Requests {
+    /// After an error, the earlier requests remain.
+    async fn read(&mut self, inbox: &mut Inbox) -> Result<(), Status> {
+        let mut total = 0;
+        loop {
+            let (WorkRequest { credit, verdicts, .. }, bytes, memory) = inbox.first().await?;
+            validate(&verdicts)?;
+            self.credit = self.credit.saturating_add(credit);
+            self.verdicts.extend(verdicts);
+            self.memory.extend(memory);
+            total += REQUEST_BYTES + bytes.len();
+            if total >= MERGED_BYTES || !inbox.has_more().now_or_never().transpose()?.unwrap_or(false) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
+    let (WorkRequest { queue, topic, credit, verdicts }, _, memory) = inbox.first().await?;
+    validate(&verdicts)?;
+    let worker = Worker { user, outbox, queue, state: Mutex::default(), may_deliver: Notify::new() };
+    // A renewal can wait for a failover, and a report for the worker. Neither may hold up the other.
+    let (lost, reports) = mpsc::unbounded_channel();
+    let result = async {
+        worker.handle(Requests { credit, verdicts, memory: memory.into() }).await?;
+        tokio::select! {
+            result = worker.listen(inbox) => result,
+            result = worker.deliver(topic) => result,
+            result = worker.renew(lost) => result,
+            result = worker.report(reports) => result,
+        }
+    };
+    result.await.inspect_err(|status| {
+        if matches!(status.code, Code::Unavailable | Code::Unauthenticated) {
+            lock(&worker.state).held.clear();
+        }
+    })
+}
+
+fn verdicts(receipts: impl IntoIterator<Item = String>, action: Action, duration_ms: i64) -> Vec<Verdict> {
+    let reason = (action == Action::Release).then(|| "the worker's stream ended".to_owned());
+    let verdict = |receipt| Verdict {
+        receipt,
+        action: action.into(),
+        reason: reason.clone(),
+        duration_ms: Some(duration_ms),
+        ..Verdict::default()
+    };
+    receipts.into_iter().map(verdict).collect()
+}
+
+impl Worker<'_> {
+    async fn listen(&self, mut inbox: Inbox) -> Result<(), Status> {
+        while has_next(self.user, &mut inbox).await? {
+            let mut requests = Requests::default();
+            let result = requests.read(&mut inbox).await;
+            self.handle(requests).await?;
+            result?;
+        }
+        Ok(())
+    }
+
+    async fn handle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
+        let receipts =
+            Vec::from_iter(verdicts.iter().map(|it| (it.receipt.clone(), it.action() == Action::Renew)));
+        // Whether a receipt is only renewed.
+        let mut renews = HashMap::<&str, bool>::new();
+        receipts.iter().for_each(|it| *renews.entry(&it.0).or_insert(true) &= it.1);
+        let ending: HashSet<String> = {
+            let mut state = lock(&self.state);
+            state.credit = state.credit.saturating_add(credit as usize);
+            // A renewal that fails because of the verdict must not be reported as a loss.
+            renews.iter().filter(|it| !it.1).filter_map(|it| state.held.take(*it.0)).collect()
+        };
+        if credit > 0 || !ending.is_empty() {
+            self.may_deliver.notify_one();
+        }
+        if receipts.is_empty() {
+            return Ok(());
+        }
+        // These records are no longer held, so their verdicts must be applied even if the stream ends now.
+        let (caller, queue) = (Caller::clone(self.user), self.queue.clone());
+        let applied = tokio::spawn(async move { (apply(&caller, &queue, verdicts).await, memory) }).await;
+        let (failures, _memory) = applied.map_err(|_| ServiceError::from(ErrorCode::UnknownServerError))?;
+        let failures = failures?;
+        let failed = HashMap::<&str, ErrorCode>::from_iter(failures.iter().map(|it| (&*it.1.receipt, it.0)));
+        // The worker still holds a record whose verdict was not applied, and now holds one that it has renewed.
+        let held = renews.iter().filter(|(receipt, renews)| match failed.get(*receipt) {
+            Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
+            None => **renews,
+        });
+        lock(&self.state).held.extend(held.map(|it| (*it.0).to_owned()));
+        let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
+        self.outbox
+            .send(WorkResponse {
+                settled,
+                failures: failures.into_iter().map(|it| it.1).collect(),
+                deliveries: Vec::new(),
+            })
+            .await
+    }
+
+    async fn deliver(&self, topic: String) -> Result<(), Status> {
+        let mut _memory;
+        loop {
+            self.user.check()?;
+            let (credit, held) =
+                Some(lock(&self.state)).map(|it| (it.credit, it.held.len())).unwrap_or_default();
+            _memory = self.user.budget().charge(held * RECEIPT_BYTES);
+            let limit = credit.min(RESPONSE_RECORDS.saturating_sub(held)) as u32;
+            if limit == 0 {
+                self.may_deliver.notified().await;
+                continue;
+            }
+            let request = ReceiveRequest {
+                queue: self.queue.clone(),
+                topic: topic.clone(),
+                limit,
+                wait_ms: WAIT_MS,
+                lock_ms: Some(LOCK_MS),
+            };
+            let deliveries = match receive(self.user, request).await.map_err(Status::from) {
+                Ok(received) => received.deliveries,
+                Err(status) if status.code == Code::Unavailable && !lock(&self.state).held.is_empty() => {
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+                Err(status) => return Err(status),
+            };
+            if !deliveries.is_empty() {
+                {
+                    let mut state = lock(&self.state);
+                    state.credit -= deliveries.len().min(state.credit);
+                    state.held.extend(deliveries.iter().map(|it| it.receipt.clone()));
+                    state.unsent.extend(deliveries.iter().map(|it| it.receipt.clone()));
+                }
+                self.outbox.send(WorkResponse { deliveries, ..WorkResponse::default() }).await?;
+                lock(&self.state).unsent.clear();
+            }
+        }
+    }
+
+    async fn renew(&self, lost: mpsc::UnboundedSender<WorkResponse>) -> Result<(), Status> {
+        let mut deadline = Instant::now() + RENEW_TIMEOUT;
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            let held = lock(&self.state).held.clone();
+            let (count, renewals) = (held.len(), verdicts(held, Action::Renew, LOCK_MS));
+            let mut failures = apply(self.user, &self.queue, renewals).await?;
+            if count == 0 || failures.iter().filter(|it| it.0.is_retriable()).count() < count {
+                deadline = Instant::now() + RENEW_TIMEOUT;
+            } else if Instant::now() >= deadline {
+                // The locks last long enough for the worker to try another node.
+                return Err(Code::Unavailable
+                    .because("this broker cannot renew the locks: resume the records on another one"));
+            }
+            let mut state = lock(&self.state);
+            failures.retain(|(error, it)| !error.is_retriable() && state.held.remove(&it.receipt));
+            if !failures.is_empty() {
+                self.may_deliver.notify_one();
+                let _ = lost.send(WorkResponse {
+                    failures: failures.into_iter().map(|it| it.1).collect(),
+                    ..WorkResponse::default()
+                });
+            }
+        }
+    }
+
+    async fn report(&self, mut reports: mpsc::UnboundedReceiver<WorkResponse>) -> Result<(), Status> {
+        while let Some(report) = reports.recv().await {
+            self.outbox.send(report).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Worker<'_> {
+    /// Each release counts as a delivery attempt, because the record may be what ended the worker.
+    fn drop(&mut self) {
+        let State { mut held, unsent, .. } = std::mem::take(&mut *lock(&self.state));
+        unsent.iter().for_each(|it| _ = held.remove(it));
+        give_back(self.user, &self.queue, unsent.iter().filter_map(|it| Receipt::parse(it)));
+        let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
+        if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
+            // If this fails, the locks expire.
+            runtime
+                .spawn(async move { drop(apply(&caller, &queue, verdicts(held, Action::Release, 0)).await) });
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Authenticates HTTP requests and gRPC calls by their `Authorization` header.
+
+use std::sync::{Arc, Mutex};
+
+use alluvium_formats::records::json::decode_base64;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::sasl::Mechanism;
+
+use super::{audit, connections::UserConnectionSlot, listener::Authenticator};
+use crate::{caller::Caller, error::ServiceError, lock};
+
+/// A connection's slot in the per-user connection limit. It counts against the user of its most recent request.
+#[derive(Default)]
+pub struct ConnectionUser(Mutex<Option<UserConnectionSlot>>);
+
+impl ConnectionUser {
+    /// Whether a request on this connection has had a user.
+    pub fn is_known(&self) -> bool {
+        lock(&self.0).is_some()
+    }
+
+    /// Verifies Basic credentials through SASL PLAIN, and Bearer tokens through SASL OAUTHBEARER. Sets the caller's user, and
+    /// returns when the credentials expire.
+    pub async fn authenticate(
+        &self,
+        authenticator: Option<&Arc<Authenticator>>,
+        caller: &mut Caller,
+        authorization: &str,
+    ) -> Result<Option<i64>, ServiceError> {
+        let Some((authenticator, sasl)) = authenticator.and_then(|it| Some((it, it.sasl.as_ref()?))) else {
+            return self.acquire_slot(caller).map(|_| None);
+        };
+        let has_passwords = sasl.settings.mechanisms.iter().any(|it| *it != Mechanism::OauthBearer);
+        let (mechanism, message) = match authorization.split_once(' ') {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                (Mechanism::OauthBearer, format!("n,,\x01auth=Bearer {token}\x01\x01"))
+            }
+            Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") && has_passwords => {
+                let pair =
+                    String::from_utf8(decode_base64(pair.trim()).unwrap_or_default()).unwrap_or_default();
+                (Mechanism::Plain, format!("\0{}", pair.replacen(':', "\0", 1)))
+            }
+            _ => {
+                return Err(ServiceError::new(
+                    ErrorCode::SaslAuthenticationFailed,
+                    "authenticate with the header Authorization: Basic or Bearer",
+                ));
+            }
+        };
+        let expires_ms = authenticator.authenticate(caller, mechanism, message.into()).await?;
+        if self.acquire_slot(caller)? {
+            audit::authenticated(&caller.broker, &caller.context, mechanism.name());
+        }
+        Ok(expires_ms)
+    }
+
+    /// Returns true on the connection's first request, or if the user has changed since the previous one.
+    fn acquire_slot(&self, Caller { broker, context }: &Caller) -> Result<bool, ServiceError> {
+        let mut slot = lock(&self.0);
+        if slot.as_ref().is_some_and(|it| it.user == context.principal.as_str()) {
+            return Ok(false);
+        }
+        *slot = UserConnectionSlot::take(broker, &context.principal)
+            .map_err(|limit| ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
+        Ok(true)
+    }
+}
