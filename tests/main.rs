@@ -14,6 +14,7 @@ mod console;
 mod crash;
 mod faults;
 mod flights;
+mod grpc;
 mod jobs;
 mod limits;
 mod operations;

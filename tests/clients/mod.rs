@@ -9,6 +9,7 @@ mod background;
 mod connect;
 mod deleted_offsets;
 mod franz_go;
+mod grpc;
 mod java;
 mod kafkajs;
 mod kcat;

@@ -5,6 +5,7 @@ mod administration;
 mod amqp;
 mod cluster;
 mod commands;
+mod grpc;
 mod http;
 mod permissions;
 mod quotas;

@@ -96,6 +96,26 @@ pub(crate) fn celery() -> PathBuf {
     python_with(&CELL, "celery", &[])
 }
 
+/// The path of a Python interpreter with gRPC and the Protobuf compiler installed.
+pub(crate) fn grpcio() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "grpcio", &["grpcio-tools"])
+}
+
+/// A directory with the Python package `alluvium`, generated from the gRPC API.
+pub(crate) fn grpc_python_stubs() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "the generated Python client", || {
+        let folder = home().join("grpc-python");
+        std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+        let mut protoc = Command::new(grpcio());
+        protoc.args(["-m", "grpc_tools.protoc", "--python_out=.", "--grpc_python_out=.", "-I"]);
+        protoc.arg(sources().join("../../broker/grpc/proto")).arg("alluvium/v1.proto");
+        step(protoc.current_dir(&folder))?;
+        Ok(folder)
+    })
+}
+
 /// Installs `package` and the additional PyPI packages in `extras` into a virtual environment, and returns the path of
 /// its Python interpreter.
 fn python_with(cell: &Fetched, package: &str, extras: &[&str]) -> PathBuf {
@@ -165,24 +185,25 @@ pub(crate) fn kafka_jars() -> PathBuf {
 /// The directory with the programs of RabbitMQ and Erlang, from conda-forge.
 pub(crate) fn rabbitmq() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "RabbitMQ", || {
-        let wanted = version("rabbitmq");
-        let folder = home().join(format!("rabbitmq-{wanted}"));
-        if !folder.join("bin/rabbitmq-server").exists() {
-            let mut create = Command::new("micromamba");
-            create.args([
-                "create",
-                "--yes",
-                "--quiet",
-                "--override-channels",
-                "--channel",
-                "conda-forge",
-                "--prefix",
-            ]);
-            step(create.arg(&folder).arg(format!("rabbitmq-server={wanted}")))?;
-        }
-        Ok(folder.join("bin"))
-    })
+    fetched(&CELL, "RabbitMQ", || conda("rabbitmq", "rabbitmq-server"))
+}
+
+/// The `grpcurl` executable, from conda-forge.
+pub(crate) fn grpcurl() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "grpcurl", || conda("grpcurl", "grpcurl")).join("grpcurl")
+}
+
+/// Installs a package from conda-forge that has a program of the same name, and returns the program's directory.
+fn conda(client: &str, package: &str) -> Result<PathBuf, String> {
+    let wanted = version(client);
+    let folder = home().join(format!("{client}-{wanted}"));
+    if !folder.join("bin").join(package).exists() {
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
+        step(create.arg("--prefix").arg(&folder).arg(format!("{package}={wanted}")))?;
+    }
+    Ok(folder.join("bin"))
 }
 
 /// A running Apache Kafka broker. If the test started it, it is stopped on drop.
@@ -293,6 +314,22 @@ pub(crate) fn franz_go() -> PathBuf {
             Command::new("go").args(["build", "-o"]).arg(&program).arg(".").current_dir(sources().join("go")),
         )?;
         Ok(program)
+    })
+}
+
+/// The compiled program in `go_grpc/`.
+pub(crate) fn grpc_go() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "grpc-go", || {
+        let module =
+            std::fs::read_to_string(sources().join("go_grpc/go.mod")).map_err(|error| error.to_string())?;
+        let wanted = version("grpc-go");
+        if !module.contains(&format!("google.golang.org/grpc v{wanted}")) {
+            return Err(format!("go.mod does not name grpc {wanted}"));
+        }
+        let folder = home().join("grpc-go");
+        step(Command::new(sources().join("go_grpc/build")).arg(grpcio()).arg(&folder))?;
+        Ok(folder.join("client"))
     })
 }
 

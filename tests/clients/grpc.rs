@@ -1,0 +1,125 @@
+//! Tests the gRPC API with `grpcurl`, and with Python and Go clients that are generated from `v1.proto`.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::support::{
+    broker::{Broker, program, without_test_variables},
+    nodes::Nodes,
+    ports::free_addresses,
+    toolchain::{self, run, run_checked},
+};
+
+/// Starts three nodes, and also returns their HTTP addresses.
+fn start() -> (Nodes, Vec<String>) {
+    let (nodes, urls) = Nodes::start("http");
+    (nodes, urls.iter().map(|url| url.replace("http://", "")).collect())
+}
+
+/// Runs a command of the CLI. A command that asks for a password gets `secret`.
+fn alluvium(bootstrap: &str, line: &str) {
+    let mut command = Command::new(program());
+    without_test_variables(&mut command).args(["-B", bootstrap, "--timeout", "60s"]);
+    run_checked(command.args(line.split(' ')), "secret");
+}
+
+/// A Python interpreter that can import the generated client.
+fn python() -> Command {
+    let mut python = Command::new(toolchain::grpcio());
+    python.arg("-B").env("PYTHONPATH", toolchain::grpc_python_stubs()).env("no_proxy", "127.0.0.1");
+    python
+}
+
+fn python_scenario(name: &str, arguments: &[String]) {
+    let script = toolchain::sources().join("python/grpc_client.py");
+    assert_eq!(run_checked(python().arg(script).arg(name).args(arguments), "").stdout, "ok\n");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn grpcurl_uses_reflection() {
+    let program = toolchain::grpcurl();
+    let (_nodes, addresses) = start();
+    let grpcurl = |line: &str| {
+        let mut command = Command::new(&program);
+        command.arg("-plaintext").args(line.split(' '));
+        command
+    };
+    let printed = |line: &str| run_checked(&mut grpcurl(line), "").stdout;
+    let (one, two) = (&addresses[0], &addresses[1]);
+
+    let listed = printed(&format!("{one} list"));
+    for service in ["alluvium.v1.Topics", "alluvium.v1.Queues", "alluvium.v1.Jobs", "grpc.health.v1.Health"] {
+        assert!(listed.lines().any(|line| line == service), "{listed}");
+    }
+    let described = printed(&format!("{one} describe"));
+    assert!(described.contains("rpc Work ( stream .alluvium.v1.WorkRequest )"), "{described}");
+    let described = printed(&format!("{one} describe alluvium.v1.Record"));
+    assert!(described.contains("optional bytes key = 1;"), "{described}");
+    assert!(printed(&format!("{one} grpc.health.v1.Health/Check")).contains(r#""SERVING""#));
+
+    let request = r#"{"topic":"events","records":[{"value":"aGVsbG8="}]}"#;
+    let produced = printed(&format!("-d {request} {one} alluvium.v1.Topics/Produce"));
+    assert_eq!(serde_json::from_str::<Value>(&produced).expect("JSON")["offsets"], json!(["0"]));
+    let read = printed(&format!(r#"-d {{"topic":"events"}} {two} alluvium.v1.Topics/Read"#));
+    assert!(read.contains(r#""value": "aGVsbG8=""#), "{read}");
+    let failed = run(&mut grpcurl(&format!(r#"-d {{"topic":"missing"}} {two} alluvium.v1.Topics/Read"#)), "");
+    assert!(failed.stderr.contains("Code: NotFound"), "{}", failed.stderr);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn generated_python_client() {
+    let (_nodes, addresses) = start();
+    for scenario in ["topics", "queues", "jobs"] {
+        python_scenario(scenario, &addresses);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn generated_go_client() {
+    let mut client = Command::new(toolchain::grpc_go());
+    let (nodes, addresses) = start();
+    alluvium(&nodes.cluster.bootstrap[0], "topic create events -p 3 -r 3");
+    assert_eq!(run_checked(client.args(&addresses), "").stdout, "ok\n");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn tls_with_a_password() {
+    let temporary = tempfile::tempdir().expect("a directory");
+    let folder = temporary.path().display().to_string();
+    run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
+    let addresses = free_addresses(2);
+    let broker = Broker::ephemeral_with(&[
+        "--listen",
+        &format!("PLAINTEXT://127.0.0.1:0,SASL_SSL://{}", addresses[0]),
+        &format!("--set=http.listen={}", addresses[1]),
+        "--set=http.listener.name=SASL_SSL",
+        &format!("--set=ssl.keystore.location={folder}/broker.pem"),
+        "--set=authorizer.class.name=StandardAuthorizer",
+        "--set=super.users=User:ANONYMOUS",
+    ]);
+    alluvium(&broker.bootstrap, "user create ann");
+    alluvium(&broker.bootstrap, "acl create ann all topic:ann*");
+    python_scenario("tls", &[addresses[1].clone(), format!("{folder}/ca.pem")]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_examples_of_the_manual_work() {
+    let (grpcurl, mut python) = (toolchain::grpcurl(), python());
+    let (nodes, addresses) = start();
+    let manual = include_str!("../../broker/GRPC.md").replace("127.0.0.1:8082", &addresses[0]);
+    let example = |language: &str| {
+        manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
+    };
+    let commands = r#"grpcurl() { "$GRPCURL" "$@"; }; alluvium() { "$PROGRAM" -B "$BOOTSTRAP" "$@"; }"#;
+    let mut shell = Command::new("sh");
+    shell.env("GRPCURL", grpcurl).env("PROGRAM", program()).env("BOOTSTRAP", &nodes.cluster.bootstrap[0]);
+    let printed = run_checked(shell.arg("-ec").arg(format!("{commands}\n{}", example("sh"))), "").stdout;
+    assert!(printed.contains(r#""value": "aGVsbG8=""#) && printed.ends_with("hello\n"), "{printed}");
+    assert_eq!(run_checked(&mut python, example("python")).stdout, "b'HELLO'\n");
+}

@@ -1,0 +1,129 @@
+//! The stream `Queues/Work`, and what becomes of its records when it ends.
+
+use std::{iter, thread, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::{SETTINGS, assert_fails, bytes, client::Client, produce, start, text, values, verdict};
+use crate::support::{broker::Broker, http::each};
+
+#[test]
+fn a_worker_gets_as_much_as_its_credit_and_its_records_return_when_it_ends() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a b c d")).unwrap();
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 2}));
+    let held = worker.until("deliveries");
+    assert_eq!(values(each(&held, "record").as_array().unwrap()), "a b");
+    worker.send(json!({"verdicts": [verdict(&held[0], "ACK")]}));
+    assert_eq!(worker.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    worker.send(json!({"credit": 1}));
+    assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "c");
+    drop(worker);
+    let mut left = Vec::new();
+    while left.len() < 3 {
+        // The wait is shorter than the worker's locks.
+        let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 20_000})).unwrap();
+        left.push(format!(
+            "{}{}",
+            text(&received["deliveries"][0]["record"]["value"]),
+            received["deliveries"][0]["delivery_count"]
+        ));
+    }
+    left.sort();
+    assert_eq!(left, ["b2", "c2", "d1"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_worker_keeps_a_record_beyond_its_lock_without_renewing_it() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "slow")).unwrap();
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 2}));
+    let held = worker.until("deliveries");
+    thread::sleep(Duration::from_secs(33));
+    worker.send(json!({"verdicts": [verdict(&held[0], "ACK")]}));
+    assert_eq!(worker.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+}
+
+#[test]
+fn a_record_that_an_ending_stream_did_not_deliver_returns_at_once_and_loses_no_attempt() {
+    let (_broker, client) = start();
+    for round in 0..30 {
+        client.call("Topics/Produce", produce("q", "a")).unwrap();
+        let mut worker = client.start("Queues/Work").unwrap();
+        worker.send(json!({"queue": "q", "credit": 1}));
+        thread::sleep(Duration::from_micros(200 * round));
+        worker.finish();
+        let delivered = iter::from_fn(|| worker.next().unwrap()).count() as u64;
+        // The wait is shorter than the worker's locks.
+        let mut received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 20_000})).unwrap();
+        let again = received["deliveries"][0].take();
+        assert!(again["delivery_count"].as_u64().is_some_and(|it| it <= 1 + delivered), "{round}: {again}");
+        client.call("Queues/Settle", json!({"queue": "q", "verdicts": [verdict(&again, "ACK")]})).unwrap();
+    }
+}
+
+fn submit(client: &Client, id: &str) {
+    client.call("Jobs/Submit", json!({"queue": "q", "id": id})).unwrap();
+}
+
+#[test]
+fn a_verdict_that_fails_spares_the_others_and_the_stream_keeps_its_record() {
+    let (_broker, client) = start();
+    ["large", "small"].into_iter().for_each(|id| submit(&client, id));
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 2}));
+    let held = worker.until("deliveries");
+    let ack = |at: usize, size| json!({"receipt": held[at]["receipt"], "action": "ACK", "result": bytes(&"x".repeat(size))});
+    worker.send(json!({"verdicts": [ack(0, 300_000), ack(1, 2)]}));
+    let response = worker.next().unwrap().unwrap();
+    assert_eq!(response["settled"], json!([held[1]["receipt"]]));
+    assert_eq!(each(&response["failures"], "error"), json!(["MESSAGE_TOO_LARGE"]));
+    worker.send(json!({"verdicts": [{"receipt": held[0]["receipt"], "action": "ACK", "reason": "none"}]}));
+    assert_fails(worker.next(), 3, "take a reason");
+    let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 20_000})).unwrap();
+    assert_eq!(text(&received["deliveries"][0]["record"]["key"]), "large");
+}
+
+#[test]
+fn a_running_job_survives_a_restart_and_a_new_stream_resumes_it() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &SETTINGS);
+    let client = Client::open(&broker.http);
+    submit(&client, "one");
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 1}));
+    let held = worker.until("deliveries");
+    broker.terminate();
+    assert_fails(worker.next(), 14, "stopping");
+    drop((worker, client));
+    broker.wait();
+
+    let broker = Broker::on(data.path(), &SETTINGS);
+    let client = Client::open(&broker.http);
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "verdicts": [verdict(&held[0], "RENEW")]}));
+    assert_eq!(worker.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    // Only a stream that renews the lock learns of this.
+    client.call("Jobs/Cancel", json!({"queue": "q", "id": "one"})).unwrap();
+    assert_eq!(worker.until("failures")[0]["cancelled"], Value::Bool(true));
+}
+
+#[test]
+fn verdicts_that_arrive_together_share_a_response_and_a_late_renewal_undoes_none() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", &["a"; 200].join(" "))).unwrap();
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 200}));
+    for delivery in worker.until("deliveries").as_array().unwrap() {
+        worker.send(json!({"verdicts": [verdict(delivery, "ACK"), verdict(delivery, "RENEW")]}));
+    }
+    worker.finish();
+    let responses = Vec::from_iter(iter::from_fn(|| worker.next().unwrap()));
+    assert_eq!(responses.iter().filter_map(|it| it["settled"].as_array()).flatten().count(), 400);
+    assert!(responses.len() < 200);
+    let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 500})).unwrap();
+    assert_eq!(received["deliveries"], Value::Null);
+}

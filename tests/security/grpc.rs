@@ -1,0 +1,88 @@
+//! gRPC has HTTP's authentication, and the same ACLs and quotas.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use alluvium_security::tls::{self as security, ClientTls};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::json;
+
+use super::{PASSWORD, run_ok, start, tls};
+use crate::grpc::{
+    assert_fails,
+    client::{Client, block_on},
+    produce,
+};
+
+fn open_as(url: &str, user: &str, password: &str) -> Client {
+    let mut client = Client::open(url);
+    client
+        .metadata
+        .push(("authorization", format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))));
+    client
+}
+
+#[test]
+fn calls_are_authenticated_and_authorized_and_streams_end_with_their_user() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    run_ok(&endpoints.open, "user create ann");
+    run_ok(&endpoints.open, "topic create t");
+    assert_eq!(Client::open(&broker.http).call("Health/Check", json!({})), Ok(json!({"status": "SERVING"})));
+    for stranger in [Client::open(&broker.http), open_as(&broker.http, "ann", "wrong")] {
+        assert_fails(stranger.call("Topics/Produce", produce("t", "a")), 16, "");
+    }
+    let ann = open_as(&broker.http, "ann", PASSWORD);
+    let steps = [
+        ("write topic:t", "Topics/Produce", produce("t", "a")),
+        ("read topic:t", "Topics/Read", json!({"topic": "t"})),
+        ("read group:t", "Queues/Receive", json!({"queue": "t"})),
+    ];
+    for (at, (right, method, request)) in steps.iter().enumerate() {
+        steps[at..]
+            .iter()
+            .for_each(|(_, method, request)| assert_fails(ann.call(method, request.clone()), 7, ""));
+        run_ok(&endpoints.open, &format!("acl create ann {right}"));
+        ann.call(method, request.clone()).unwrap();
+    }
+    assert_fails(ann.call("Jobs/Submit", json!({"queue": "jobs"})), 7, "");
+    let mut worker = ann.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "other", "topic": "t", "credit": 1}));
+    assert_fails(worker.next(), 7, "");
+    let mut follower = ann.stream("Topics/Read", json!({"topic": "t", "follow": true})).unwrap();
+    follower.until("records");
+    run_ok(&endpoints.open, "user delete ann --yes");
+    assert!(follower.next().is_err_and(|it| [7, 16].contains(&it.0)));
+}
+
+#[test]
+fn quotas_slow_producers_and_readers_down() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    run_ok(&endpoints.open, "quota set --for-user u0 producer_byte_rate=1000 consumer_byte_rate=1000");
+    // The allowance for a burst is 10,000 bytes.
+    let client = open_as(&broker.http, "u0", PASSWORD);
+    for (method, request) in
+        [("Topics/Produce", produce("t", &"x".repeat(11_000))), ("Topics/Read", json!({"topic": "t"}))]
+    {
+        let begun = Instant::now();
+        client.call(method, request).unwrap();
+        assert!(begun.elapsed() >= Duration::from_secs(1), "{method}");
+    }
+}
+
+#[test]
+fn tls_serves_grpc_to_clients_that_offer_only_http2() {
+    let (_folder, certs) = tls::certificates();
+    let broker = tls::start(&certs, &["http.listen=127.0.0.1:0"]);
+    let connect = |protocols: &[&str]| {
+        let mut config =
+            ClientTls { trusted: vec![format!("{certs}/ca.pem").into()], own: Vec::new() }.load().unwrap();
+        Arc::make_mut(&mut config).alpn_protocols =
+            protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+        let socket = block_on(tokio::net::TcpStream::connect(&broker.http[8..])).unwrap();
+        block_on(security::call(config, socket, "localhost:0")).unwrap()
+    };
+    Client::on(connect(&["h2"])).and_then(|it| it.call("Topics/Produce", produce("t", "a"))).unwrap();
+    assert_eq!(connect(&["h2", "http/1.1"]).get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
+}
