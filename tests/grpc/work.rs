@@ -66,7 +66,7 @@ fn a_record_that_an_ending_stream_did_not_deliver_returns_at_once_and_loses_no_a
 }
 
 fn submit(client: &Client, id: &str) {
-    client.call("Jobs/Submit", json!({"queue": "q", "id": id})).unwrap();
+    client.call("Jobs/Submit", json!({"queue": "q", "id": id})).expect("a job");
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl Checker {
 #[inline(always)]
 fn prefix_of(data: Option<&[u8]>, is_validated: bool) -> u64 {
     match data {
-        Some(&[magic, a, b, c, d, ..]) if is_validated => u64::from_le_bytes([magic, a, b, c, d, 0, 0, 0]),
+        Some(&[magic, a, b, c, d, ..]) if is_validated => u64::from_be_bytes([0, 0, 0, magic, a, b, c, d]),
         Some(_) if is_validated => u64::MAX - 1,
         _ => u64::MAX,
     }
