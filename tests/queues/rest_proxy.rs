@@ -30,9 +30,10 @@ fn producers_and_consumers_of_rest_proxy_work() {
         [
             post("t/partitions/1", "binary", json!("Nw==")).0,
             post("t", "binary", json!("*")).0,
-            post("t", "avro", json!(1)).0
+            post("t", "avro", json!(1)).0,
+            post("t", "xml", json!(1)).0
         ],
-        [200, 400, 415]
+        [200, 400, 422, 415]
     );
     assert_eq!([get(base, "/topics"), get(base, "/brokers")], [json!(["t"]), json!({"brokers": [1]})]);
     assert_eq!(get(base, "/topics/t")["partitions"][1], get(base, "/topics/t/partitions/1"));

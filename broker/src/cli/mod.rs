@@ -357,6 +357,8 @@ mod tests {
                 "job",
                 "exchange",
                 "work",
+                "schema",
+                "asyncapi",
                 "transaction",
                 "cluster",
                 "user",
