@@ -23,7 +23,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -50,6 +50,16 @@ pub const TARGETS: [Target; 8] = [
             b"syntax=\"proto3\";message M{map<string,M> m=1;oneof o{string s=2;}repeated sint32 n=3 [packed=true];}\0\0\x12\x01a\x1a\x01\x02",
             b"CgFhIhQKAU0SDwoBcxgBIAEoCVIBc0gAYgZwcm90bzM=\0{}",
             b"{\"properties\":{\"a\":{\"$ref\":\"#\"},\"b\":{\"pattern\":\"^(?!x)\\\\d\",\"multipleOf\":0.1}},\"oneOf\":[{\"required\":[\"a\"]},{\"not\":{}}]}\0{\"a\":{},\"b\":0.3}",
+        ],
+    },
+    Target {
+        name: "sqs",
+        parse: alluvium_sqs::fuzz,
+        seeds: &[
+            br#"{"MessageBody":"a","MessageGroupId":"g","DelaySeconds":0,"MessageAttributes":{"n":{"DataType":"Binary.x","BinaryValue":"YQ=="}}}"#,
+            br#"{"DelaySeconds":"5","RedrivePolicy":"{\"deadLetterTargetArn\":\"arn:a:q\",\"maxReceiveCount\":\"2\"}"}"#,
+            b"AWS4-HMAC-SHA256 Credential=K/20270131/r/sqs/aws4_request, SignedHeaders=host, Signature=00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff",
+            b"20270131T080000Z",
         ],
     },
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },

@@ -16,6 +16,7 @@
 
 pub(crate) mod fault_switch;
 mod guards;
+mod guests;
 mod log_lines;
 #[cfg(target_os = "linux")]
 mod memory;
@@ -32,7 +33,7 @@ use std::{
 };
 
 use alluvium_http::{
-    Http2Server, Port, admin,
+    Port, admin,
     admin::{Admin, pages::OriginPolicy},
 };
 use alluvium_kafka::{KafkaBroker, api, connection};
@@ -338,9 +339,11 @@ async fn serve(
                 RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?,
             ),
         };
-        let grpc: Http2Server =
-            |stream, caller, authenticator| Box::pin(alluvium_grpc::serve(stream, caller, authenticator));
-        accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), grpc)));
+        accepting.push(thread.runtime.spawn(port.serve(
+            Arc::clone(&broker),
+            Arc::clone(&by_address),
+            guests::ALL,
+        )));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));

@@ -332,8 +332,9 @@ impl Node {
         topic: Uuid,
         name: String,
         value: Option<Bytes>,
-    ) -> Result<(), MetadataError> {
-        self.controller.set_catalog_entry(topic, name, value).await
+        is_expected: impl FnOnce(Option<&Bytes>) -> bool + Send + 'static,
+    ) -> Result<bool, MetadataError> {
+        self.controller.set_catalog_entry(topic, name, value, is_expected).await
     }
 
     pub async fn change_definitions<T: Send + 'static>(

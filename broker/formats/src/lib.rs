@@ -5,5 +5,6 @@ pub mod offset_spec;
 pub mod patterns;
 pub mod printable;
 pub mod records;
+pub mod sqs;
 pub mod text_input;
 pub mod time;

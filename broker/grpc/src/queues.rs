@@ -6,18 +6,14 @@ use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     caller::Caller,
     error::ServiceError,
-    operations::queues::{self, AckFailure, Receipt, ReceiveOptions, Received, Report},
+    operations::queues::{self, AckFailure, Receipt, ReceiveOptions, Report, acquire},
 };
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use futures_util::{StreamExt, stream};
-use tokio::{
-    runtime::Handle,
-    sync::oneshot,
-    time::{Duration, Instant, timeout},
-};
+use tokio::time::{Duration, Instant, timeout};
 
 use crate::{
-    call::{CALL_BYTES, User, wait_of},
+    call::{User, wait_of},
     messages::{
         Action, Delivery, Failure, ReceiveRequest, ReceiveResponse, Record, SettleRequest, SettleResponse,
         Verdict,
@@ -35,47 +31,6 @@ const SHARED_PROGRESS_BYTES: usize = 256;
 const VERDICT_BYTES: usize = 800;
 /// A partition without a leader must not delay the next renewal until the locks on the others have expired.
 pub(crate) const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Records that are locked, but not yet on their way to the client.
-struct Undelivered {
-    received: Received,
-    caller: Caller,
-    queue: String,
-}
-
-impl Drop for Undelivered {
-    fn drop(&mut self) {
-        give_back(
-            &self.caller,
-            &self.queue,
-            take(&mut self.received.records).into_iter().map(|it| it.receipt),
-        );
-    }
-}
-
-/// Returns records to the queue in the background, without a delivery attempt. If that fails, their locks expire.
-pub(crate) fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Receipt>) {
-    let receipts = Vec::from_iter(receipts);
-    if let Some(runtime) = Handle::try_current().ok().filter(|_| !receipts.is_empty()) {
-        let (caller, queue) = (caller.clone(), queue.to_owned());
-        let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
-        runtime.spawn(async move { drop(queues::acknowledge(&caller, &queue, receipts, settlement).await) });
-    }
-}
-
-/// Cancel-safe: the records are acquired by a task, which outlives the call by at most `options.max_wait`.
-async fn acquire(
-    caller: Caller,
-    (queue, topic): (String, String),
-    options: ReceiveOptions,
-) -> Result<Undelivered, ServiceError> {
-    let (memory, (sender, result)) = (caller.budget().charge(CALL_BYTES), oneshot::channel());
-    tokio::spawn(async move {
-        let received = queues::receive(&caller, queue.clone(), &topic, options, || !sender.is_closed()).await;
-        drop((sender.send(received.map(|received| Undelivered { received, caller, queue })), memory));
-    });
-    result.await.map_err(|_| ErrorCode::UnknownServerError)?
-}
 
 pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<ReceiveResponse, ServiceError> {
     let ReceiveRequest { queue, topic, limit, wait_ms, lock_ms } = request;

@@ -16,7 +16,11 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    budget::Share, caller::Caller, error::ServiceError, lock, operations::queues::Receipt,
+    budget::Share,
+    caller::Caller,
+    error::ServiceError,
+    lock,
+    operations::queues::{Receipt, give_back},
 };
 use futures_util::FutureExt;
 use tokio::{
@@ -29,7 +33,7 @@ use crate::{
     inbox::Inbox,
     messages::{Action, ReceiveRequest, Verdict, WorkRequest, WorkResponse},
     outbox::Outbox,
-    queues::{RENEW_TIMEOUT, apply, give_back, receive, validate},
+    queues::{RENEW_TIMEOUT, apply, receive, validate},
     records::RESPONSE_RECORDS,
     status::{Code, Status},
     topics::has_next,

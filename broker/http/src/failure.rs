@@ -98,6 +98,7 @@ pub(super) async fn with_error_body(response: Response, path: &str) -> Response 
     if response.status().as_u16() < 400
         || ["application/json", crate::registry::CONTENT_TYPE].contains(&kind)
         || kind.starts_with("text/html")
+        || response.extensions().get::<crate::guests::OfGuest>().is_some()
     {
         return response;
     }

@@ -24,7 +24,9 @@ use axum::{
 use super::{
     Port,
     body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
-    console, failure, registry,
+    console, failure,
+    guests::{Guests, OfGuest},
+    registry,
 };
 use crate::{
     admin::{
@@ -91,6 +93,7 @@ pub(super) struct Guard {
     pub(super) authenticator: Option<Arc<Authenticator>>,
     pub(super) is_registry_only: bool,
     pages: OriginPolicy,
+    guests: Option<Guests>,
 }
 
 pub(super) async fn admit(
@@ -152,12 +155,13 @@ pub(super) async fn admit(
 }
 
 impl Guard {
-    pub(super) fn new(config: &Config, port: &Port) -> Self {
+    pub(super) fn new(config: &Config, port: &Port, guests: Option<Guests>) -> Self {
         Self {
             scheme: port.scheme(),
             authenticator: port.authenticator.clone(),
             is_registry_only: port.is_registry_only,
             pages: OriginPolicy::new(config),
+            guests,
         }
     }
 
@@ -202,6 +206,16 @@ impl Guard {
             .map_err(|reason| ServiceError::new(ErrorCode::PolicyViolation, reason))?;
         if head.method == Method::OPTIONS {
             return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        if let Some(Guests { sqs, .. }) =
+            self.guests.filter(|it| head.method == Method::POST && (it.sqs.claims)(&head))
+        {
+            let (headers, budget) = (head.headers.clone(), user.budget());
+            let body = Box::pin(async move { body.read(&headers, sqs.max_body_bytes, &budget).await });
+            let response =
+                (sqs.serve)(head, body, (user.caller, &user.connection.user), self.authenticator.as_ref())
+                    .await;
+            return Ok((axum::Extension(OfGuest), response.map(Body::from)).into_response());
         }
         let file = console::file(&head.method, head.uri.path()).filter(|_| !self.is_registry_only);
         if file.is_none_or(console::File::is_page)

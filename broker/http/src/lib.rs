@@ -7,6 +7,7 @@
 //! requests for the whole cluster. `broker/HTTP.md` is the manual. `/v1/openapi.json` is generated from the doc
 //! comments on the handlers and their types.
 
+mod access_keys;
 mod acls;
 pub mod admin;
 mod asyncapi;
@@ -18,6 +19,7 @@ mod exchanges;
 mod failure;
 mod groups;
 mod guard;
+pub mod guests;
 mod history;
 mod jobs;
 mod keys;
@@ -54,7 +56,6 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
-use futures_util::future::BoxFuture;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
@@ -67,6 +68,7 @@ use utoipa_axum::router::OpenApiRouter;
 use self::{
     failure::Failure,
     guard::{Guard, User},
+    guests::{Guests, Http2Server},
 };
 use crate::admin::{
     connection,
@@ -77,9 +79,6 @@ use crate::admin::{
 type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 
 const REGISTRY_LISTEN: &str = "schema.registry.listen";
-
-/// Serves a connection whose client speaks HTTP/2, which this crate does not.
-pub type Http2Server = fn(Box<dyn Stream>, Caller, Option<Arc<Authenticator>>) -> BoxFuture<'static, ()>;
 
 /// For TLS's ALPN, in order of preference. Browsers and curl offer HTTP/2 too, but need HTTP/1.1 here.
 const PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
@@ -178,9 +177,9 @@ impl Port {
         if self.authenticator.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
     }
 
-    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress, http2: Http2Server) {
-        let http2 = (!self.is_registry_only).then_some(http2);
-        let guard = Arc::new(Guard::new(&broker.config, &self));
+    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress, guests: Guests) {
+        let guests = (!self.is_registry_only).then_some(guests);
+        let (guard, http2) = (Arc::new(Guard::new(&broker.config, &self, guests)), guests.map(|it| it.http2));
         // Build the router lazily, so that it costs nothing if HTTP is never used.
         let router = LazyLock::new(|| {
             guarded(if guard.is_registry_only { registry_router() } else { router(guard.scheme) }, guard)
@@ -287,6 +286,7 @@ fn router(scheme: &'static str) -> Router {
         brokers::routes(),
         history::routes(),
         users::routes(),
+        access_keys::routes(),
         acls::routes(),
         registry::summaries(),
         asyncapi::routes(),

@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod authorization;
 pub mod connections;
+pub mod keys;
 pub mod listener;
 pub mod quotas;
 mod rules;

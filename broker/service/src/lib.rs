@@ -33,6 +33,7 @@ mod producer_memory;
 mod queues;
 mod routing;
 mod schemas;
+mod sqs;
 pub mod stopping;
 mod topics;
 mod transactions;

@@ -72,6 +72,8 @@ pub struct Metrics {
     pub http_requests: IntCounterVec,
     /// gRPC calls that have ended, by status code.
     pub grpc_calls: IntCounterVec,
+    /// SQS requests, by action and error.
+    pub sqs_requests: IntCounterVec,
     /// Closed connections, by reason.
     pub connections_closed: IntCounterVec,
     /// Authentication attempts, by mechanism and result.
@@ -222,6 +224,11 @@ impl Metrics {
                 &["status"],
             )?,
             grpc_calls: counters("alluvium_grpc_calls_total", "gRPC calls that have ended", &["code"])?,
+            sqs_requests: counters(
+                "alluvium_sqs_requests_total",
+                "SQS requests that were answered",
+                &["action", "error"],
+            )?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
                 "Connections closed by the broker",

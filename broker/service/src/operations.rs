@@ -23,5 +23,6 @@ pub mod queues;
 pub mod read;
 pub mod schemas;
 pub mod security;
+pub mod sqs;
 pub mod topics;
 pub mod transactions;

@@ -1,6 +1,8 @@
 //! `alluvium user`: manages password credentials. The password is salted and hashed locally, so this command never
 //! sends it to a broker.
 
+mod key;
+
 use std::io::{self, IsTerminal, Read};
 
 use alluvium_client::{
@@ -55,6 +57,9 @@ pub(super) enum UserCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Manage the access keys with which users sign SQS requests
+    #[command(subcommand)]
+    Key(key::KeyCommand),
 }
 
 impl UserCommand {
@@ -63,11 +68,15 @@ impl UserCommand {
             Self::Create { .. } => "user create",
             Self::List => "user list",
             Self::Delete { .. } => "user delete",
+            Self::Key(command) => command.name(),
         }
     }
 }
 
 pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit, CommandError> {
+    if let UserCommand::Key(command) = command {
+        return key::run(context, command).await;
+    }
     let client = Client::connect(&context.settings).await?;
     let known = client.request(&DescribeUserScramCredentialsRequest::default()).await?;
     succeeded(known.error_code, "users", known.error_message.as_deref())?;
@@ -78,6 +87,7 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
     };
     let mut report = Report::new(command.name(), &[Column::left("USER", "user"), second]);
     match command {
+        UserCommand::Key(_) => {}
         UserCommand::List => {
             for known in &known.results {
                 let mechanisms =

@@ -22,6 +22,7 @@ mod order;
 mod pages;
 mod ready;
 pub mod receipts;
+pub mod traces;
 
 use std::{
     cmp::Reverse,
@@ -32,7 +33,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages, ready::Ready};
+use self::{
+    backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages, ready::Ready,
+    traces::Ending,
+};
 use super::{Cause, FailedDeliveries, OVERFLOW, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
 
@@ -69,6 +73,8 @@ pub struct Policy {
     pub ttl_ms: i64,
     /// Whether a record is delivered only after all earlier records of its key are finished.
     pub orders_by_key: bool,
+    /// With `orders_by_key`: whether consecutive records of a key may be delivered together, as in an SQS FIFO queue.
+    pub batches_keys: bool,
     /// Whether the records are jobs; see [`jobs`].
     pub runs_jobs: bool,
 }
@@ -122,6 +128,9 @@ pub struct RecordMeta {
     /// The size of the record's value.
     #[serde(skip)]
     pub value_bytes: u32,
+    /// Whether the ends of its deliveries are reported; see [`Queue::take_endings`].
+    #[serde(skip)]
+    pub is_traced: bool,
 }
 
 /// How a consumer acknowledges a record.
@@ -190,6 +199,7 @@ pub struct Queue {
     accepted: BTreeMap<i64, Arc<str>>,
     /// The keys of `accepted`, oldest first.
     accepted_order: VecDeque<i64>,
+    endings: Vec<(i64, Ending)>,
 }
 
 impl Queue {
@@ -222,6 +232,7 @@ impl Queue {
             reasons: BTreeMap::new(),
             accepted: BTreeMap::new(),
             accepted_order: VecDeque::new(),
+            endings: Vec::new(),
         };
         // A partly persisted update may leave delivery state beyond the end offset. Drop that state; those records will
         // be re-read as new.
@@ -422,6 +433,8 @@ impl Queue {
         let mut taken: Vec<(RecordMeta, i16)> = Vec::new();
         // A reduced record limit for this response, set if its first record has failed delivery repeatedly.
         let mut throttle = None;
+        // The records that are ready only for this response, because it has the earlier records of their key.
+        let mut followers = Vec::new();
         while self.locked.len() < max_locks
             && let Some((&ready_key, &record)) = self.ready.first_key_value()
         {
@@ -461,9 +474,11 @@ impl Queue {
             self.ready.remove(&ready_key);
             self.lock(Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false }, now_ms);
             taken.push((record, count.saturating_add(1)));
+            followers.extend(self.offer_follower(&record));
             (fetch_limit.records, fetch_limit.bytes, fetch_limit.is_empty) =
                 (fetch_limit.records.saturating_sub(1), fetch_limit.bytes.saturating_sub(bytes), false);
         }
+        self.withdraw_followers(followers);
         if throttle.is_some() {
             fetch_limit.records = 0;
         }
@@ -499,6 +514,7 @@ impl Queue {
                 if lock.terms.is_stored {
                     self.pages.touch(offset);
                 }
+                self.note_ending(&lock, Ending::Returned);
                 self.offer_again(&lock, now_ms);
             }
         }
@@ -538,7 +554,10 @@ impl Queue {
     fn apply(&mut self, offset: i64, ack_type: AckType, pause_ms: Option<i64>, now_ms: i64) {
         let Some(lock) = self.locked.remove(&offset) else { return };
         match ack_type {
-            AckType::Accept => self.finish(offset),
+            AckType::Accept => {
+                self.note_ending(&lock, Ending::Accepted);
+                self.finish(offset);
+            }
             AckType::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
             AckType::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),
             AckType::Renew => {
@@ -639,7 +658,7 @@ impl Queue {
     /// Makes a due record available, unless an earlier record of its key is unfinished.
     fn make_ready(&mut self, record: RecordMeta) {
         self.ttl_check_ms = self.ttl_check_ms.min(record.expiry().unwrap_or(i64::MAX));
-        if !self.order.as_mut().is_some_and(|order| order.blocks(record)) {
+        if let Some(record) = self.apply_order(record) {
             self.ready.insert(record);
         }
     }
@@ -659,6 +678,7 @@ impl Queue {
 
     fn fail(&mut self, lock: &Lock, cause: Cause, pause_ms: Option<i64>, now_ms: i64) {
         let record = lock.record;
+        self.note_ending(lock, Ending::Failed(cause));
         let count = self.tried.get(&record.offset).map_or(1, |tried| tried.count.saturating_add(1));
         let is_last = cause == Cause::Rejected || self.policy.is_exhausted(count);
         let pause_ms = pause_ms.unwrap_or(self.policy.backoff_after(count));

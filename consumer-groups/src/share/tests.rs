@@ -27,6 +27,7 @@ const POLICY: Policy = Policy {
     reads_committed: false,
     ttl_ms: 0,
     orders_by_key: false,
+    batches_keys: false,
     runs_jobs: false,
 };
 

@@ -93,6 +93,16 @@ pub struct Credential {
     pub server_key: Secret,
 }
 
+/// A secret with which a user signs SQS requests. Unlike a `Credential`, it is enough to act as the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessKey {
+    pub user: Arc<str>,
+    /// See [`Credential::user_id`].
+    pub user_id: u64,
+    pub created_ms: i64,
+    pub secret: Secret,
+}
+
 /// One component of a quota `Entity`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
@@ -139,6 +149,8 @@ pub struct Access {
     pub decoy_key: Secret,
     pub acls: Acls,
     pub quotas: OrdMap<(Entity, Quota), Rate>,
+    /// By access key ID.
+    pub keys: OrdMap<Arc<str>, AccessKey>,
 }
 
 /// One change of [`Access`].
@@ -152,6 +164,8 @@ pub enum AccessChange {
     AclRemoved(Acl),
     /// Sets or removes a quota.
     Quota(Entity, Quota, Option<Rate>),
+    /// Sets or removes an access key. Needs the feature `sqs.version`.
+    Key(Arc<str>, Option<AccessKey>),
 }
 
 impl Access {
@@ -164,6 +178,8 @@ impl Access {
             AccessChange::AclRemoved(acl) => self.acls.remove(&acl),
             AccessChange::Quota(entity, quota, Some(rate)) => _ = self.quotas.insert((entity, quota), rate),
             AccessChange::Quota(entity, quota, None) => _ = self.quotas.remove(&(entity, quota)),
+            AccessChange::Key(id, Some(key)) => _ = self.keys.insert(id, key),
+            AccessChange::Key(id, None) => _ = self.keys.remove(&id),
         }
     }
 
@@ -174,7 +190,7 @@ impl Access {
 
     /// The approximate number of changes that `Access::to_changes` returns.
     pub(crate) fn count(&self) -> usize {
-        self.users.len() + self.acls.count() + self.quotas.len()
+        self.users.len() + self.acls.count() + self.quotas.len() + self.keys.len()
     }
 
     /// Returns the changes that rebuild this state. A node may have applied only the first few of them. Deny ACLs come
@@ -193,7 +209,14 @@ impl Access {
             .clone()
             .into_iter()
             .map(|((entity, quota), it)| AccessChange::Quota(entity, quota, Some(it)));
-        acls.into_iter().map(AccessChange::AclAdded).chain(key).chain(users).chain(quotas).collect()
+        let keys = self.keys.clone().into_iter().map(|(id, it)| AccessChange::Key(id, Some(it)));
+        acls.into_iter()
+            .map(AccessChange::AclAdded)
+            .chain(key)
+            .chain(users)
+            .chain(quotas)
+            .chain(keys)
+            .collect()
     }
 }
 

@@ -1,5 +1,5 @@
-//! The catalog: small named objects that belong to a topic, such as the schedules of a job queue. The broker defines
-//! their contents. They are deleted together with their topic.
+//! The catalog: small named objects that belong to a topic, such as the schedules of a job queue or the attributes of
+//! an SQS queue. The broker defines their contents. They are deleted together with their topic.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl Catalog {
         } else if is_new && self.of_topic(topic).count() >= MAX_ENTRIES_PER_TOPIC {
             format!("a topic has at most {MAX_ENTRIES_PER_TOPIC} schedules")
         } else if is_new && self.0.len() >= MAX_ENTRIES {
-            format!("a cluster has at most {MAX_ENTRIES} schedules")
+            format!("a cluster has at most {MAX_ENTRIES} schedules and SQS queues")
         } else {
             return Ok(());
         };
@@ -60,7 +60,8 @@ impl Catalog {
 }
 
 impl Controller {
-    /// Stores a catalog entry, or deletes it if `value` is `None`.
+    /// Stores a catalog entry, or deletes it if `value` is `None`. Does nothing, and returns false, unless `is_expected` holds
+    /// for the entry's current value.
     ///
     /// # Errors
     /// [`MetadataError::UnknownTopic`], [`MetadataError::Limit`].
@@ -69,19 +70,24 @@ impl Controller {
         topic: Uuid,
         name: String,
         value: Option<Bytes>,
-    ) -> Result<(), MetadataError> {
+        is_expected: impl FnOnce(Option<&Bytes>) -> bool + Send + 'static,
+    ) -> Result<bool, MetadataError> {
         let controller = Arc::clone(self);
         self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
             let image = controller.context.metadata();
             image.topics_by_id.get(&topic).ok_or(MetadataError::UnknownTopic)?;
             if image.catalog.get(topic, &name) == value.as_ref() {
-                return Ok(());
+                return Ok(true);
+            }
+            if !is_expected(image.catalog.get(topic, &name)) {
+                return Ok(false);
             }
             value.iter().try_for_each(|value| image.catalog.check_limits(topic, &name, value))?;
             let mut records = Vec::from_iter(controller.first_use(features::JOBS)?);
             records.push(MetadataRecord::CatalogEntry { topic, name, value });
-            Ok(controller.commit_and_reconcile(&change_lock, &records).await?)
+            controller.commit_and_reconcile(&change_lock, &records).await?;
+            Ok(true)
         })
         .await
     }

@@ -43,6 +43,9 @@ pub const AMQP: &str = "amqp.version";
 /// Enables the topic settings of the schema registry.
 pub const SCHEMAS: &str = "schema.version";
 
+/// Enables the catalog entries of SQS queues, and access keys.
+pub const SQS: &str = "sqs.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -92,6 +95,7 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: the schema registry and schema validation; set on first use",
     },
+    Feature { name: SQS, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
 ];
 
 /// A cluster's finalized feature levels.

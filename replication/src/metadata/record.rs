@@ -27,6 +27,7 @@
 //!                        the fields after the configs of topic version 3 with what the lists gain, the same with what they lose
 //! 17 catalog entry    0  topic id 16, text name, u8 exists, bytes value
 //! 18 definition       0  bytes key, u8 exists, bytes value
+//! 19 access key       0  text id, u8 exists (0: nothing follows), text user, u64 user id, i64 creation time, bytes secret
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -46,7 +47,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 18 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 19 also does.
 
 mod access;
 
@@ -268,7 +269,7 @@ impl MetadataRecord {
                 let (key, exists) = (get_bytes(bytes)?.into(), bytes.try_get_u8()? != 0);
                 Self::Definition { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
             }
-            (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
+            (10..=14 | 19, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(
                     "unsupported record of kind {kind}, version {version}: it was written by a newer release; use that \

@@ -55,7 +55,7 @@ impl ConnectionUser {
     }
 
     /// Returns true on the connection's first request, or if the user has changed since the previous one.
-    fn acquire_slot(&self, Caller { broker, context }: &Caller) -> Result<bool, ServiceError> {
+    pub(super) fn acquire_slot(&self, Caller { broker, context }: &Caller) -> Result<bool, ServiceError> {
         let mut slot = lock(&self.0);
         if slot.as_ref().is_some_and(|it| it.user == context.principal.as_str()) {
             return Ok(false);

@@ -430,6 +430,12 @@ pub const SETTINGS: &[Setting] = &[
          http.listener.name.",
     ),
     setting(
+        "sqs.account.id",
+        Kind::Text,
+        "000000000000",
+        "The account ID in the URLs and ARNs of SQS queues. Requests may name any account.",
+    ),
+    setting(
         "schema.registry.listen",
         Kind::Text,
         "",

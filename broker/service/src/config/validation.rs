@@ -97,6 +97,9 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
             "expected http://HOST:PORT or https://HOST:PORT, without a path".to_owned(),
         ));
     }
+    if text("sqs.account.id").len() != 12 || !text("sqs.account.id").bytes().all(|it| it.is_ascii_digit()) {
+        problems.push(("sqs.account.id", "expected 12 digits".to_owned()));
+    }
     for setting in ["amqp.listener.name", "http.listener.name"] {
         let mut listeners =
             text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));

@@ -165,12 +165,20 @@ fn invalid(reason: String) -> ServiceError {
 pub(crate) struct GroupSettings<'a> {
     config: &'a Config,
     own: Option<&'a Configs>,
+    /// The target of an SQS queue's redrive policy, which takes the place of `DEAD_LETTERS`.
+    dead_letter_queue: Option<&'a str>,
     pub(crate) kind: QueueKind,
 }
 
 impl<'a> GroupSettings<'a> {
     pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
-        Self { config, own: image.group_configs.get(group), kind: QueueKind::of(image, group) }
+        let dead_letter_queue = crate::sqs::dead_letter_queue(image, group);
+        Self {
+            config,
+            own: image.group_configs.get(group),
+            dead_letter_queue,
+            kind: QueueKind::of(image, group),
+        }
     }
 
     pub(crate) fn is_set(self, name: &str) -> bool {
@@ -178,6 +186,9 @@ impl<'a> GroupSettings<'a> {
     }
 
     pub(crate) fn text(self, name: &str) -> &'a str {
+        if let Some(queue) = self.dead_letter_queue.filter(|_| name == DEAD_LETTERS) {
+            return queue;
+        }
         let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
         let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
         value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {
@@ -208,8 +219,10 @@ pub(crate) fn checked(
         {
             setting.kind = SettingKind::Int { min, max };
         } else if setting.meaning.is_empty() {
-            let [min, max] = [".min.", ".max."]
-                .map(|bound| GroupSettings { config, own: None, kind }.number(&name.replacen('.', bound, 1)));
+            let [min, max] = [".min.", ".max."].map(|bound| {
+                GroupSettings { config, own: None, dead_letter_queue: None, kind }
+                    .number(&name.replacen('.', bound, 1))
+            });
             setting.kind = SettingKind::Int { min, max };
         }
         let invalid_value =
@@ -228,7 +241,7 @@ pub(crate) fn checked(
         }
         *value = normal;
     }
-    let settings = GroupSettings { config, own: Some(&next), kind };
+    let settings = GroupSettings { config, own: Some(&next), dead_letter_queue: None, kind };
     for kind in ["consumer", "share"] {
         let (session, heartbeat) =
             (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));

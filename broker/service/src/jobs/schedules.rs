@@ -196,10 +196,12 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         let (image, now_ms) = (broker.node.metadata(), broker.clock.now_ms());
         if image.catalog != catalog {
             catalog = image.catalog.clone();
-            let entries = catalog.iter().filter_map(|(topic, name, value)| {
-                let known = followed.remove(&(topic, name.to_owned())).filter(|it| it.value == value);
-                Some(((topic, name.to_owned()), known.or_else(|| Followed::new(value))?))
-            });
+            let entries = catalog.iter().filter(|(_, name, _)| *name != crate::sqs::ENTRY).filter_map(
+                |(topic, name, value)| {
+                    let known = followed.remove(&(topic, name.to_owned())).filter(|it| it.value == value);
+                    Some(((topic, name.to_owned()), known.or_else(|| Followed::new(value))?))
+                },
+            );
             followed = entries.collect();
         }
         // With a clock that is not trusted, the node would submit ticks of the future.

@@ -8,7 +8,8 @@ mod manage;
 mod receive;
 pub mod redrive;
 mod session;
-mod sessionless;
+pub(super) mod sessionless;
+mod undelivered;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
 pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
@@ -16,6 +17,7 @@ pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_rang
 pub(crate) use receive::deliveries;
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
+pub use undelivered::{Undelivered, acquire, give_back};
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},

@@ -1,5 +1,5 @@
-//! Inter-node RPCs for queues, the key index, jobs, AMQP and schemas, which are accepted only on the peer port. The `operations` module checks permissions on
-//! the sending node, so the receiving node does not check them.
+//! Inter-node RPCs for queues, the key index, jobs, schemas and the other protocols, which are accepted only on the peer port.
+//! The `operations` module checks permissions on the sending node, so the receiving node does not check them.
 //!
 //! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
 //! encoded with `postcard`. To support mixed-version clusters, only add variants at the end. A node sends an empty
@@ -38,6 +38,7 @@ use crate::{
     jobs::{calls::JobCall, transitions::Report},
     keys::calls::KeyCall,
     schemas::calls::SchemaCall,
+    sqs::SqsCall,
     topics::CONSUMER_OFFSETS,
 };
 
@@ -202,6 +203,13 @@ pub(crate) enum Call {
         partition: PartitionId,
     },
     Schemas(SchemaCall),
+    Sqs(SqsCall),
+    /// Asks the controller to store an access key of a user, or to delete it if there is no secret.
+    AccessKey {
+        user: String,
+        id: String,
+        secret: Option<String>,
+    },
 }
 
 impl Call {
@@ -249,7 +257,9 @@ impl Call {
         let (topic, index) = match self {
             Self::Keys { partition, call: KeyCall::Append(records) } if records.len() == 1 => *partition,
             Self::SettleJobs { partition, reports, .. } if reports.len() == 1 => *partition,
-            Self::Settle { partition, .. } | Self::Measure { partition, .. } => *partition,
+            Self::Settle { partition, .. }
+            | Self::Measure { partition, .. }
+            | Self::Sqs(SqsCall::Delete { partition, .. }) => *partition,
             Self::Wait { partitions, .. } | Self::TakeShare { partitions, .. } if partitions.len() == 1 => {
                 partitions[0]
             }
@@ -393,6 +403,10 @@ impl Call {
             }
             Self::Amqp(call) => return Box::pin(call.handle(broker)).await,
             Self::Schemas(call) => return Box::pin(call.handle(broker)).await,
+            Self::Sqs(call) => return Box::pin(call.handle(broker)).await,
+            Self::AccessKey { user, id, secret } => {
+                Box::pin(crate::access::keys::commit(broker, user, id, secret)).await?
+            }
             Self::Acknowledge { consumer: member, partition, acks } => {
                 queues.acknowledge(broker, &member, partition, &acks)?.await?
             }
@@ -427,7 +441,7 @@ impl Call {
             Self::Jobs { partition, call } => return Box::pin(call.handle(broker, partition)).await,
             Self::Catalog { topic, name, value } => {
                 let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
-                broker.node.set_catalog_entry(topic, name, value).await?;
+                broker.node.set_catalog_entry(topic, name, value, |_| true).await?;
             }
             Self::Begin { group, topic, starts } => {
                 groups.admit_queue(broker, &Caller::of(broker).context, &group, starts.len())?;

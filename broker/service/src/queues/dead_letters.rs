@@ -9,6 +9,7 @@ use alluvium_formats::{
         bounded,
         json::{ConsumedRecord, ProducedRecord},
     },
+    sqs,
 };
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
@@ -30,7 +31,9 @@ use crate::{
         event::State,
         store::{self, Tracked},
     },
-    keys::checks::{INDEX_HEADERS, REUSE},
+    keys::checks::{ID, INDEX_HEADERS, REUSE},
+    operations::append::{append, wait_for_quota},
+    sqs::Definition,
 };
 
 /// The name prefix of the headers added to a dead-letter record.
@@ -59,6 +62,12 @@ pub(super) async fn write(
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Option<usize>, ServiceError> {
+    if settings.drops(dead[0].cause) {
+        return Ok(None);
+    }
+    if settings.sqs.is_some_and(|it| it.has_redrive) {
+        return Box::pin(write_to_queue(broker, queue, &settings.dead_letters, dead)).await.map(Some);
+    }
     if let Some(declared) = settings.amqp.as_ref().filter(|it| it.options.dead_letter_exchange.is_some()) {
         let (found, next) = read(queue, dead).await?;
         let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
@@ -101,6 +110,36 @@ pub(super) async fn write(
     }
     broker.metrics.dead_letters.inc_by(written as u64);
     Ok(Some(written))
+}
+
+/// Moves the first records of `dead` to an SQS queue, and returns the number of entries handled.
+async fn write_to_queue(
+    broker: &Arc<Broker>,
+    queue: &HostedQueue,
+    target: &str,
+    dead: &[Dead],
+) -> Result<usize, ServiceError> {
+    let target = broker
+        .partitions
+        .topic(target)
+        .filter(|it| Definition::of(&broker.node.metadata(), it.id()).is_some());
+    let target =
+        target.ok_or(ServiceError::new(ErrorCode::InvalidConfig, "the dead-letter queue does not exist"))?;
+    let ((found, next), (topic, index)) = (read(queue, dead).await?, queue.id());
+    let letters = Vec::from_iter(found.into_iter().map(|mut record| {
+        let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];
+        sqs::keep_identity(&mut record, topic);
+        let mut letter = dead_letter(queue, dead, Some(record), None);
+        // A FIFO queue then stores the letter once, even if this write is repeated.
+        let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
+        letter.headers.extend(target.config.has_key_index.then(id));
+        letter
+    }));
+    let caller = Caller::of(broker);
+    let appended = append(&caller, wait_for_quota(&caller).await, &target, &letters, None).await?;
+    appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    broker.metrics.dead_letters.inc_by(letters.len() as u64);
+    Ok(dead.partition_point(|it| it.offset < next))
 }
 
 /// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.

@@ -531,7 +531,7 @@ impl HostedQueue {
                 ?partition,
                 records,
                 suppressed,
-                "records were dropped: they were rejected or reached the delivery limit, and the group has no dead-letter topic for them \
+                "records were dropped: they were rejected, expired or reached the delivery limit, and the group has no dead-letter topic for them \
                  ({DEAD_LETTERS})"
             );
         }
@@ -623,7 +623,10 @@ impl HostedQueue {
         loop {
             self.dead_lettering.notified().await;
             let dead = self.with(broker, |queue, settings, _| {
-                let dead = queue.dead().take(MAX_DEAD_LETTERS);
+                // The records of one write are either all dropped, or none is.
+                let drops = queue.dead().next().is_some_and(|(.., cause)| settings.drops(cause));
+                let dead =
+                    queue.dead().filter(|(.., cause)| settings.drops(*cause) == drops).take(MAX_DEAD_LETTERS);
                 let dead = dead.map(|(offset, count, cause)| Dead {
                     offset,
                     count,

@@ -2,12 +2,14 @@
 //! `retention.wait.for.groups` or `jobs.enable`.
 
 use std::{
+    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use consumer_groups::{assigned::PartitionId, share::queue::Queue};
 use replication::metadata::features::{JOBS, QUEUES};
 
 use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, length};
@@ -18,9 +20,12 @@ use crate::{
     features,
     groups::settings::{GroupSettings, Reset},
     partitions::Topic,
+    sqs,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// An SQS queue without consumers is loaded once in this many checks, so that the space of its expired messages is freed.
+const SQS_CHECKS: u64 = 900;
 
 pub(crate) fn has_queue(topic: &Topic) -> bool {
     topic.config.has_jobs || topic.config.awaited_groups.iter().any(|group| **group == **topic.name())
@@ -35,6 +40,24 @@ pub(super) fn open(
     let consumer = Consumer { user: &Principal::anonymous(), unset: Reset::Earliest };
     let queue = broker.queues.open(broker, topic.name(), (topic.id(), index), Absent::Begin(consumer))?;
     Ok(queue.inspect(|it| it.touch()).ok_or(ErrorCode::NotLeaderOrFollower)?)
+}
+
+/// Changes the queue that has the name of its topic, and waits until that is persisted. `change` also gets the offsets that
+/// the queue can read, and the time.
+pub(crate) async fn change<T>(
+    broker: &Arc<Broker>,
+    (topic, index): PartitionId,
+    change: impl FnOnce(&mut Queue, Range<i64>, i64) -> T,
+) -> Result<T, ServiceError> {
+    let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
+    let hosted = open(broker, &topic, index)?;
+    hosted.loaded(broker).await?;
+    let log = hosted.offsets()?;
+    let changed = hosted.change(broker, |queue, settings, now_ms| {
+        change(queue, log.log_start..log.visible_to(settings.isolation), now_ms)
+    })?;
+    hosted.stored().await?;
+    Ok(changed.ok_or(ErrorCode::NotLeaderOrFollower)?)
 }
 
 /// Creates the share group of a named queue, so that no consumer group can take its ID.
@@ -73,7 +96,7 @@ pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<
 /// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, a length limit, or
 /// a dead-letter exchange.
 pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
-    loop {
+    for round in 1_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
@@ -84,6 +107,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             };
             let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
             topic.config.has_jobs
+                || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), sqs::ENTRY).is_some()
                 || options.is_some_and(|it| it.works_alone())
                 || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())
         };

@@ -218,6 +218,7 @@ impl Scan {
             key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
             value_bytes,
+            is_traced: false,
         })
     }
 }

@@ -2,19 +2,24 @@
 
 use std::sync::Arc;
 
-use consumer_groups::share::queue::{Policy, length::Length, locks::LockTerms};
-use replication::Isolation;
+use consumer_groups::share::{
+    Cause,
+    queue::{Policy, length::Length, locks::LockTerms},
+};
+use replication::{Isolation, metadata::MetadataImage};
 
 use crate::{
     amqp,
     broker::Broker,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
+    sqs::Definition,
 };
 
 /// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
 const LONG_LOCK_MS: i64 = 60_000;
 
-const AMQP_MAX_LOCKS: usize = 120_000;
+/// For AMQP and SQS queues. A FIFO queue also looks this far for a message group that is not blocked.
+const MAX_LOCKS: usize = 120_000;
 const AMQP_PRIORITY_LOOKAHEAD: usize = 100_000;
 /// A length limit is exact for the records that the queue has read.
 const AMQP_LENGTH_LOOKAHEAD: u64 = 20_000;
@@ -32,6 +37,16 @@ pub(super) struct Settings {
     is_named: bool,
     /// The AMQP queue that this group serves.
     pub(super) amqp: Option<Arc<amqp::topology::Queue>>,
+    /// Set if this group serves an SQS queue.
+    pub(super) sqs: Option<SqsSettings>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct SqsSettings {
+    /// Whether `Settings::dead_letters` is the target of a redrive policy.
+    pub(super) has_redrive: bool,
+    /// Whether messages expire because of the queue's retention period. They are not dead-lettered then.
+    pub(super) has_retention: bool,
 }
 
 impl Settings {
@@ -43,6 +58,7 @@ impl Settings {
         let amqp = broker.amqp.topology_of(&image).by_topic.get(topic).filter(|_| group == topic).cloned();
         let mut own = Self {
             amqp,
+            sqs: None,
             policy: Policy {
                 reads_committed,
                 lock_ms: settings.number("share.record.lock.duration.ms"),
@@ -58,6 +74,7 @@ impl Settings {
                 has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
                 ttl_ms: settings.number("share.record.ttl.ms"),
                 orders_by_key: settings.text("share.order") == "key",
+                batches_keys: false,
                 runs_jobs: group == topic && settings.kind == QueueKind::Jobs,
             },
             is_named: settings.kind != QueueKind::Plain,
@@ -68,6 +85,9 @@ impl Settings {
             copies_records: settings.text(COPIES_RECORDS) == "true",
         };
         own.apply_amqp_arguments(settings);
+        if let Some(definition) = Definition::named(&image, topic).filter(|_| group == topic) {
+            own.apply_sqs_attributes(&image, settings, &definition);
+        }
         own
     }
 
@@ -82,7 +102,7 @@ impl Settings {
             None => {}
         }
         if !group.is_set("share.partition.max.record.locks") {
-            policy.max_locks = AMQP_MAX_LOCKS;
+            policy.max_locks = MAX_LOCKS;
         }
         if !group.is_set("share.lookahead.records") {
             let for_length =
@@ -92,6 +112,43 @@ impl Settings {
         }
         policy.ttl_ms = options.ttl_ms.map_or(policy.ttl_ms, |ms| ms.max(1));
         policy.has_dead_letters |= options.dead_letter_exchange.is_some();
+    }
+
+    /// The same holds for the attributes of an SQS queue.
+    fn apply_sqs_attributes(
+        &mut self,
+        image: &MetadataImage,
+        group: GroupSettings<'_>,
+        definition: &Definition,
+    ) {
+        let (attributes, policy) = (&definition.attributes, &mut self.policy);
+        let has_own_limit =
+            policy.has_dead_letters || self.amqp.is_some() || group.is_set("share.delivery.count.limit");
+        policy.delivery_limit = match &attributes.redrive {
+            Some(redrive) if Definition::named(image, &redrive.queue).is_some() => redrive.max_receives,
+            None if has_own_limit => policy.delivery_limit,
+            _ => i16::MAX,
+        };
+        if !group.is_set("share.partition.max.record.locks") {
+            policy.max_locks = MAX_LOCKS;
+        }
+        policy.ttl_ms = definition.retention().map_or(policy.ttl_ms, |seconds| i64::from(seconds) * 1000);
+        if attributes.fifo.is_some() {
+            (policy.orders_by_key, policy.batches_keys) = (true, true);
+            policy.delay_ms = policy.delay_ms.max(i64::from(attributes.delay) * 1000);
+            if !group.is_set("share.lookahead.records") {
+                policy.lookahead = MAX_LOCKS;
+            }
+        }
+        self.sqs = Some(SqsSettings {
+            has_redrive: attributes.redrive.is_some(),
+            has_retention: definition.retention().is_some(),
+        });
+    }
+
+    /// Whether a record that has failed for this cause gets no dead letter, although others may.
+    pub(super) fn drops(&self, cause: Cause) -> bool {
+        cause == Cause::TimeToLive && self.sqs.is_some_and(|it| it.has_retention)
     }
 
     pub(super) fn length_limit(&self) -> Option<Length> {

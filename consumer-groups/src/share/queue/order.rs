@@ -2,8 +2,12 @@
 //!
 //! Keys are not persisted. After a failover or a change of settings, they are read from the log again, page by page, and
 //! a record also waits until the pages before its own have been read.
+//!
+//! With `Policy::batches_keys`, one response may hold a run of a key's first records. Nothing else of that key is then
+//! delivered until none of the run is locked.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
@@ -13,6 +17,8 @@ use crate::share::PAGE;
 
 /// At this number of unfinished records with a key, the queue stops reading new records from the log.
 const MAX_KEYED_RECORDS: usize = 250_000;
+/// The most records of one key in a response.
+const MAX_RUN: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct KeyOrder {
@@ -57,10 +63,10 @@ impl KeyOrder {
     }
 
     /// Keeps a due record if it must wait, and returns whether it must.
-    pub(super) fn blocks(&mut self, record: RecordMeta) -> bool {
-        let follows_unread = self.unread.first().is_some_and(|base| *base < base_of(record.offset));
+    fn blocks(&mut self, record: RecordMeta) -> bool {
         let is_blocked = record.key_hash != 0
-            && (follows_unread || self.first_of(record.key_hash).is_some_and(|first| first < record.offset));
+            && (self.follows_unread(record.offset)
+                || self.first_of(record.key_hash).is_some_and(|first| first < record.offset));
         match is_blocked {
             true => self.blocked.insert(record.offset, record),
             false => self.blocked.remove(&record.offset),
@@ -68,12 +74,55 @@ impl KeyOrder {
         is_blocked
     }
 
+    fn follows_unread(&self, offset: i64) -> bool {
+        self.unread.first().is_some_and(|base| *base < base_of(offset))
+    }
+
+    /// The offsets of a key that one response could hold.
+    fn run_of(&self, key: u64) -> impl Iterator<Item = i64> {
+        self.by_key.range((key, i64::MIN)..=(key, i64::MAX)).map(|(_, offset)| *offset).take(MAX_RUN)
+    }
+
     fn first_of(&self, key: u64) -> Option<i64> {
-        self.by_key.range((key, i64::MIN)..=(key, i64::MAX)).next().map(|(_, offset)| *offset)
+        self.run_of(key).next()
     }
 }
 
 impl Queue {
+    /// Takes a record that has become due, and returns the record of its key that becomes ready, if any.
+    pub(super) fn apply_order(&mut self, record: RecordMeta) -> Option<RecordMeta> {
+        let Some(order) = &mut self.order else { return Some(record) };
+        if !self.policy.batches_keys || record.key_hash == 0 {
+            return (!order.blocks(record)).then_some(record);
+        }
+        order.blocked.insert(record.offset, record);
+        let first = order.first_of(record.key_hash)?;
+        // A restored lock in a page that has not been read yet may belong to any key.
+        let is_in_flight = order.run_of(record.key_hash).any(|offset| self.locked.contains_key(&offset))
+            || order.unread.iter().any(|base| self.locked.range(base..&(base + PAGE)).next().is_some());
+        if is_in_flight || order.follows_unread(first) {
+            return None;
+        }
+        order.blocked.remove(&first)
+    }
+
+    /// Makes the record ready that follows a just acquired one in its key's run.
+    pub(super) fn offer_follower(&mut self, acquired: &RecordMeta) -> Option<RecordMeta> {
+        let order = self.order.as_mut().filter(|_| self.policy.batches_keys)?;
+        let next = order.run_of(acquired.key_hash).find(|offset| *offset > acquired.offset)?;
+        let follower = if order.follows_unread(next) { None } else { order.blocked.remove(&next) }?;
+        self.ready.insert(follower);
+        Some(follower)
+    }
+
+    /// Blocks the followers again that the response had no room for.
+    pub(super) fn withdraw_followers(&mut self, followers: Vec<RecordMeta>) {
+        let Some(order) = &mut self.order else { return };
+        let left =
+            followers.into_iter().filter_map(|it| self.ready.remove(&(Reverse(it.priority), it.offset)));
+        order.blocked.extend(left.map(|it| (it.offset, it)));
+    }
+
     /// Notes the keys in a page that was read again.
     pub(super) fn learn_keys(&mut self, range: &Range<i64>, records: &[RecordMeta]) {
         let Some(order) = &mut self.order else { return };

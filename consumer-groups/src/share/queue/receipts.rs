@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AckType, Queue};
+use super::{AckType, Queue, jobs::Outcome, traces::Ending};
 
 /// How many accepted records a queue remembers, so that a retried acknowledgement succeeds.
 const MAX_ACCEPTED_RECEIPTS: usize = 10_000;
@@ -51,6 +51,29 @@ impl Queue {
             self.accepted.remove(&oldest);
         }
         ended
+    }
+
+    /// Accepts records even if `owner`'s locks have ended. In a queue that orders by key, a record that another consumer
+    /// holds by now stays, or the next one of its key would overtake it. Returns the offsets of these records.
+    pub fn accept_late(&mut self, owner: &str, offsets: &[i64], now_ms: i64) -> Vec<i64> {
+        let mut kept = Vec::new();
+        for &offset in offsets {
+            match self.locked.get(&offset) {
+                Some(lock) if self.policy.orders_by_key && *lock.owner != *owner => kept.push(offset),
+                Some(_) => self.apply(offset, AckType::Accept, None, now_ms),
+                None if offset < self.undelivered => self.resolve(offset, Outcome::Finished, now_ms),
+                None => {}
+            }
+        }
+        kept
+    }
+
+    /// Finishes the locked records below `end`.
+    pub fn purge_locked(&mut self, end: i64) {
+        for (offset, lock) in Vec::from_iter(self.locked.extract_if(..end, |_, _| true)) {
+            self.note_ending(&lock, Ending::Removed);
+            self.finish(offset);
+        }
     }
 
     pub(super) fn keep_reason(&mut self, offset: i64, reason: Option<Arc<str>>) {

@@ -138,3 +138,80 @@ fn the_size_beyond_the_read_ahead_window_is_estimated_but_bounded_by_the_log() {
     let in_memory = 7 * world.queue.ready_count() as u64;
     assert_eq!([bytes(u64::MAX), bytes(5)], [7 * 4998, in_memory + 5]);
 }
+
+const FIFO: Policy = Policy { orders_by_key: true, batches_keys: true, delivery_limit: i16::MAX, ..POLICY };
+
+/// Even offsets have one key, and odd ones another.
+fn fifo_world(records: i64) -> World {
+    let mut world = World::new(FIFO, records, |_| (0, 0));
+    world.log.iter_mut().for_each(|record| record.key_hash = 1 + record.offset.unsigned_abs() % 2);
+    world.terms = STORED;
+    world
+}
+
+#[test]
+fn a_run_of_a_key_blocks_that_key_until_none_of_it_is_locked() {
+    let mut world = fifo_world(8);
+    assert_eq!(world.take("a", 3), [0, 1, 2]);
+    assert_eq!(world.take("b", 9), [0; 0]);
+    world.acknowledge_offsets("a", &[0], AckType::Release).unwrap();
+    assert_eq!(world.take("b", 9), [0; 0]);
+    world.store();
+    world.fail_over();
+    assert_eq!(world.take("b", 9), [0; 0]);
+    world.acknowledge_offsets("a", &[2], AckType::Release).unwrap();
+    assert_eq!(world.take("b", 9), [0, 2, 4, 6]);
+    world.acknowledge_offsets("a", &[1], AckType::Accept).unwrap();
+    assert_eq!(world.take("c", 9), [3, 5, 7]);
+}
+
+#[test]
+fn a_late_accept_finishes_a_record_unless_its_order_depends_on_it() {
+    for (mut world, kept) in [(World::new(POLICY, 2, |_| (0, 0)), vec![]), (fifo_world(2), vec![0])] {
+        world.terms = STORED;
+        assert_eq!(world.take("a", 9), [0, 1]);
+        world.now_ms = 60_000;
+        assert_eq!(world.take("b", 1), [0]);
+        assert_eq!(world.queue.accept_late("a", &[0, 1, 2], world.now_ms), kept);
+        world.now_ms *= 2;
+        assert_eq!(world.take("c", 9), kept);
+    }
+}
+
+proptest! {
+    #[test]
+    fn runs_keep_their_order_and_one_owner(steps in vec((0..6, 1..12_usize), 0..150)) {
+        let (mut world, mut unfinished) = (fifo_world(1100), std::collections::BTreeSet::from_iter(0..1100));
+        let mut held = Vec::<(String, i64)>::new();
+        // The second page begins soon.
+        let steps = std::iter::repeat_n([(0, 10), (5, 0)], 101).flatten().chain(steps);
+        for (at, (kind, number)) in steps.chain([(5, 0), (0, 10)]).enumerate() {
+            let ended = match kind {
+                0 | 1 => {
+                    let (owner, was_idle) = (at.to_string(), held.is_empty());
+                    let taken = world.take(&owner, number);
+                    prop_assert!(!was_idle || taken.is_empty() == unfinished.is_empty());
+                    for key in 0..2 {
+                        let run = Vec::from_iter(taken.iter().filter(|it| *it % 2 == key));
+                        prop_assert!(run.is_empty() || held.iter().all(|(_, it)| it % 2 != key));
+                        prop_assert_eq!(Vec::from_iter(unfinished.iter().filter(|it| *it % 2 == key).take(run.len())), run);
+                    }
+                    held.extend(taken.into_iter().map(|offset| (owner.clone(), offset)));
+                    continue;
+                }
+                2 | 3 if !held.is_empty() => vec![held.remove(number % held.len())],
+                5 => std::mem::take(&mut held),
+                _ => {
+                    world.store();
+                    world.fail_over();
+                    continue;
+                }
+            };
+            for (owner, offset) in ended {
+                let ack_type = if kind == 2 { AckType::Release } else { AckType::Accept };
+                world.acknowledge_offsets(&owner, &[offset], ack_type).unwrap();
+                unfinished.retain(|it| kind == 2 || *it != offset);
+            }
+        }
+    }
+}

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, BytesMut};
 
 use super::{get_bytes, get_text, malformed, put_bytes, put_text};
 use crate::metadata::access::{
-    AccessChange, Credential, Entity, Part, Quota, Rate, Scram, Secret,
+    AccessChange, AccessKey, Credential, Entity, Part, Quota, Rate, Scram, Secret,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };
 
@@ -17,6 +17,7 @@ pub(super) fn kind(change: &AccessChange) -> u16 {
         AccessChange::AclAdded(_) => 12,
         AccessChange::AclRemoved(_) => 13,
         AccessChange::Quota(..) => 14,
+        AccessChange::Key(..) => 19,
     }
 }
 
@@ -55,10 +56,20 @@ pub(super) fn put(out: &mut BytesMut, change: &AccessChange) {
             out.put_i8(*quota as i8);
             out.put_f64(rate.map_or(0.0, Rate::value));
         }
+        AccessChange::Key(id, key) => {
+            put_text(out, id);
+            out.put_u8(key.is_some().into());
+            if let Some(AccessKey { user, user_id, created_ms, secret }) = key {
+                put_text(out, user);
+                out.put_u64(*user_id);
+                out.put_i64(*created_ms);
+                put_bytes(out, &secret.0);
+            }
+        }
     }
 }
 
-/// Decodes the body of a record of kind 10 to 14.
+/// Decodes the body of a record of kind 10 to 14, or 19.
 pub(super) fn get(bytes: &mut &[u8], kind: u16) -> io::Result<AccessChange> {
     Ok(match kind {
         10 => AccessChange::Credential(
@@ -69,6 +80,7 @@ pub(super) fn get(bytes: &mut &[u8], kind: u16) -> io::Result<AccessChange> {
         11 => AccessChange::DecoyKey(Secret(get_bytes(bytes)?)),
         12 => AccessChange::AclAdded(get_acl(bytes)?),
         13 => AccessChange::AclRemoved(get_acl(bytes)?),
+        19 => AccessChange::Key(get_name(bytes)?, get_key(bytes)?),
         _ => {
             let entity = Entity { user: get_part(bytes)?, client: get_part(bytes)?, ip: get_part(bytes)? };
             AccessChange::Quota(
@@ -91,6 +103,12 @@ fn get_credential(bytes: &mut &[u8]) -> io::Result<Option<Credential>> {
         stored_key: secret()?,
         server_key: secret()?,
     }))
+}
+
+fn get_key(bytes: &mut &[u8]) -> io::Result<Option<AccessKey>> {
+    let 1.. = bytes.try_get_u8()? else { return Ok(None) };
+    let (user, user_id, created_ms) = (get_name(bytes)?, bytes.try_get_u64()?, bytes.try_get_i64()?);
+    Ok(Some(AccessKey { user, user_id, created_ms, secret: Secret(get_bytes(bytes)?) }))
 }
 
 fn get_acl(bytes: &mut &[u8]) -> io::Result<Acl> {
@@ -158,6 +176,11 @@ mod tests {
             AccessChange::AclRemoved(acl("a")),
             AccessChange::Quota(entity.clone(), Quota::Request, Rate::new(0.5)),
             AccessChange::Quota(entity, Quota::Fetch, None),
+            AccessChange::Key(
+                "K".into(),
+                Some(AccessKey { user: "ann".into(), user_id: 9, created_ms: 7, secret: secret(5) }),
+            ),
+            AccessChange::Key("L".into(), None),
         ] {
             let record = MetadataRecord::Access(change);
             let bytes = record.encode();
@@ -172,6 +195,6 @@ mod tests {
         }
         let mut again = MetadataImage::default();
         image.to_records().into_iter().for_each(|record| again.apply(record));
-        assert_eq!((again.access.count(), again.access), (3, image.access));
+        assert_eq!((again.access.count(), again.access), (4, image.access));
     }
 }

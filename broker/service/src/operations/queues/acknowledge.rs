@@ -27,9 +27,9 @@ const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Identifies one delivery of a record. Valid on any node until the record's lock expires.
 pub struct Receipt {
-    pub(super) member: String,
-    pub(super) partition: PartitionId,
-    pub(super) offset: i64,
+    pub(crate) member: String,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: i64,
     /// What the worker of a job sends with its acknowledgement.
     pub report: Report,
 }

@@ -22,7 +22,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks the ACLs, then enables the cluster's `QUEUES` feature. If the request is later forwarded to another node as a
 /// `Call`, that node does not check the ACLs again.
-pub(super) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
+pub(crate) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require_group_read(group).and_then(|()| access.shares(topic))?;
     features::raise(&caller.broker, (QUEUES, 1)).await

@@ -94,6 +94,10 @@ async fn commit(broker: &Broker, requested: BTreeMap<Arc<str>, CredentialChange>
                 ));
             }
             let user_id = StoredUser::find(access, &user).map_or_else(entropy, |known| known.id);
+            if credential.is_none() && access.credentials(&user).count() == 1 {
+                let keys = access.keys.iter().filter(|(_, key)| key.user == user);
+                changes.extend(keys.map(|(id, _)| AccessChange::Key(Arc::clone(id), None)));
+            }
             let credential = credential.map(|new| Credential { user_id, ..new });
             changes.push(AccessChange::Credential(user, scram, credential));
             Ok(())

@@ -1,0 +1,46 @@
+//! The other protocols on the HTTP port. Their crates do not depend on this one, so startup code connects them.
+
+use std::sync::Arc;
+
+use alluvium_service::{
+    access::{authorization::ConnectionUser, listener::Authenticator},
+    budget::Share,
+    caller::Caller,
+    error::ServiceError,
+};
+use axum::http::{Response, request::Parts};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::admin::connection::Stream;
+
+/// Serves a connection whose client speaks HTTP/2, which this crate does not.
+pub type Http2Server = fn(Box<dyn Stream>, Caller, Option<Arc<Authenticator>>) -> BoxFuture<'static, ()>;
+
+/// Reads a request's body when it is awaited. Returns it with its reservations in the memory budget.
+pub type BodyReader = BoxFuture<'static, Result<(Bytes, Vec<Share>), ServiceError>>;
+
+pub type RequestServer = for<'a> fn(
+    Parts,
+    BodyReader,
+    (Caller, &'a ConnectionUser),
+    Option<&'a Arc<Authenticator>>,
+) -> BoxFuture<'a, Response<Bytes>>;
+
+/// A protocol over HTTP/1.1 that has its own authentication and errors.
+#[derive(Clone, Copy)]
+pub struct RequestGuest {
+    pub claims: fn(&Parts) -> bool,
+    pub max_body_bytes: usize,
+    pub serve: RequestServer,
+}
+
+#[derive(Clone, Copy)]
+pub struct Guests {
+    pub http2: Http2Server,
+    pub sqs: RequestGuest,
+}
+
+/// Marks the response of a guest, which has its error body already.
+#[derive(Clone, Copy)]
+pub(crate) struct OfGuest;

@@ -1,0 +1,167 @@
+//! Access keys, with which users sign SQS requests (AWS Signature Version 4). Their secrets do not leave this module.
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::{Principal, StoredUser, sasl::Mechanism};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
+use replication::metadata::{
+    access::{AccessChange, AccessKey, Secret, acl::Operation},
+    features::SQS,
+};
+use tokio::time::{sleep, timeout};
+
+use super::{AccessCheck, CLUSTER, audit, authorization::ConnectionUser, listener::Authenticator};
+use crate::{
+    broker::Broker,
+    caller::{Caller, REQUEST_TIMEOUT},
+    error::ServiceError,
+    features,
+    queues::calls::Call,
+};
+
+const MECHANISM: &str = "AWS4-HMAC-SHA256";
+const MAX_KEYS_PER_USER: usize = 100;
+
+pub struct ListedKey {
+    pub id: Arc<str>,
+    pub user: Arc<str>,
+    pub created_ms: i64,
+}
+
+/// Requires DESCRIBE on the cluster.
+pub async fn list(caller: &Caller) -> Result<Vec<ListedKey>, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::Describe, CLUSTER)?;
+    let image = caller.broker.node.confirmed_metadata().await?;
+    let listed = |(id, key): (&Arc<str>, &AccessKey)| ListedKey {
+        id: Arc::clone(id),
+        user: Arc::clone(&key.user),
+        created_ms: key.created_ms,
+    };
+    Ok(image.access.keys.iter().map(listed).collect())
+}
+
+/// Stores a key for a user who has a password, or deletes it if there is no `secret`. Requires ALTER on the cluster.
+pub async fn set(
+    caller: &Caller,
+    user: String,
+    id: String,
+    secret: Option<String>,
+) -> Result<(), ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::Alter, CLUSTER)?;
+    if !(3..=128).contains(&id.len())
+        || !id.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    {
+        return Err(ServiceError::invalid(
+            "an access key ID has 3 to 128 letters, digits, hyphens and underscores",
+        ));
+    }
+    if secret.as_ref().is_some_and(|it| !(16..=256).contains(&it.len())) {
+        return Err(ServiceError::invalid("the secret of an access key has 16 to 256 bytes"));
+    }
+    let change = if secret.is_some() { "create an access key" } else { "delete an access key" };
+    audit::change_requested(&caller.context, change, format_args!("{id} of {user}"));
+    if secret.is_some() {
+        features::raise(&caller.broker, (SQS, 1)).await?;
+    }
+    Call::AccessKey { user, id, secret }.send_to_controller(&caller.broker).await
+}
+
+/// Runs on the controller. Repeating a change succeeds.
+pub(crate) async fn commit(
+    broker: &Broker,
+    user: String,
+    id: String,
+    secret: Option<String>,
+) -> Result<(), ServiceError> {
+    let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
+    let (user, id, created_ms) = (Arc::<str>::from(user), Arc::<str>::from(id), broker.clock.now_ms());
+    let committed = broker.node.change_access(move |access| {
+        let fails = |code, reason| (Vec::new(), Err(ServiceError::new(code, reason)));
+        let Some(stored) = StoredUser::find(access, &user) else {
+            return fails(ErrorCode::ResourceNotFound, format!("there is no user '{user}'"));
+        };
+        let key = match (access.keys.get(&id), secret.map(|it| Secret(it.into()))) {
+            (Some(key), Some(secret)) if key.user == user && key.secret == secret => {
+                return (Vec::new(), Ok(()));
+            }
+            (Some(_), Some(_)) => {
+                return fails(ErrorCode::DuplicateResource, format!("the access key {id} exists"));
+            }
+            (Some(key), None) if key.user == user => None,
+            (_, None) => return (Vec::new(), Ok(())),
+            _ if access.keys.values().filter(|it| it.user == user).count() >= MAX_KEYS_PER_USER => {
+                return fails(
+                    ErrorCode::InvalidRequest,
+                    format!("a user has at most {MAX_KEYS_PER_USER} access keys"),
+                );
+            }
+            (None, Some(secret)) => Some(AccessKey { user, user_id: stored.id, created_ms, secret }),
+        };
+        (vec![AccessChange::Key(id, key)], Ok(()))
+    });
+    committed.await?
+}
+
+/// The key with which a request claims to be signed.
+pub struct Claim<'a> {
+    key: AccessKey,
+    authenticator: &'a Authenticator,
+}
+
+impl Authenticator {
+    /// Fails with SASL_AUTHENTICATION_FAILED if the key is unknown, or the listener takes no passwords.
+    pub async fn find_key(&self, caller: &Caller, id: &str) -> Result<Claim<'_>, ServiceError> {
+        let find = || caller.broker.node.metadata().access.keys.get(id).cloned();
+        if !self.sasl.iter().flat_map(|it| &it.settings.mechanisms).any(|it| *it != Mechanism::OauthBearer) {
+            return Err(self.reject(caller, "this listener accepts only OAuth tokens").await);
+        }
+        if find().is_none() {
+            // The key may have been created a moment ago, through another node.
+            let _ = timeout(REQUEST_TIMEOUT / 10, caller.broker.node.confirmed_metadata()).await;
+        }
+        match find() {
+            Some(key) => Ok(Claim { key, authenticator: self }),
+            None => Err(self.reject(caller, "the access key ID is unknown").await),
+        }
+    }
+
+    /// Writes the audit log, and waits for the configured delay.
+    pub async fn reject(&self, Caller { broker, context }: &Caller, reason: &str) -> ServiceError {
+        audit::rejected(broker, context, MECHANISM, reason);
+        sleep(self.sasl.as_ref().map(|it| it.settings.failure_delay).unwrap_or_default()).await;
+        ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason)
+    }
+}
+
+impl Claim<'_> {
+    /// Verifies the signature of `signed` in constant time, and sets the caller's user. `scope` is `DATE/REGION/SERVICE/aws4_request`.
+    pub async fn verify(
+        self,
+        (caller, connection): (&mut Caller, &ConnectionUser),
+        scope: &str,
+        signed: &str,
+        signature: &[u8],
+    ) -> Result<(), ServiceError> {
+        let AccessKey { user, user_id, secret, .. } = self.key;
+        let first = hmac::Key::new(HMAC_SHA256, &[b"AWS4", &secret.0[..]].concat());
+        let key = scope
+            .split('/')
+            .fold(first, |key, part| hmac::Key::new(HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref()));
+        let stored = StoredUser { name: user, id: user_id };
+        if hmac::verify(&key, signed.as_bytes(), signature).is_err()
+            || stored.is_deleted(&caller.broker.node.metadata().access)
+        {
+            return Err(self
+                .authenticator
+                .reject(caller, "the signature does not match: check the secret access key")
+                .await);
+        }
+        (caller.context.principal, caller.context.stored_user) =
+            (Principal::user(&stored.name), Some(stored));
+        if connection.acquire_slot(caller)? {
+            audit::authenticated(&caller.broker, &caller.context, MECHANISM);
+        }
+        Ok(())
+    }
+}

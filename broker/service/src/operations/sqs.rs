@@ -1,0 +1,79 @@
+//! The operations on SQS queues. `broker/SQS.md` lists the permissions that each one requires.
+
+mod manage;
+mod messages;
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+pub use manage::{alter, create, delete};
+pub use messages::{change_visibility, count, delete_messages, purge};
+
+pub use crate::sqs::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
+use crate::{
+    access::AccessCheck,
+    caller::{Caller, RetryBackoff},
+    error::ServiceError,
+    partitions::Topic,
+    sqs::ENTRY,
+};
+
+pub struct Queue {
+    pub topic: Arc<Topic>,
+    pub definition: Definition,
+}
+
+impl Queue {
+    pub fn name(&self) -> &str {
+        self.topic.name()
+    }
+
+    pub fn id(&self) -> uuid::Uuid {
+        self.topic.id()
+    }
+
+    fn lookup(caller: &Caller, name: &str) -> Option<Self> {
+        let topic = caller.broker.partitions.topic(name)?;
+        Some(Self { definition: Definition::of(&caller.broker.node.metadata(), topic.id())?, topic })
+    }
+}
+
+/// Waits until this node knows every change that has been answered on any node.
+async fn confirm_metadata(caller: &Caller) -> Result<(), ServiceError> {
+    let retries = RetryBackoff::new();
+    while let Err(error) = caller.broker.node.confirmed_metadata().await {
+        retries.back_off(error.into()).await?;
+    }
+    Ok(())
+}
+
+/// Requires DESCRIBE on the topic. The attributes may be out of date for a moment.
+pub async fn find(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
+    match Queue::lookup(caller, name) {
+        Some(queue) => Ok(queue),
+        None => find_current(caller, name).await,
+    }
+}
+
+/// Like `find`, but asks the controller.
+pub async fn find_current(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
+    confirm_metadata(caller).await?;
+    Ok(Queue::lookup(caller, name).ok_or(ErrorCode::UnknownTopicOrPartition)?)
+}
+
+/// The sorted names of the queues that the caller may describe, or of those whose dead letters go to `target`.
+pub async fn list(caller: &Caller, target: Option<&str>) -> Result<Vec<Arc<str>>, ServiceError> {
+    confirm_metadata(caller).await?;
+    let (image, access) = (caller.broker.node.metadata(), AccessCheck::new(&caller.broker, &caller.context));
+    let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
+    let mut names =
+        Vec::from_iter(entries.filter_map(|(id, ..)| Some(Arc::clone(&image.topics_by_id.get(&id)?.name))));
+    names.retain(|name| {
+        access.may_describe_topic(name)
+            && (target.is_none() || crate::sqs::dead_letter_queue(&image, name) == target)
+    });
+    names.sort_unstable();
+    Ok(names)
+}

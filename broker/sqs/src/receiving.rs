@@ -1,0 +1,224 @@
+//! `ReceiveMessage`, and the actions that take its receipt handles.
+
+use std::{mem::take, time::Duration};
+
+use alluvium_formats::{
+    records::json::encode_base64,
+    sqs::{Attribute, Message},
+};
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    caller::Caller,
+    error::ServiceError,
+    operations::{
+        queues::{Delivery, Receipt, ReceiveOptions, acquire},
+        sqs::{self, Queue},
+    },
+};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use crate::{
+    attributes::{MAX_VISIBILITY_TIMEOUT, MAX_WAIT},
+    batch::{self, Batch, MAX_ENTRIES},
+    contents::{self, md5_of, md5_of_attributes},
+    error::{Error, Kind, Result, invalid, missing, within},
+    request::{Request, queue_name},
+    sending::sequence_number,
+};
+
+const MAX_BYTES: usize = 4 << 20;
+const MAX_NAMES: usize = 100;
+/// The message attribute that marks a body which is not UTF-8.
+const ENCODING: &str = "alluvium-encoding";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Receive {
+    queue_url: Option<String>,
+    attribute_names: Option<Vec<String>>,
+    message_system_attribute_names: Option<Vec<String>>,
+    message_attribute_names: Option<Vec<String>>,
+    max_number_of_messages: Option<i64>,
+    visibility_timeout: Option<i64>,
+    wait_time_seconds: Option<i64>,
+}
+
+impl Receive {
+    fn wants_system(&self, name: &str) -> bool {
+        self.attribute_names
+            .iter()
+            .chain(&self.message_system_attribute_names)
+            .flatten()
+            .any(|it| it == "All" || it == name)
+    }
+
+    fn wants(&self, name: &str) -> bool {
+        self.message_attribute_names.iter().flatten().any(|it| match it.strip_suffix(".*") {
+            Some(prefix) => name.starts_with(prefix),
+            None => it == "All" || it == "*" || it == name,
+        })
+    }
+}
+
+pub(crate) async fn receive(request: &Request) -> Result<Value> {
+    let wanted: Receive = request.parse()?;
+    let queue = sqs::find(request, queue_name(&wanted.queue_url)?).await?;
+    let names =
+        [&wanted.attribute_names, &wanted.message_system_attribute_names, &wanted.message_attribute_names];
+    if names.into_iter().flatten().any(|it| it.len() > MAX_NAMES) {
+        return Err(Kind::InvalidParameterValue
+            .because(format!("A request can name at most {MAX_NAMES} attributes.")));
+    }
+    let defaults = &queue.definition.attributes;
+    let timeout = within("VisibilityTimeout", wanted.visibility_timeout, 0, MAX_VISIBILITY_TIMEOUT)?
+        .unwrap_or(defaults.visibility_timeout);
+    let wait =
+        within("WaitTimeSeconds", wanted.wait_time_seconds, 0, MAX_WAIT)?.unwrap_or(defaults.receive_wait);
+    let options = ReceiveOptions {
+        max_records: within("MaxNumberOfMessages", wanted.max_number_of_messages, 1, MAX_ENTRIES)?
+            .unwrap_or(1) as usize,
+        max_bytes: MAX_BYTES,
+        max_wait: Duration::from_secs(wait.into()),
+        lock_ms: Some(i64::from(timeout.max(1)) * 1000),
+    };
+    let mut acquired =
+        acquire(Caller::clone(request), (queue.name().to_owned(), queue.name().to_owned()), options).await?;
+    let (messages, receipts): (Vec<_>, Vec<_>) = take(&mut acquired.received.records)
+        .into_iter()
+        .map(|it| to_json(request, &queue, &wanted, it))
+        .map(|(json, it)| (json, (it, 0)))
+        .unzip();
+    if timeout == 0 {
+        // If this fails, the messages are visible a second later.
+        let _ = sqs::change_visibility(request, &queue, &receipts).await;
+    }
+    Ok(Value::from_iter((!messages.is_empty()).then_some(("Messages", messages))))
+}
+
+fn to_json(
+    request: &Request,
+    queue: &Queue,
+    wanted: &Receive,
+    Delivery { record, delivery_count, receipt }: Delivery,
+) -> (Value, Receipt) {
+    let (offset, is_fifo) = (record.offset, queue.definition.attributes.fifo.is_some());
+    let Message { body, mut attributes, group, deduplication_id, envelope, source } =
+        Message::of_record(record, queue.id());
+    let count = i64::from(delivery_count) + source.as_ref().map_or(0, |(_, count)| *count);
+    let system = [
+        ("SenderId", Some(envelope.sender.unwrap_or_else(|| request.account().to_owned()))),
+        ("SentTimestamp", envelope.sent.map(|it| it.to_string())),
+        ("ApproximateReceiveCount", Some(count.to_string())),
+        (
+            "ApproximateFirstReceiveTimestamp",
+            envelope
+                .sent
+                .map(|sent| if count == 1 { request.broker.clock.now_ms() } else { sent }.to_string()),
+        ),
+        ("AWSTraceHeader", envelope.trace),
+        ("DeadLetterQueueSourceArn", source.map(|(queue, _)| request.arn(&queue))),
+        ("MessageGroupId", group),
+        (
+            "MessageDeduplicationId",
+            deduplication_id.filter(|_| is_fifo).and_then(|it| it.rsplit(' ').next().map(str::to_owned)),
+        ),
+        ("SequenceNumber", is_fifo.then(|| sequence_number(offset))),
+    ];
+    let system = system.into_iter().filter(|(name, _)| wanted.wants_system(name));
+    let system = Map::from_iter(system.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
+    attributes.retain(|name, _| wanted.wants(name));
+    let body = String::from_utf8(body.into()).unwrap_or_else(|bytes| {
+        attributes.insert(
+            ENCODING.to_owned(),
+            Attribute { data_type: "String".to_owned(), value: "base64".into() },
+        );
+        encode_base64(bytes.as_bytes())
+    });
+    let mut message = json!({"MessageId": envelope.id, "ReceiptHandle": receipt.to_string(), "MD5OfBody": md5_of(body.as_bytes())});
+    message["Body"] = body.into();
+    if !system.is_empty() {
+        message["Attributes"] = system.into();
+    }
+    if !attributes.is_empty() {
+        message["MD5OfMessageAttributes"] = md5_of_attributes(&attributes).into();
+        message["MessageAttributes"] = contents::to_json(attributes);
+    }
+    (message, receipt)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry {
+    queue_url: Option<String>,
+    id: Option<String>,
+    receipt_handle: Option<String>,
+    visibility_timeout: Option<i64>,
+}
+
+fn invalid_handle() -> Error {
+    Kind::ReceiptHandleIsInvalid.because("The input receipt handle is invalid.")
+}
+
+impl Entry {
+    fn receipt(&self) -> Result<Receipt> {
+        let handle = self.receipt_handle.as_deref().ok_or_else(|| missing("ReceiptHandle"))?;
+        Receipt::parse(handle).filter(|_| handle.len() <= 1024).ok_or_else(invalid_handle)
+    }
+}
+
+/// `ended` is the error for a message that is no longer in flight.
+fn results(
+    checked: Vec<Result<()>>,
+    settled: Vec<std::result::Result<(), ServiceError>>,
+    ended: &Error,
+) -> Vec<Result<Value>> {
+    let error = |error: ServiceError| match error.error {
+        ErrorCode::InvalidRequest => invalid_handle(),
+        ErrorCode::InvalidRecordState => ended.clone(),
+        _ => error.into(),
+    };
+    batch::merge(checked, settled.into_iter().map(|it| it.map(|()| json!({})).map_err(error)))
+}
+
+async fn delete(request: &Request, url: &Option<String>, entries: &[Entry]) -> Result<Vec<Result<Value>>> {
+    let queue = sqs::find(request, queue_name(url)?).await?;
+    let (checked, receipts) = batch::split(entries.iter().map(Entry::receipt));
+    let ended = invalid("ReceiptHandle", "given", "The receipt handle has expired");
+    Ok(results(checked, sqs::delete_messages(request, &queue, receipts).await?, &ended))
+}
+
+async fn change(request: &Request, url: &Option<String>, entries: &[Entry]) -> Result<Vec<Result<Value>>> {
+    let queue = sqs::find(request, queue_name(url)?).await?;
+    let (checked, receipts) = batch::split(entries.iter().map(|entry| {
+        let timeout = within("VisibilityTimeout", entry.visibility_timeout, 0, MAX_VISIBILITY_TIMEOUT)?;
+        Ok((entry.receipt()?, timeout.ok_or_else(|| missing("VisibilityTimeout"))?))
+    }));
+    let ended = Kind::MessageNotInflight
+        .because("The message is not in flight: it was deleted, or its visibility timeout has ended.");
+    Ok(results(checked, sqs::change_visibility(request, &queue, &receipts).await?, &ended))
+}
+
+pub(crate) async fn delete_one(request: &Request) -> Result<Value> {
+    let entry: [Entry; 1] = [request.parse()?];
+    batch::only(delete(request, &entry[0].queue_url, &entry).await?)
+}
+
+pub(crate) async fn change_one(request: &Request) -> Result<Value> {
+    let entry: [Entry; 1] = [request.parse()?];
+    batch::only(change(request, &entry[0].queue_url, &entry).await?)
+}
+
+pub(crate) async fn delete_batch(request: &Request) -> Result<Value> {
+    let Batch::<Entry> { queue_url, entries } = request.parse()?;
+    let entries = entries.unwrap_or_default();
+    let ids = batch::ids("DeleteMessageBatch", entries.iter().map(|it| &it.id))?;
+    batch::response(ids, delete(request, &queue_url, &entries).await?)
+}
+
+pub(crate) async fn change_batch(request: &Request) -> Result<Value> {
+    let Batch::<Entry> { queue_url, entries } = request.parse()?;
+    let entries = entries.unwrap_or_default();
+    let ids = batch::ids("ChangeMessageVisibilityBatch", entries.iter().map(|it| &it.id))?;
+    batch::response(ids, change(request, &queue_url, &entries).await?)
+}
