@@ -23,7 +23,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -61,6 +61,11 @@ pub const TARGETS: [Target; 9] = [
             b"AWS4-HMAC-SHA256 Credential=K/20270131/r/sqs/aws4_request, SignedHeaders=host, Signature=00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff",
             b"20270131T080000Z",
         ],
+    },
+    Target {
+        name: "tracing",
+        parse: alluvium_tracing::fuzz,
+        seeds: &[b"00-0123456789abcdef0123456789abcdef-0123456789abcdef-01", b"https://c:4318/a/", b"a=b%20c, d=e"],
     },
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
 ];

@@ -426,6 +426,7 @@ async fn serve(
     drain(&broker).await;
     RuntimeThread::stop_all(http_thread);
     node.shutdown().await;
+    broker.stop_tracing();
     tracing::info!("stopped");
     match removal_reason {
         Some(reason) => Err(reason.into()),

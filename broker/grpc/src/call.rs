@@ -103,6 +103,9 @@ pub(crate) async fn run(
                 .authenticate(connection.authenticator.as_ref(), &mut user.caller, authorization)
                 .await?;
         }
+        user.caller.context.trace = alluvium_service::traces::RequestTrace::of(|name| {
+            head.headers.get_all(name).into_iter().map(|it| it.as_bytes())
+        });
         let _memory = user.budget().reserve(CALL_BYTES).await?;
         let inbox = Inbox::new(body, Arc::clone(&connection.inflow), busy, user.budget());
         route(head.uri.path(), &user, inbox, &outbox.with(user.budget())).await

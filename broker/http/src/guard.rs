@@ -12,6 +12,7 @@ use alluvium_service::{
     config::Config,
     error::ServiceError,
     operations::{append, groups, monitoring, schemas},
+    traces::RequestTrace,
 };
 use axum::{
     body::{Body, HttpBody, to_bytes},
@@ -143,7 +144,7 @@ pub(super) async fn admit(
             (header::ACCESS_CONTROL_EXPOSE_HEADERS, "etag"),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
-                "authorization, content-type, idempotency-key, if-match, if-none-match, last-event-id, x-requested-with",
+                "authorization, baggage, content-type, idempotency-key, if-match, if-none-match, last-event-id, traceparent, tracestate, x-requested-with",
             ),
             (header::ACCESS_CONTROL_MAX_AGE, "600"),
         ]);
@@ -233,6 +234,8 @@ impl Guard {
         if let Some(file) = file {
             return Ok(file.respond(&user.broker).await);
         }
+        user.caller.context.trace =
+            RequestTrace::of(|name| head.headers.get_all(name).into_iter().map(HeaderValue::as_bytes));
         let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
         // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
         // body is read, and after the body's memory is released.

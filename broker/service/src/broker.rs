@@ -68,6 +68,8 @@ pub struct Broker {
     next_worker: AtomicUsize,
     /// Tracks client quota usage.
     pub(crate) quotas: Quotas,
+    /// Set with `otlp.endpoint`.
+    pub(crate) exporter: Option<alluvium_tracing::Exporter>,
 }
 
 impl Broker {
@@ -83,6 +85,7 @@ impl Broker {
     ) -> Self {
         Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
+            exporter: crate::traces::exporter(&config, &metrics),
             metrics,
             monitor: Monitor::default(),
             budget: Budget::new(crate::limits::memory_budget(&config)),
@@ -173,6 +176,8 @@ pub struct Context {
     pub worked: Option<Duration>,
     /// The throttle time that the `request_percentage` quota imposes after this request.
     pub delay: Duration,
+    /// The trace context for the records that this request appends.
+    pub trace: Option<crate::traces::RequestTrace>,
 }
 
 impl Context {
@@ -206,6 +211,7 @@ impl Context {
             stored_user: None,
             worked: Some(Duration::ZERO),
             delay: Duration::ZERO,
+            trace: None,
         }
     }
 }

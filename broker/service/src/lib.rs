@@ -36,6 +36,7 @@ mod schemas;
 mod sqs;
 pub mod stopping;
 mod topics;
+pub mod traces;
 mod transactions;
 mod workers;
 

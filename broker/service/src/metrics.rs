@@ -74,6 +74,8 @@ pub struct Metrics {
     pub grpc_calls: IntCounterVec,
     /// SQS requests, by action and error.
     pub sqs_requests: IntCounterVec,
+    /// Spans, by whether they were exported or why not.
+    pub(crate) spans: IntCounterVec,
     /// Closed connections, by reason.
     pub connections_closed: IntCounterVec,
     /// Authentication attempts, by mechanism and result.
@@ -228,6 +230,11 @@ impl Metrics {
                 "alluvium_sqs_requests_total",
                 "SQS requests that were answered",
                 &["action", "error"],
+            )?,
+            spans: counters(
+                "alluvium_spans_total",
+                "Spans that were exported to otlp.endpoint, or dropped",
+                &["result"],
             )?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",

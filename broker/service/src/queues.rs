@@ -28,6 +28,7 @@ mod retention;
 pub(crate) mod sessions;
 mod settings;
 mod start;
+mod traces;
 mod turns;
 
 use std::{

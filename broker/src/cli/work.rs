@@ -35,11 +35,13 @@ use crate::cli::error::CommandError;
 /// The variables that a job's command gets: its queue, its ID, the number of the attempt, and the record's key.
 pub(super) const VARIABLES: [&str; 4] =
     ["ALLUVIUM_JOB_QUEUE", "ALLUVIUM_JOB_ID", "ALLUVIUM_JOB_ATTEMPT", "ALLUVIUM_JOB_KEY"];
+/// The record's trace context, in the variables from which OpenTelemetry's tools take it.
+const TRACE_VARIABLES: [&str; 3] = ["TRACEPARENT", "TRACESTATE", "BAGGAGE"];
 /// The length of one long poll. A worker that stops must wait for its end: the broker may already have started attempts.
 const POLL: Duration = Duration::from_secs(2);
 /// Locks are renewed at least this often, which also reports progress and finds cancellations.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// A longer key does not go into the environment.
+/// A longer key or header does not go into the environment.
 const MAX_KEY_BYTES: usize = 32 << 10;
 /// How long the outcome of a job is offered to a cluster that is unavailable.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -162,7 +164,13 @@ impl Worker<'_> {
             .as_str()
             .filter(|it| it.len() <= MAX_KEY_BYTES && !it.contains('\0'))
             .unwrap_or_default();
-        let variables = VARIABLES.into_iter().zip([&*self.arguments.queue, &id, &attempt, key]);
+        let headers = record["headers"].as_array().map_or(&[][..], Vec::as_slice);
+        let context = TRACE_VARIABLES.into_iter().filter_map(|name| {
+            let value = headers.iter().rfind(|it| it[0] == *name.to_ascii_lowercase())?[1].as_str()?;
+            (value.len() <= MAX_KEY_BYTES && !value.contains('\0')).then_some((name, value))
+        });
+        let variables =
+            VARIABLES.into_iter().zip([&*self.arguments.queue, &id, &attempt, key]).chain(context);
         let payload = json_to_bytes(&record["value"]).flatten().unwrap_or_default();
         let (progress, reported) = watch::channel(None);
         let (lost, mut is_lost) = watch::channel(None);

@@ -34,6 +34,7 @@ use crate::{
     operations::append::validate_record,
     partitions::Topic,
     queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
+    traces::Appending,
 };
 
 /// A message is read with its whole batch, so batches are kept small.
@@ -58,6 +59,7 @@ struct Batch {
     records: Vec<ProducedRecord>,
     bytes: usize,
     outcome: Arc<Outcome>,
+    appending: Option<Appending>,
 }
 
 #[derive(Default)]
@@ -149,16 +151,16 @@ pub(crate) fn append(
             runtime.spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
             lane
         });
-        lane.push(record, max_bytes)
+        lane.push(broker, record, max_bytes)
     });
     Ok(tickets.collect())
 }
 
 impl Lane {
-    fn push(&mut self, record: ProducedRecord, max_bytes: usize) -> Ticket {
+    fn push(&mut self, broker: &Broker, record: ProducedRecord, max_bytes: usize) -> Ticket {
         let bytes = record.batch_bytes();
         if self.waiting.back().is_none_or(|last| last.bytes + bytes > max_bytes) {
-            self.waiting.push_back(Batch::default());
+            self.waiting.push_back(Batch { appending: Appending::begin(broker), ..Batch::default() });
             self.arrived.notify_one();
         }
         let batch = self.waiting.back_mut().expect("there is a batch");
@@ -204,7 +206,7 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
                 next => next,
             }
         };
-        let Some(Batch { records, outcome, .. }) = next else {
+        let Some(Batch { records, outcome, appending, .. }) = next else {
             is_idle = tokio::select! {
                 waited = timeout(IDLE_TIMEOUT, arrived.notified()) => waited.is_err(),
                 () = broker.stopping.wait() => true,
@@ -218,7 +220,7 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
         };
         let result = tokio::select! {
             biased;
-            result = write(&broker, id, &mut producer, &records, &outcome) => result,
+            result = write(&broker, id, &mut producer, (&records, appending), &outcome) => result,
             // The messages share the fate of the queue's other messages.
             () = deleted => Ok(Vec::new()),
         };
@@ -240,7 +242,7 @@ async fn write(
     broker: &Arc<Broker>,
     (topic_id, index): PartitionId,
     producer: &mut Producer,
-    records: &[ProducedRecord],
+    (records, appending): (&[ProducedRecord], Option<Appending>),
     outcome: &Outcome,
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
@@ -259,7 +261,11 @@ async fn write(
             // An attempt that is given up may still be stored. The next one has the same sequence number.
             tokio::select! {
                 biased;
-                produced = caller.produce(&topic.info, index, &batch) => return produced.map(|_| rejected),
+                produced = caller.produce(&topic.info, index, &batch) => {
+                    let results = (0..).zip(fitting).map(|(at, record)| (record, index, produced.as_ref().map(|first| first + at)));
+                    appending.inspect(|it| it.end(broker, ("AMQP", topic.name()), results));
+                    return produced.map(|_| rejected);
+                }
                 () = fills_up() => {}
             }
             wait_for_space(broker, (topic_id, index), outcome).await?;

@@ -436,6 +436,26 @@ pub const SETTINGS: &[Setting] = &[
         "The account ID in the URLs and ARNs of SQS queues. Requests may name any account.",
     ),
     setting(
+        "otlp.endpoint",
+        Kind::Text,
+        "",
+        "The URL of an OpenTelemetry collector for OTLP over HTTP, such as http://collector:4318. If it is set, the broker adds \
+         spans to the traces of sampled records.",
+    ),
+    setting(
+        "otlp.headers",
+        Kind::Text,
+        "",
+        "Headers for the requests to otlp.endpoint, as NAME=VALUE pairs separated by commas. Values may be percent-encoded.",
+    ),
+    setting("otlp.service.name", Kind::Text, "alluvium", "The service.name of the broker's spans."),
+    setting(
+        "otlp.max.spans.per.second",
+        Kind::Integer { min: 1, max: 1_000_000 },
+        "2000",
+        "The maximum number of spans that this broker makes per second. The excess is dropped and counted.",
+    ),
+    setting(
         "schema.registry.listen",
         Kind::Text,
         "",

@@ -100,6 +100,10 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
     if text("sqs.account.id").len() != 12 || !text("sqs.account.id").bytes().all(|it| it.is_ascii_digit()) {
         problems.push(("sqs.account.id", "expected 12 digits".to_owned()));
     }
+    if !text("otlp.endpoint").is_empty() {
+        let collector = alluvium_tracing::Collector::parse(text("otlp.endpoint"), text("otlp.headers"));
+        problems.extend(collector.err().map(|(setting, reason)| (setting, reason.to_owned())));
+    }
     for setting in ["amqp.listener.name", "http.listener.name"] {
         let mut listeners =
             text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));

@@ -21,7 +21,9 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use consumer_groups::share::{
     Cause,
-    queue::{AckType, RecordMeta, jobs::Outcome, locks::RESTORE_GRACE_MS, receipts::Settlement},
+    queue::{
+        AckType, RecordMeta, jobs::Outcome, locks::RESTORE_GRACE_MS, receipts::Settlement, traces::Ending,
+    },
 };
 use replication::Partition;
 use serde::{Deserialize, Serialize};
@@ -190,6 +192,13 @@ impl HostedQueue {
             },
             _ => Outcome::Finished,
         };
+        let ending = match status.map(|it| (it.event.state, it.event.cause)) {
+            Some((State::Completed, _)) => Ending::Accepted,
+            Some((State::Pending | State::Failed, Some(cause))) => Ending::Failed(cause),
+            Some((State::Pending, None)) => Ending::Returned,
+            _ => Ending::Removed,
+        };
+        self.end_deliveries(broker, [(offset, ending)]);
         attempts.running.remove(&offset);
         // A queue that has stopped holds no locks.
         let _ = self.change(broker, |queue, _, now_ms| queue.resolve(offset, outcome, now_ms));

@@ -38,6 +38,7 @@ use super::{
     reading,
     settings::Settings,
     start,
+    traces::Traces,
     turns::Turns,
 };
 use crate::{
@@ -95,6 +96,8 @@ pub(super) struct HostedQueue {
     held: Mutex<usize>,
     pub(super) attempts: Mutex<Attempts>,
     pub(super) turns: Mutex<Turns>,
+    /// Lock this after `state`.
+    pub(super) traces: Mutex<Traces>,
     /// Wakes waiting consumers.
     pub(super) readers: Notify,
     /// These three fields wake the queue's background loops. The `feeding` loop reads the log, the `storing` loop
@@ -132,6 +135,7 @@ impl HostedQueue {
             held: Mutex::new(0),
             attempts: Mutex::default(),
             turns: Mutex::default(),
+            traces: Mutex::default(),
             readers: Notify::new(),
             feeding: Arc::default(),
             storing: Notify::new(),
@@ -149,6 +153,7 @@ impl HostedQueue {
                 !matches!(std::mem::replace(&mut lock(&this.state).queue, Err(end.clone())), Ok(None));
             this.stored.send_modify(|stored| *stored = Err(end));
             this.readers.notify_waiters();
+            this.interrupt_deliveries(&broker);
             if !was_loaded {
                 // Keep the failed queue registered briefly, so that consumers see why it failed to load.
                 sleep(STORE_DELAY).await;
@@ -302,7 +307,9 @@ impl HostedQueue {
             records.retain(|(record, _)| missing.binary_search(&record.offset).is_err());
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
-        Ok(Some(AcquiredBatches { records, batches: batches.into() }))
+        let taken = AcquiredBatches { records, batches: batches.into() };
+        self.begin_deliveries(broker, member, &taken);
+        Ok(Some(taken))
     }
 
     /// Locks records, and charges their batches to `memory`.
@@ -340,6 +347,7 @@ impl HostedQueue {
             if !started.records.is_empty() {
                 memory.charge(started.batches.len());
                 broker.metrics.queue_deliveries.inc_by(started.records.len() as u64);
+                self.begin_deliveries(broker, member, &started);
                 return Ok(Some(started));
             }
             *limit = before;
@@ -403,7 +411,9 @@ impl HostedQueue {
             queue.on_clock_jump(correction_ms - std::mem::replace(&mut state.correction_ms, correction_ms));
         }
         queue.tick(now_ms);
-        Ok(Some(act(queue, &state.settings, now_ms)))
+        let result = act(queue, &state.settings, now_ms);
+        self.end_deliveries(broker, queue.take_endings());
+        Ok(Some(result))
     }
 
     pub(super) fn offsets(&self) -> Result<Offsets, ServiceError> {

@@ -11,6 +11,7 @@ use alluvium_formats::{
     time::{Instant, parse_duration},
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_tracing::{Parent, TRACEPARENT};
 use consumer_groups::share::queue::RecordMeta;
 use log_store::{LogSlice, RecordBatch, batch::compression::Codec, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
@@ -190,12 +191,16 @@ impl Scan {
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
         let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
         let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
+        let mut is_traced = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = ms,
                 Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
                 Ok(Some(DeliveryOption::Priority(level))) => priority = level,
                 Ok(Some(DeliveryOption::TimeToLive(ms))) => ttl_ms = ms,
+                _ if self.settings.is_traced && name == TRACEPARENT.as_bytes() => {
+                    is_traced = value.and_then(Parent::sampled).is_some()
+                }
                 _ if name == STATE && self.settings.skips_events => return None,
                 // Every job must reach a final state, so its own queue delivers it in any case.
                 _ if policy.runs_jobs => {}
@@ -218,7 +223,7 @@ impl Scan {
             key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
             value_bytes,
-            is_traced: false,
+            is_traced,
         })
     }
 }

@@ -34,6 +34,8 @@ pub(super) struct Settings {
     pub(super) copies_records: bool,
     /// Whether the topic holds jobs, whose events are not delivered.
     pub(super) skips_events: bool,
+    /// Whether sampled records get spans.
+    pub(super) is_traced: bool,
     is_named: bool,
     /// The AMQP queue that this group serves.
     pub(super) amqp: Option<Arc<amqp::topology::Queue>>,
@@ -59,6 +61,7 @@ impl Settings {
         let mut own = Self {
             amqp,
             sqs: None,
+            is_traced: broker.exporter.is_some(),
             policy: Policy {
                 reads_committed,
                 lock_ms: settings.number("share.record.lock.duration.ms"),

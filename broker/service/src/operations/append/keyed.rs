@@ -29,6 +29,10 @@ fn has_header(record: &ProducedRecord, names: &[&[u8]]) -> bool {
     record.headers.iter().any(|(name, _)| names.contains(&&name[..]))
 }
 
+pub(super) fn is_conditional(records: &[ProducedRecord]) -> bool {
+    records.iter().any(|it| has_header(it, &[EXPECT, EXPECT_END]))
+}
+
 pub(super) fn is_needed(topic: &Topic, records: &[ProducedRecord]) -> bool {
     topic.config.has_jobs
         || topic.config.has_key_index && records.iter().any(|it| has_header(it, &INDEX_HEADERS))
@@ -58,7 +62,7 @@ pub(super) async fn append(
         }
         by_partition.entry(index).or_default().push((at, record.into()));
     }
-    let is_conditional = records.iter().any(|it| has_header(it, &[EXPECT, EXPECT_END]));
+    let is_conditional = is_conditional(records);
     if is_conditional && by_partition.len() > 1 {
         return Err(ServiceError::invalid(
             "a conditional append is atomic, so all its records must go to one partition",

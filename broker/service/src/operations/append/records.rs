@@ -15,7 +15,14 @@ use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
 use super::{WithinQuota, authorize_append, keyed, quota::charge, validation::validate_record};
-use crate::{caller::Caller, clock::entropy, error::ServiceError, keys::checks::Conflict, partitions::Topic};
+use crate::{
+    caller::Caller,
+    clock::entropy,
+    error::ServiceError,
+    keys::checks::Conflict,
+    partitions::Topic,
+    traces::{Appending, INHERITED_BYTES},
+};
 
 /// Limits for one call of `append`.
 pub const MAX_RECORDS: usize = 250_000;
@@ -43,6 +50,33 @@ pub async fn append(
     producer: Option<i64>,
 ) -> Result<AppendedRecords, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
+    let max_bytes = topic.config.max_message_bytes as usize;
+    // A retry may have another context, which must not split the records into other batches. Conditions need one batch.
+    let is_one_batch = || producer.is_some() || keyed::is_conditional(records);
+    let traced =
+        caller.context.trace.as_ref().and_then(|it| {
+            it.applied_to(records, max_bytes, if is_one_batch() { max_bytes } else { MAX_BYTES })
+        });
+    let _memory = traced.as_ref().map(|it| caller.budget().charge(it.len() * INHERITED_BYTES));
+    let (records, appending) = (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker));
+    let appended = validate_and_append(caller, topic, records, producer).await?;
+    // The broker's own appends are dead letters, which the span of their last delivery stands for.
+    if let Some(appending) = appending.filter(|_| !caller.context.is_broker_request) {
+        let results = records
+            .iter()
+            .zip(&appended.results)
+            .map(|(record, (index, result))| (record, *index, result.as_ref().copied()));
+        appending.end(&caller.broker, (caller.context.api, topic.name()), results);
+    }
+    Ok(appended)
+}
+
+async fn validate_and_append(
+    caller: &Caller,
+    topic: &Topic,
+    records: &[ProducedRecord],
+    producer: Option<i64>,
+) -> Result<AppendedRecords, ServiceError> {
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     let (keyless, now_ms) =
         (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
