@@ -96,6 +96,19 @@ pub(crate) fn celery() -> PathBuf {
     python_with(&CELL, "celery", &[])
 }
 
+/// The path of a Python interpreter with boto3, the AWS command line, and Celery with what its SQS transport needs.
+pub(crate) fn boto3() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "boto3", &["awscli", "celery", "pycurl"])
+}
+
+/// The path of a Python interpreter with OpenTelemetry's SDK and OTLP exporter, and Celery with its instrumentation.
+pub(crate) fn opentelemetry() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    let extras = ["opentelemetry-exporter-otlp-proto-http", "opentelemetry-instrumentation-celery", "celery"];
+    python_with(&CELL, "opentelemetry-sdk", &extras)
+}
+
 /// The path of a Python interpreter with gRPC and the Protobuf compiler installed.
 pub(crate) fn grpcio() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
