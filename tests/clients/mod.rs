@@ -14,6 +14,7 @@ mod java;
 mod kafkajs;
 mod kcat;
 mod mirror;
+mod mqtt;
 mod on_a_cluster;
 mod python;
 mod queues;

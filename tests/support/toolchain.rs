@@ -102,6 +102,12 @@ pub(crate) fn boto3() -> PathBuf {
     python_with(&CELL, "boto3", &["awscli", "celery", "pycurl"])
 }
 
+/// The path of a Python interpreter with the MQTT client Paho installed.
+pub(crate) fn paho() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "paho-mqtt", &[])
+}
+
 /// The path of a Python interpreter with OpenTelemetry's SDK and OTLP exporter, and Celery with its instrumentation.
 pub(crate) fn opentelemetry() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
