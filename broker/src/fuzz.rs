@@ -23,7 +23,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -34,6 +34,14 @@ pub const TARGETS: [Target; 10] = [
     },
     Target { name: "grpc", parse: alluvium_grpc::fuzz, seeds: &[b"\n\x01t\x12\x0b\x12\x01v\x1a\x06\n\x01h\x12\x01x\x22\x02\x10\x01", b"1500m"] },
     Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
+    Target {
+        name: "mqtt",
+        parse: alluvium_mqtt::fuzz,
+        seeds: &[
+            b"\x10\x1f\0\x04MQTT\x05\x2e\0\x3c\x05\x11\0\0\0\x09\0\x01c\x05\x18\0\0\0\x01\0\x01w\0\x01x",
+            b"\x34\x11\0\x01a\0\x01\x09\x01\x01\x26\0\x01k\0\x01vhi\x82\x0b\0\x02\x02\x0b\x07\0\x03a/#\x1d\x62\x02\0\x01\xe0\x01\x04",
+        ],
+    },
     Target { name: "peers", parse: replication::fuzz_peer_frames, seeds: &[&[4; 64]] },
     Target {
         name: "json",

@@ -198,22 +198,24 @@ pub(crate) fn run_on_until(
             });
         }
     }
-    let result = main.block_on(serve(config, limits, disk, given, stopping, &threads, |addresses, amqp| {
-        if print_ready {
-            let line = json!({
-                "bootstrap": addresses.bootstrap,
-                "admin": addresses.admin,
-                "http": addresses.http,
-                "amqp": amqp,
-                "pid": std::process::id(),
-                "node_id": addresses.node_id,
-            });
-            let mut stdout = std::io::stdout().lock();
-            // Keep running even if the parent process has closed the pipe.
-            let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
-        }
-        ready(addresses);
-    }));
+    let result =
+        main.block_on(serve(config, limits, disk, given, stopping, &threads, |addresses, [amqp, mqtt]| {
+            if print_ready {
+                let line = json!({
+                    "bootstrap": addresses.bootstrap,
+                    "admin": addresses.admin,
+                    "http": addresses.http,
+                    "amqp": amqp,
+                    "mqtt": mqtt,
+                    "pid": std::process::id(),
+                    "node_id": addresses.node_id,
+                });
+                let mut stdout = std::io::stdout().lock();
+                // Keep running even if the parent process has closed the pipe.
+                let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
+            }
+            ready(addresses);
+        }));
     let Threads { admin, auth, heartbeat, workers } = threads;
     RuntimeThread::stop_all(auth.into_iter().chain(heartbeat).chain([admin]).chain(workers));
     main.shutdown_timeout(DISK_TIMEOUT);
@@ -253,7 +255,7 @@ async fn serve(
     given: Option<Arc<Sockets>>,
     stop_requested: Arc<Stopping>,
     threads: &Threads,
-    ready: impl FnOnce(&Addresses, Option<String>),
+    ready: impl FnOnce(&Addresses, [Option<String>; 2]),
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
     let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
@@ -280,8 +282,11 @@ async fn serve(
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
     let registry = Port::bind_registry(&config, &authenticators)?;
     let registry_url = registry.as_ref().map(Port::url);
-    let amqp = alluvium_amqp::Port::bind(&config, given.as_ref().map(|given| &given.amqp), &authenticators)?;
-    let amqp_url = amqp.as_ref().map(alluvium_amqp::Port::url);
+    let amqp =
+        guests::bind(alluvium_amqp::PROTOCOL, &config, given.as_ref().map(|it| &it.amqp), &authenticators)?;
+    let mqtt =
+        guests::bind(alluvium_mqtt::PROTOCOL, &config, given.as_ref().map(|it| &it.mqtt), &authenticators)?;
+    let [amqp_url, mqtt_url] = [&amqp, &mqtt].map(|port| port.as_ref().map(|it| it.url()));
     // The listeners use duplicates of the pre-bound sockets. Drop the originals, or the ports would stay open during
     // shutdown.
     drop(given);
@@ -342,12 +347,12 @@ async fn serve(
         accepting.push(thread.runtime.spawn(port.serve(
             Arc::clone(&broker),
             Arc::clone(&by_address),
-            guests::ALL,
+            guests::of_http(mqtt.is_some()),
         )));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
-    if let Some(port) = amqp {
+    for port in amqp.into_iter().chain(mqtt) {
         let balancer = Arc::clone(&balancer);
         let spawn = move |connection| balancer.spawn(connection);
         accepting.push(tokio::spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), spawn)));
@@ -388,6 +393,7 @@ async fn serve(
         admin = addresses.admin.as_deref().unwrap_or("none"),
         http = addresses.http.as_deref().unwrap_or("none"),
         amqp = amqp_url,
+        mqtt = mqtt_url,
         schema_registry = registry_url,
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
@@ -395,7 +401,7 @@ async fn serve(
         open_to,
         "ready"
     );
-    ready(&addresses, amqp_url);
+    ready(&addresses, [amqp_url, mqtt_url]);
 
     let mut removal_reason = None;
     tokio::select! {

@@ -36,7 +36,7 @@ pub(crate) fn produce(topic: &str, values: &str) -> Value {
 }
 
 /// The records of all responses to a read.
-fn read(client: &Client, request: Value) -> Outcome<Vec<Value>> {
+pub(crate) fn read(client: &Client, request: Value) -> Outcome<Vec<Value>> {
     Ok(client
         .all("Topics/Read", request)?
         .iter()

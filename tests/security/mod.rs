@@ -7,11 +7,13 @@ mod cluster;
 mod commands;
 mod grpc;
 mod http;
+mod mqtt;
 mod permissions;
 mod quotas;
 mod requests;
 mod sasl;
 mod schemas;
+mod sqs;
 mod tls;
 
 use std::process::Command;

@@ -68,6 +68,8 @@ pub(crate) struct Broker {
     pub(crate) http: String,
     /// The URL for AMQP clients, or empty.
     pub(crate) amqp: String,
+    /// The MQTT port's URL, or empty.
+    pub(crate) mqtt: String,
     log: Arc<Mutex<String>>,
     peak: AtomicU64,
 }
@@ -246,6 +248,7 @@ impl Broker {
             admin: text("admin"),
             http: text("http"),
             amqp: text("amqp"),
+            mqtt: text("mqtt"),
             log,
             peak: AtomicU64::new(0),
         })

@@ -25,7 +25,7 @@ fn settings(protocol: &str, address: &str) -> Vec<String> {
 }
 
 impl Nodes {
-    /// `protocol` is `http` or `amqp`. Also returns the nodes' URLs.
+    /// `protocol` is `http`, `amqp` or `mqtt`. Also returns the nodes' URLs.
     pub(crate) fn start(protocol: &'static str) -> (Self, Vec<String>) {
         let addresses = free_addresses(3);
         let mut each = addresses.iter();

@@ -11,9 +11,8 @@ use std::{
     time::Duration,
 };
 
-use alluvium_security::socket::Socket;
 use alluvium_service::{
-    access::{listener::Authenticator, quotas},
+    access::{listener::Authenticator, port::Stream},
     budget::Budget,
     caller::Caller,
     lock,
@@ -23,8 +22,7 @@ use alluvium_service::{
     },
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
+    io::{AsyncReadExt, AsyncWriteExt},
     sync::{Semaphore, mpsc},
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -50,28 +48,12 @@ const MAX_UNCONFIRMED_BYTES: usize = 8 << 20;
 const COMMANDS_PER_CHANNEL: usize = 256;
 const CHANNEL_BYTES: usize = 16 << 10;
 
-pub(crate) async fn serve(stream: TcpStream, mut caller: Caller, authenticator: Option<Arc<Authenticator>>) {
-    let broker = Arc::clone(&caller.broker);
-    if !quotas::admit(&broker, caller.context.peer.ip()).await {
-        return;
-    }
-    match authenticator.as_deref() {
-        Some(secure @ Authenticator { tls: Some(tls), .. }) => {
-            if let Ok(Socket::Tls(stream)) =
-                secure.handshake(tls, &[], &broker, stream, &mut caller.context).await
-            {
-                Box::pin(serve_on(tokio::io::split(stream), caller, authenticator)).await;
-            }
-        }
-        _ => Box::pin(serve_on(stream.into_split(), caller, authenticator)).await,
-    }
-}
-
-async fn serve_on(
-    (mut reading, mut writing): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+pub(crate) async fn serve(
+    stream: Box<dyn Stream>,
     caller: Caller,
     authenticator: Option<Arc<Authenticator>>,
 ) {
+    let (mut reading, mut writing) = tokio::io::split(stream);
     let mut header = [0; 8];
     let Ok(Ok(_)) = timeout(HANDSHAKE_TIMEOUT, reading.read_exact(&mut header)).await else { return };
     if header != *PROTOCOL_HEADER {

@@ -27,7 +27,7 @@ use super::{
     body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
     console, failure,
     guests::{Guests, OfGuest},
-    registry,
+    mqtt, registry,
 };
 use crate::{
     admin::{
@@ -217,6 +217,9 @@ impl Guard {
                 (sqs.serve)(head, body, (user.caller, &user.connection.user), self.authenticator.as_ref())
                     .await;
             return Ok((axum::Extension(OfGuest), response.map(Body::from)).into_response());
+        }
+        if let Some(serve) = self.guests.and_then(|it| it.mqtt).filter(|_| mqtt::is_wanted(&head.headers)) {
+            return Ok(mqtt::upgrade(head, user, self.authenticator.clone(), serve).await);
         }
         let file = console::file(&head.method, head.uri.path()).filter(|_| !self.is_registry_only);
         if file.is_none_or(console::File::is_page)

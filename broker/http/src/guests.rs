@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_service::{
-    access::{authorization::ConnectionUser, listener::Authenticator},
+    access::{authorization::ConnectionUser, listener::Authenticator, port::Server},
     budget::Share,
     caller::Caller,
     error::ServiceError,
@@ -11,11 +11,6 @@ use alluvium_service::{
 use axum::http::{Response, request::Parts};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-
-use crate::admin::connection::Stream;
-
-/// Serves a connection whose client speaks HTTP/2, which this crate does not.
-pub type Http2Server = fn(Box<dyn Stream>, Caller, Option<Arc<Authenticator>>) -> BoxFuture<'static, ()>;
 
 /// Reads a request's body when it is awaited. Returns it with its reservations in the memory budget.
 pub type BodyReader = BoxFuture<'static, Result<(Bytes, Vec<Share>), ServiceError>>;
@@ -37,7 +32,10 @@ pub struct RequestGuest {
 
 #[derive(Clone, Copy)]
 pub struct Guests {
-    pub http2: Http2Server,
+    /// Serves a connection whose client speaks HTTP/2, which this crate does not.
+    pub http2: Server,
+    /// Serves the bytes of a WebSocket, if MQTT is enabled.
+    pub mqtt: Option<Server>,
     pub sqs: RequestGuest,
 }
 

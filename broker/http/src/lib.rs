@@ -23,6 +23,7 @@ pub mod guests;
 mod history;
 mod jobs;
 mod keys;
+mod mqtt;
 mod named_queues;
 mod parameters;
 mod producing;
@@ -48,6 +49,7 @@ use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
         listener::Authenticator,
+        port::Server,
         quotas,
     },
     broker::{Broker, Context},
@@ -68,7 +70,7 @@ use utoipa_axum::router::OpenApiRouter;
 use self::{
     failure::Failure,
     guard::{Guard, User},
-    guests::{Guests, Http2Server},
+    guests::Guests,
 };
 use crate::admin::{
     connection,
@@ -202,7 +204,7 @@ async fn serve_connection(
     mut user: User,
     authenticator: Option<Arc<Authenticator>>,
     router: Router,
-    http2: Option<Http2Server>,
+    http2: Option<Server>,
 ) {
     let broker = Arc::clone(&user.broker);
     if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {

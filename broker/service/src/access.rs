@@ -5,6 +5,7 @@ pub mod authorization;
 pub mod connections;
 pub mod keys;
 pub mod listener;
+pub mod port;
 pub mod quotas;
 mod rules;
 

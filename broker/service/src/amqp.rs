@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  declare, bind, consume ──> `controller`: plans the `changes` ──> definitions in the metadata ──> `topology` on each node
-//!  publish ──> `routing` on the publisher's node ──> `lanes`: one copy per queue ──> the queue's topic
+//!  publish ──> `routing` on the publisher's node ──> `copies`: one for each queue ──> the queue's topic
 //!  deliver, acknowledge ──> `reader`: holds and renews locks ──> the share group's queue ──> `dead_letters`
 //! ```
 //! A queue is a topic with a share group of the same name. An exchange stores nothing.
@@ -18,10 +18,10 @@ pub(crate) mod calls;
 pub(crate) mod changes;
 pub(crate) mod cleanup;
 pub(crate) mod controller;
+pub(crate) mod copies;
 pub(crate) mod dead_letters;
 pub(crate) mod depth;
 pub(crate) mod error;
-pub(crate) mod lanes;
 mod rates;
 pub(crate) mod reader;
 pub(crate) mod replies;
@@ -44,7 +44,6 @@ pub(crate) struct Amqp {
     /// The definitions that were decoded last, and the result.
     decoded: Mutex<(Definitions, Arc<Topology>)>,
     pub(crate) sessions: sessions::Sessions,
-    pub(crate) lanes: lanes::Lanes,
     pub(crate) replies: replies::Replies,
     pub(crate) exchange_rates: Rates<Name>,
     pub(crate) binding_rates: Rates<Arc<Binding>>,

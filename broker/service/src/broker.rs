@@ -61,6 +61,9 @@ pub struct Broker {
     pub(crate) keys: Keys,
     /// The state that the AMQP connections of this node share.
     pub(crate) amqp: Amqp,
+    pub(crate) mqtt: crate::mqtt::Mqtt,
+    /// The appends of AMQP and MQTT that are on their way.
+    pub(crate) lanes: crate::lanes::Lanes,
     pub(crate) schemas: Schemas,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
@@ -97,6 +100,8 @@ impl Broker {
             queues: Queues::default(),
             keys: Keys::default(),
             amqp: Amqp::default(),
+            mqtt: Default::default(),
+            lanes: Default::default(),
             schemas: Schemas::default(),
             transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),

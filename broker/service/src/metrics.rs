@@ -74,6 +74,13 @@ pub struct Metrics {
     pub grpc_calls: IntCounterVec,
     /// SQS requests, by action and error.
     pub sqs_requests: IntCounterVec,
+    pub mqtt_connections: IntGauge,
+    /// MQTT messages that were published to this broker.
+    pub(crate) mqtt_published: IntCounter,
+    /// MQTT messages that this broker sent to subscribers.
+    pub(crate) mqtt_delivered: IntCounter,
+    /// Offsets that retention deleted before an MQTT session had read them.
+    pub(crate) mqtt_expired: IntCounter,
     /// Spans, by whether they were exported or why not.
     pub(crate) spans: IntCounterVec,
     /// Closed connections, by reason.
@@ -235,6 +242,22 @@ impl Metrics {
                 "alluvium_spans_total",
                 "Spans that were exported to otlp.endpoint, or dropped",
                 &["result"],
+            )?,
+            mqtt_connections: gauge(
+                "alluvium_mqtt_connections",
+                "MQTT clients that are connected to this broker",
+            )?,
+            mqtt_published: counter(
+                "alluvium_mqtt_published_total",
+                "MQTT messages that clients published to this broker",
+            )?,
+            mqtt_delivered: counter(
+                "alluvium_mqtt_delivered_total",
+                "MQTT messages that this broker sent to subscribers",
+            )?,
+            mqtt_expired: counter(
+                "alluvium_mqtt_expired_total",
+                "Offsets deleted by retention before an MQTT session had read them",
             )?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",

@@ -19,6 +19,7 @@ pub mod groups;
 pub mod jobs;
 pub mod keys;
 pub mod monitoring;
+pub mod mqtt;
 pub mod queues;
 pub mod read;
 pub mod schemas;

@@ -97,27 +97,31 @@ pub(crate) const OFFSET: &str = "messaging.kafka.offset";
 
 /// An append that is timed for its spans.
 #[derive(Clone, Copy)]
-pub(crate) struct Appending(u64);
+pub(crate) struct Appending {
+    start_ns: u64,
+    protocol: &'static str,
+}
 
 impl Appending {
     /// Returns `None` if the broker exports no spans.
-    pub(crate) fn begin(broker: &Broker) -> Option<Self> {
-        broker.exporter.as_ref().map(|_| Self(now_ns()))
+    pub(crate) fn begin(broker: &Broker, protocol: &'static str) -> Option<Self> {
+        broker.exporter.as_ref().map(|_| Self { start_ns: now_ns(), protocol })
     }
 
     /// Records a span for each sampled record, which comes with its partition and its offset or error.
     pub(crate) fn end<'a>(
         self,
         broker: &Broker,
-        (protocol, topic): (&str, &str),
+        topic: &str,
         records: impl Iterator<Item = (&'a ProducedRecord, i32, Result<i64, &'a ServiceError>)>,
     ) {
         let (Some(exporter), end_ns) = (&broker.exporter, now_ns()) else { return };
         for (record, partition, result) in records {
             let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
             let Some(parent) = Parent::of(headers).filter(|_| exporter.admit()) else { continue };
-            let mut span = span(parent, ("append", Kind::Server), (topic, partition), (self.0, end_ns));
-            span.set("alluvium.protocol", protocol);
+            let mut span =
+                span(parent, ("append", Kind::Server), (topic, partition), (self.start_ns, end_ns));
+            span.set("alluvium.protocol", self.protocol);
             match result {
                 Ok(offset) => span.set(OFFSET, offset),
                 Err(error) => span.fail(error.error.name()),

@@ -96,6 +96,9 @@ type Parsed<T> = std::result::Result<Option<T>, &'static str>;
 
 /// An empty text or object removes a policy.
 fn policy<T>(text: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<T> {
+    if text.len() > 8 << 10 {
+        return Err("a policy has at most 8 KiB");
+    }
     match serde_json::from_str::<Value>(if text.is_empty() { "{}" } else { text }) {
         Ok(Value::Object(fields)) if fields.is_empty() => Ok(None),
         Ok(fields @ Value::Object(_)) => parse(&fields),

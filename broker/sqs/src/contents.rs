@@ -24,6 +24,13 @@ pub(crate) struct GivenAttribute {
     binary_value: Option<String>,
 }
 
+impl GivenAttribute {
+    pub(crate) fn size(&self) -> usize {
+        let binary = self.binary_value.as_ref().map_or(0, |it| it.trim_end_matches('=').len() * 3 / 4);
+        [&self.data_type, &self.string_value].into_iter().flatten().map(String::len).sum::<usize>() + binary
+    }
+}
+
 /// SQS allows the characters of XML.
 pub(crate) fn check_characters(what: &str, text: &str) -> Result<()> {
     match text
@@ -89,11 +96,6 @@ fn attribute(name: &str, given: GivenAttribute) -> Result<Attribute> {
     } else {
         Ok(Attribute { data_type, value: value.into() })
     }
-}
-
-/// What the attributes count against the size limit.
-pub(crate) fn size_of(attributes: &Attributes) -> usize {
-    attributes.iter().map(|(name, it)| name.len() + it.data_type.len() + it.value.len()).sum()
 }
 
 pub(crate) fn md5_of(bytes: &[u8]) -> String {

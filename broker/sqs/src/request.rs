@@ -25,6 +25,8 @@ use crate::{
 /// A message has 1 MiB, and JSON may take six bytes for one.
 pub const MAX_BODY_BYTES: usize = 7 << 20;
 const TARGET: &str = "x-amz-target";
+/// A parsed value takes far more memory than its JSON. The largest valid request has about 700.
+const MAX_VALUES: usize = 5000;
 /// What a request takes besides its body and its messages.
 const REQUEST_BYTES: usize = 16 << 10;
 
@@ -45,7 +47,23 @@ impl Deref for Request {
     }
 }
 
+/// The number of commas outside of strings.
+fn count_values(body: &[u8]) -> usize {
+    let (mut count, mut in_string, mut is_escaped) = (0, false, false);
+    for byte in body {
+        in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        count += usize::from(*byte == b',' && !in_string);
+    }
+    count
+}
+
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    if body.len() > MAX_VALUES && count_values(body) > MAX_VALUES {
+        return Err(
+            Kind::InvalidParameterValue.because(format!("The request has more than {MAX_VALUES} values."))
+        );
+    }
     serde_json::from_slice(if body.is_empty() { b"{}" } else { body }).map_err(|error| {
         Kind::InvalidParameterValue
             .because(format!("The request body is not valid: {:.300}.", error.to_string()))

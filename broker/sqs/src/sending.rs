@@ -39,13 +39,20 @@ struct Entry {
     message_deduplication_id: Option<String>,
 }
 
+impl Entry {
+    /// What counts against the size limits.
+    fn size(&self) -> usize {
+        let attributes = self.message_attributes.iter().flatten().map(|(name, it)| name.len() + it.size());
+        self.message_body.as_ref().map_or(0, String::len) + attributes.sum::<usize>()
+    }
+}
+
 /// A valid entry.
 struct Outgoing {
     record: ProducedRecord,
     id: Option<Uuid>,
     /// The checksums for the response.
     fields: Value,
-    size: usize,
 }
 
 pub(crate) async fn send_one(request: &Request) -> Result<Value> {
@@ -58,6 +65,19 @@ pub(crate) async fn send_batch(request: &Request) -> Result<Value> {
     let Batch::<Entry> { queue_url, entries } = request.parse()?;
     let (queue, entries) = (sqs::find(request, queue_name(&queue_url)?).await?, entries.unwrap_or_default());
     let ids = batch::ids("SendMessageBatch", entries.iter().map(|it| &it.id))?;
+    let size: usize = entries.iter().map(Entry::size).sum();
+    if size > MAX_MESSAGE_BYTES as usize {
+        let message = format!(
+            "Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent {size} bytes."
+        );
+        return Err(Kind::BatchRequestTooLong.because(message));
+    }
+    if let Some(fifo) = queue.definition.attributes.fifo {
+        for entry in &entries {
+            let group = entry.message_group_id.as_deref().ok_or_else(|| missing("MessageGroupId"))?;
+            deduplication_id(fifo, entry.message_deduplication_id.clone(), group, "")?;
+        }
+    }
     batch::response(ids, send(request, &queue, entries).await?)
 }
 
@@ -69,16 +89,12 @@ async fn send(request: &Request, queue: &Queue, entries: Vec<Entry>) -> Result<V
         let outgoing = outgoing(entry, &queue.definition.attributes, sender)?;
         Ok(validate_record(&queue.topic, &outgoing.record, now_ms).map(|()| outgoing)?)
     }));
-    let size: usize = valid.iter().map(|it| it.size).sum();
-    if size > MAX_MESSAGE_BYTES as usize {
-        let message = format!(
-            "Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent {size} bytes."
-        );
-        return Err(Kind::BatchRequestTooLong.because(message));
-    }
     let (records, rest): (Vec<_>, Vec<_>) =
         valid.into_iter().map(|it| (it.record, (it.id, it.fields))).unzip();
-    let appended = append(request, wait_for_quota(request).await, &queue.topic, &records, None).await?;
+    let appended = tokio::select! {
+        appended = append(request, wait_for_quota(request).await, &queue.topic, &records, None) => appended?,
+        error = queue.deleted(request) => return Err(error.into()),
+    };
     let results = appended.results.into_iter().zip(rest).map(|((partition, offset), (id, mut fields))| {
         let offset = offset?;
         fields["MessageId"] = id.unwrap_or_else(|| id_at(queue.id(), partition, offset)).to_string().into();
@@ -117,13 +133,13 @@ fn deduplication_id(fifo: Fifo, given: Option<String>, group: &str, body: &str) 
 
 fn outgoing(entry: Entry, queue: &Attributes, sender: Option<&str>) -> Result<Outgoing> {
     const WRONG_TYPE: &str = "The request includes a parameter that is not valid for this queue type";
+    let size = entry.size();
     let body = entry.message_body.filter(|it| !it.is_empty()).ok_or_else(|| missing("MessageBody"))?;
     contents::check_characters("the message body", &body)?;
     let (attributes, system) = (
         contents::attributes(entry.message_attributes)?,
         contents::attributes(entry.message_system_attributes)?,
     );
-    let size = body.len() + contents::size_of(&attributes);
     if size > queue.max_message_bytes as usize {
         let message = format!(
             "One or more parameters are invalid. Reason: Message must be shorter than {} bytes.",
@@ -176,7 +192,7 @@ fn outgoing(entry: Entry, queue: &Attributes, sender: Option<&str>) -> Result<Ou
     message.envelope.trace = system.get(TRACE).map(|it| String::from_utf8_lossy(&it.value).into_owned());
     let mut record = message.into_record();
     record.headers.extend((delay > 0).then(|| ("alluvium-delay".into(), Some(format!("{delay}s").into()))));
-    Ok(Outgoing { record, id, fields, size })
+    Ok(Outgoing { record, id, fields })
 }
 
 pub(crate) fn fuzz(input: &[u8]) {

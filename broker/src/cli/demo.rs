@@ -78,7 +78,7 @@ pub(super) struct DemoArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ReadyFormat {
-    /// {"bootstrap", "brokers", "admin", "http", "http_urls", "amqp_urls", "pid", "topic", "queue"}
+    /// {"bootstrap", "brokers", "admin", "http", "http_urls", "amqp_urls", "mqtt_urls", "pid", "topic", "queue"}
     Json,
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         addresses = try_join_all(ready) => addresses,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
     };
-    let amqp_urls = brokers.amqp_urls();
+    let urls = ["amqp", "mqtt"].map(|it| brokers.urls(it));
     let addresses = match addresses {
         Ok(addresses) => addresses,
         Err(index) => {
@@ -128,7 +128,7 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         // Check for Ctrl-C first. It also stops the child processes, and their exit must not be reported as a failure.
         biased;
         () = interrupted() => Ok(Exit::Interrupted),
-        result = run_workload(context, &arguments, (&addresses, &amqp_urls), &counters) => result,
+        result = run_workload(context, &arguments, (&addresses, &urls), &counters) => result,
         result = run_chaos(&mut brokers, &addresses, &counters), if arguments.chaos => result,
     };
     if io::stdout().is_terminal() {
@@ -171,7 +171,7 @@ async fn run_chaos(
 async fn run_workload(
     context: &Context,
     arguments: &DemoArgs,
-    (addresses, amqp_urls): (&[Addresses], &[String]),
+    (addresses, other_urls): (&[Addresses], &[Vec<String>; 2]),
     counters: &Arc<Counters>,
 ) -> Result<Exit, CommandError> {
     let settings = Settings {
@@ -235,12 +235,13 @@ async fn run_workload(
             "pid": std::process::id(),
             "topic": TOPIC,
             "http_urls": urls,
-            "amqp_urls": amqp_urls,
+            "amqp_urls": other_urls[0],
+            "mqtt_urls": other_urls[1],
             "queue": {"topic": queue::JOB_TOPIC, "group": queue::GROUP, "dead_letter_topic": queue::DEAD_LETTER_TOPIC},
         });
         writeln!(io::stdout(), "{line}")?;
     } else {
-        writeln!(io::stdout(), "{}", card::card(context, arguments, addresses, amqp_urls))?;
+        writeln!(io::stdout(), "{}", card::card(context, arguments, addresses, other_urls))?;
     }
     io::stdout().flush()?;
     counters.ready.notify_one();

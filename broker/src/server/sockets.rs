@@ -23,6 +23,8 @@ pub(crate) struct Sockets {
     pub(crate) http: TcpListener,
     /// The socket for the `amqp.listen` setting.
     pub(crate) amqp: TcpListener,
+    /// The socket for the `mqtt.listen` setting.
+    pub(crate) mqtt: TcpListener,
     /// The socket for the `admin.listen` setting.
     pub(crate) admin: TcpListener,
     /// The socket for the `peer.listen` setting; unused outside a cluster.
@@ -30,17 +32,17 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
-    pub(crate) fn all(&self) -> [&TcpListener; 5] {
-        [&self.kafka, &self.http, &self.amqp, &self.admin, &self.peer]
+    pub(crate) fn all(&self) -> [&TcpListener; 6] {
+        [&self.kafka, &self.http, &self.amqp, &self.mqtt, &self.admin, &self.peer]
     }
 
     /// Sends duplicates of the descriptors over a Unix socket (`SCM_RIGHTS`).
     pub(crate) fn send(&self, channel: impl AsFd) -> io::Result<()> {
         let descriptors = self.all().map(AsFd::as_fd);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(5))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(6))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        assert!(fits, "the control buffer is sized for five descriptors");
+        assert!(fits, "the control buffer is sized for six descriptors");
         // To send a control message over a stream socket, at least one byte of data must be sent with it.
         sendmsg(channel, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
         Ok(())
@@ -48,7 +50,7 @@ impl Sockets {
 
     /// Receives what [`Self::send`] sent.
     pub(crate) fn receive(channel: impl AsFd) -> io::Result<Self> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(5))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(6))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         recvmsg(channel, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
         let mut listeners = Vec::new();
@@ -57,9 +59,9 @@ impl Sockets {
                 listeners.extend(descriptors.map(TcpListener::from));
             }
         }
-        let [kafka, http, amqp, admin, peer] =
-            <[_; 5]>::try_from(listeners).map_err(|_| io::Error::other("expected five sockets"))?;
-        Ok(Self { kafka, http, amqp, admin, peer })
+        let [kafka, http, amqp, mqtt, admin, peer] =
+            <[_; 6]>::try_from(listeners).map_err(|_| io::Error::other("expected six sockets"))?;
+        Ok(Self { kafka, http, amqp, mqtt, admin, peer })
     }
 
     /// A duplicate of the Kafka listener. Calling `listen` on it again only changes its backlog.

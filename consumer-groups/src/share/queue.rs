@@ -578,9 +578,9 @@ impl Queue {
         self.expiry_ms = self.expiry_ms.saturating_add(by_ms);
     }
 
-    /// The records waiting to be dead-lettered, as (offset, delivery count, cause of the last failure).
+    /// The records that can be dead-lettered now, as (offset, delivery count, cause of the last failure).
     pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
-        self.dead.iter().filter_map(|offset| {
+        self.dead.iter().filter(|offset| !self.would_overtake(**offset)).filter_map(|offset| {
             let tried = self.tried.get(offset)?;
             let cause = match tried.due_ms {
                 TIME_TO_LIVE => Cause::TimeToLive,
@@ -609,6 +609,16 @@ impl Queue {
         if self.dead.contains(&offset) {
             *if was_dead_lettered { &mut self.dead_lettered } else { &mut self.dropped } += 1;
             self.finish(offset);
+        }
+    }
+
+    /// Makes a record that was waiting to be dead-lettered deliverable again, at `due_ms`.
+    pub fn revive(&mut self, offset: i64, due_ms: i64) {
+        if self.dead.remove(&offset) {
+            self.tried.entry(offset).and_modify(|it| (it.due_ms, it.cause) = (due_ms, None));
+            self.reasons.remove(&offset);
+            self.pages.touch(offset);
+            self.pages.read_again(offset, 0);
         }
     }
 

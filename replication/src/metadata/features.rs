@@ -46,6 +46,9 @@ pub const SCHEMAS: &str = "schema.version";
 /// Enables the catalog entries of SQS queues, and access keys.
 pub const SQS: &str = "sqs.version";
 
+/// Enables the topics and calls of MQTT.
+pub const MQTT: &str = "mqtt.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -96,6 +99,7 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: the schema registry and schema validation; set on first use",
     },
     Feature { name: SQS, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
+    Feature { name: MQTT, newest: 1, meaning: "1: MQTT messages and sessions; set on first use" },
 ];
 
 /// A cluster's finalized feature levels.

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+pub use alluvium_service::access::port::Stream;
 use alluvium_service::budget::Share;
 use axum::response::Response;
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
@@ -31,9 +32,6 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES: usize = 128 << 10;
 /// This much of each connection's read buffer is exempt from the memory budget.
 const FREE_BYTES: usize = 16 << 10;
-
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Charges a connection's read buffer to the memory budget. The buffer never shrinks, so its peak size is charged.
 pub struct Buffered(Mutex<(usize, Share)>);

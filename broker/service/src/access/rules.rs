@@ -73,7 +73,7 @@ impl AccessCheck<'_> {
     ) -> Result<(), ErrorCode> {
         self.require(AlterConfigs, resource)?;
         let image = self.broker.node.metadata();
-        let now = GroupSettings::of(&self.broker.config, &image, resource.1);
+        let now = GroupSettings::of(&self.broker.config, &image, resource.1).without_redrive();
         for (name, value) in changes.filter(|_| resource.0 == Group) {
             let value = value.unwrap_or_default().trim();
             if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {

@@ -137,8 +137,8 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
             },
         };
         let topic = broker.partitions.topic_by_id(storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
-        if topic.config.has_key_index {
-            let reason = format!("topic '{}' has a key index, so it cannot be an AMQP queue", topic.name());
+        if topic.config.has_jobs {
+            let reason = format!("topic '{}' holds jobs, so it cannot be an AMQP queue", topic.name());
             return Ok(Err(PreconditionFailed.because(reason)));
         }
         match named::reserve_group(broker, &topic).await {

@@ -13,7 +13,7 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::share::Cause;
 
 use super::{
-    lanes,
+    copies,
     routing::{route, routing_keys},
     sessions::current_topology,
     topology::Queue,
@@ -39,7 +39,7 @@ pub(crate) async fn write(
         let mut targets = route(&topology, &exchange, &message).queues;
         targets.retain(|target| !is_cycle(&message, &target.name.name));
         // One topic may reject the message, for example for its size. The others still get it.
-        let tickets = targets.chunks(1).flat_map(|one| lanes::append(broker, &topology, one, (&message, 0)));
+        let tickets = targets.chunks(1).flat_map(|one| copies::append(broker, &topology, one, (&message, 0)));
         letters.push(Vec::from_iter(tickets.flatten()));
     }
     for tickets in letters {

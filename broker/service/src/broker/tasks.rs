@@ -19,6 +19,7 @@ impl Broker {
         spawn_loop(self, "schedules", jobs::schedules::run);
         spawn_loop(self, "AMQP sessions", amqp::sessions::watch);
         spawn_loop(self, "AMQP cleanup", amqp::cleanup::run);
+        spawn_loop(self, "MQTT sessions", crate::mqtt::coordinator::run);
         if self.config.peers.is_some() {
             spawn_loop(self, "coordinator loading", groups::follow_cluster);
             spawn_loop(self, "offsets of deleted topics", groups::forget_deleted_topics);

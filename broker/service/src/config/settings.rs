@@ -430,6 +430,38 @@ pub const SETTINGS: &[Setting] = &[
          http.listener.name.",
     ),
     setting(
+        "mqtt.listen",
+        Kind::Text,
+        "",
+        "The address for MQTT clients, such as 127.0.0.1:1883. If it is set, the HTTP port also accepts MQTT over WebSocket.",
+    ),
+    setting(
+        "mqtt.listener.name",
+        Kind::Text,
+        "",
+        "The listener whose TLS and authentication settings also apply to mqtt.listen. If empty, it is chosen as for \
+         http.listener.name.",
+    ),
+    setting(
+        "mqtt.topic",
+        Kind::Text,
+        "mqtt",
+        "The topic that holds MQTT's messages. Retained ones are also in the topic of this name and .retained. It must be the \
+         same on all nodes.",
+    ),
+    setting(
+        "mqtt.max.session.expiry.seconds",
+        Kind::Integer { min: 0, max: u32::MAX as i64 },
+        "1209600",
+        "The longest time for which an MQTT session is kept without a connection.",
+    ),
+    setting(
+        "mqtt.max.state.bytes",
+        Kind::Integer { min: 1 << 16, max: i64::MAX },
+        "134217728",
+        "The memory for the subscriptions of this broker's MQTT clients. The retained messages may take as much again.",
+    ),
+    setting(
         "sqs.account.id",
         Kind::Text,
         "000000000000",

@@ -97,6 +97,9 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
             "expected http://HOST:PORT or https://HOST:PORT, without a path".to_owned(),
         ));
     }
+    let names = [text("mqtt.topic").to_owned(), format!("{}.retained", text("mqtt.topic"))];
+    problems
+        .extend(names.iter().find_map(|it| crate::topics::creation_error(it)).map(|it| ("mqtt.topic", it)));
     if text("sqs.account.id").len() != 12 || !text("sqs.account.id").bytes().all(|it| it.is_ascii_digit()) {
         problems.push(("sqs.account.id", "expected 12 digits".to_owned()));
     }
@@ -104,7 +107,7 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
         let collector = alluvium_tracing::Collector::parse(text("otlp.endpoint"), text("otlp.headers"));
         problems.extend(collector.err().map(|(setting, reason)| (setting, reason.to_owned())));
     }
-    for setting in ["amqp.listener.name", "http.listener.name"] {
+    for setting in ["amqp.listener.name", "http.listener.name", "mqtt.listener.name"] {
         let mut listeners =
             text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
         if !text(setting).is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(text(setting))) {

@@ -181,6 +181,11 @@ impl<'a> GroupSettings<'a> {
         }
     }
 
+    /// A redrive policy applies only to the topic of its queue, and not to others that the group consumes.
+    pub(crate) fn without_redrive(self) -> Self {
+        Self { dead_letter_queue: None, ..self }
+    }
+
     pub(crate) fn is_set(self, name: &str) -> bool {
         self.own.is_some_and(|own| own.contains_key(name))
     }

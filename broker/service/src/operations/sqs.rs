@@ -32,6 +32,14 @@ impl Queue {
         self.topic.id()
     }
 
+    /// Waits until this node knows that the queue's topic is deleted. An append would go on looking for its leader.
+    pub async fn deleted(&self, caller: &Caller) -> ServiceError {
+        while caller.broker.partitions.topic_by_id(self.id()).is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        ServiceError::new(ErrorCode::LeaderNotAvailable, "the queue was deleted during the request")
+    }
+
     fn lookup(caller: &Caller, name: &str) -> Option<Self> {
         let topic = caller.broker.partitions.topic(name)?;
         Some(Self { definition: Definition::of(&caller.broker.node.metadata(), topic.id())?, topic })

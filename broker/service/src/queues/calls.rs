@@ -210,6 +210,7 @@ pub(crate) enum Call {
         id: String,
         secret: Option<String>,
     },
+    Mqtt(crate::mqtt::calls::MqttCall),
 }
 
 impl Call {
@@ -404,6 +405,7 @@ impl Call {
             Self::Amqp(call) => return Box::pin(call.handle(broker)).await,
             Self::Schemas(call) => return Box::pin(call.handle(broker)).await,
             Self::Sqs(call) => return Box::pin(call.handle(broker)).await,
+            Self::Mqtt(call) => return Box::pin(call.handle(broker)).await,
             Self::AccessKey { user, id, secret } => {
                 Box::pin(crate::access::keys::commit(broker, user, id, secret)).await?
             }

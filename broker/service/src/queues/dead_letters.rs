@@ -12,6 +12,7 @@ use alluvium_formats::{
     sqs,
 };
 use alluvium_protocol::ErrorCode;
+use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
 use consumer_groups::share::Cause;
 use replication::Isolation;
@@ -32,7 +33,8 @@ use crate::{
         store::{self, Tracked},
     },
     keys::checks::{ID, INDEX_HEADERS, REUSE},
-    operations::append::{append, wait_for_quota},
+    operations::append::{append, validate_record, wait_for_quota},
+    schemas::validation::check_records,
     sqs::Definition,
 };
 
@@ -62,12 +64,6 @@ pub(super) async fn write(
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Option<usize>, ServiceError> {
-    if settings.drops(dead[0].cause) {
-        return Ok(None);
-    }
-    if settings.sqs.is_some_and(|it| it.has_redrive) {
-        return Box::pin(write_to_queue(broker, queue, &settings.dead_letters, dead)).await.map(Some);
-    }
     if let Some(declared) = settings.amqp.as_ref().filter(|it| it.options.dead_letter_exchange.is_some()) {
         let (found, next) = read(queue, dead).await?;
         let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
@@ -112,34 +108,56 @@ pub(super) async fn write(
     Ok(Some(written))
 }
 
-/// Moves the first records of `dead` to an SQS queue, and returns the number of entries handled.
-async fn write_to_queue(
+/// Moves the first records of `dead` to the dead-letter queue of an SQS queue. Returns the number of entries handled, and the
+/// offsets of those that were moved. The others have to stay in their queue, because the target is missing or rejects them.
+pub(super) async fn write_to_queue(
     broker: &Arc<Broker>,
     queue: &HostedQueue,
     target: &str,
     dead: &[Dead],
-) -> Result<usize, ServiceError> {
+) -> Result<(usize, Vec<i64>), ServiceError> {
+    static LINES: LineLimit = LineLimit::new(1);
     let target = broker
         .partitions
         .topic(target)
         .filter(|it| Definition::of(&broker.node.metadata(), it.id()).is_some());
-    let target =
-        target.ok_or(ServiceError::new(ErrorCode::InvalidConfig, "the dead-letter queue does not exist"))?;
+    let Some(target) = target else { return Ok((dead.len(), Vec::new())) };
     let ((found, next), (topic, index)) = (read(queue, dead).await?, queue.id());
-    let letters = Vec::from_iter(found.into_iter().map(|mut record| {
+    let (mut offsets, mut letters) = (Vec::new(), Vec::new());
+    for mut record in found {
         let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];
         sqs::keep_identity(&mut record, topic);
-        let mut letter = dead_letter(queue, dead, Some(record), None);
+        let mut letter = [dead_letter(queue, dead, Some(record), None)];
         // A FIFO queue then stores the letter once, even if this write is repeated.
         let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
-        letter.headers.extend(target.config.has_key_index.then(id));
-        letter
-    }));
+        letter[0].headers.extend(target.config.has_key_index.then(id));
+        let mut checked = validate_record(&target, &letter[0], broker.clock.now_ms());
+        if checked.is_ok() && target.config.schemas.validates_any() {
+            checked = check_records(broker, &target, &letter).await;
+        }
+        match checked {
+            Ok(()) => {
+                offsets.push(dead.offset);
+                letters.extend(letter);
+            }
+            Err(error) if error.error.is_retriable() => return Err(error),
+            Err(ServiceError { reason, .. }) => {
+                if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+                    tracing::warn!(
+                        queue = queue.group,
+                        offset = dead.offset,
+                        suppressed,
+                        "a message stays in its queue, because the dead-letter queue rejects it: {reason}"
+                    );
+                }
+            }
+        }
+    }
     let caller = Caller::of(broker);
     let appended = append(&caller, wait_for_quota(&caller).await, &target, &letters, None).await?;
     appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
     broker.metrics.dead_letters.inc_by(letters.len() as u64);
-    Ok(dead.partition_point(|it| it.offset < next))
+    Ok((dead.partition_point(|it| it.offset < next), offsets))
 }
 
 /// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.

@@ -16,7 +16,7 @@ use alluvium_security::log_limit::LineLimit;
 use consumer_groups::{
     assigned::PartitionId,
     share::{
-        Progress,
+        Cause, Progress,
         ledger::Lease,
         queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, jobs::Outcome, locks::LockTerms},
     },
@@ -144,6 +144,8 @@ impl HostedQueue {
         });
         broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
         let (unset, ticket) = consumer.map(|it| (it.unset, broker.queues.memory.ticket(it.user))).unzip();
+        let is_subscription = lock(&hosted.state).settings.mqtt_filter.is_some();
+        let unset = unset.map(|it| if is_subscription { Reset::Latest } else { it });
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
         hosted.partition.runtime().spawn(async move {
             let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
@@ -530,9 +532,10 @@ impl HostedQueue {
     fn report_dropped(&self, broker: &Broker, records: u64, settings: &Settings) {
         static LINES: LineLimit = LineLimit::new(5);
         broker.metrics.queue_dropped.inc_by(records);
-        // AMQP clients drop messages on purpose, with a reject or a time to live.
+        // AMQP and SQS clients drop messages on purpose, with a reject or a time to live.
         if records > 0
             && settings.amqp.is_none()
+            && settings.sqs.is_none()
             && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
         {
             let (group, partition) = (&self.group, &self.partition);
@@ -541,7 +544,7 @@ impl HostedQueue {
                 ?partition,
                 records,
                 suppressed,
-                "records were dropped: they were rejected, expired or reached the delivery limit, and the group has no dead-letter topic for them \
+                "records were dropped: they were rejected or reached the delivery limit, and the group has no dead-letter topic for them \
                  ({DEAD_LETTERS})"
             );
         }
@@ -628,6 +631,39 @@ impl HostedQueue {
             .await
     }
 
+    /// Ends the wait of the first records of `dead`.
+    async fn write_some(
+        &self,
+        broker: &Arc<Broker>,
+        settings: &Settings,
+        dead: &[Dead],
+    ) -> Result<(), ServiceError> {
+        let letters = match settings.sqs {
+            _ if settings.drops(dead[0].cause) => None,
+            Some(sqs)
+                if sqs.has_redrive
+                    || !settings.policy.has_dead_letters && dead[0].cause != Cause::TimeToLive =>
+            {
+                let (count, moved) =
+                    Box::pin(dead_letters::write_to_queue(broker, self, &settings.dead_letters, dead))
+                        .await?;
+                let changed = self.change(broker, |queue, _, now_ms| {
+                    dead[..count].iter().for_each(|it| match moved.binary_search(&it.offset) {
+                        Ok(_) => queue.archive_failed(it.offset, true),
+                        Err(_) => queue.revive(it.offset, now_ms + STORE_DELAY.as_millis() as i64),
+                    })
+                });
+                return changed.map(drop);
+            }
+            _ => dead_letters::write(broker, self, settings, dead).await?,
+        };
+        let handled = &dead[..letters.unwrap_or(dead.len())];
+        self.change(broker, |queue, _, _| {
+            handled.iter().for_each(|it| queue.archive_failed(it.offset, letters.is_some()))
+        })
+        .map(drop)
+    }
+
     async fn write_dead_letters(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         let mut has_warned = false;
         loop {
@@ -646,16 +682,10 @@ impl HostedQueue {
                 (dead.collect::<Vec<_>>(), settings.clone())
             })?;
             let Some((dead, settings)) = dead.filter(|(dead, _)| !dead.is_empty()) else { continue };
-            let written = dead_letters::write(broker, self, &settings, &dead).await;
+            let written = self.write_some(broker, &settings, &dead).await;
             let had_warned = std::mem::replace(&mut has_warned, written.is_err());
             match written {
-                Ok(letters) => {
-                    let count = letters.unwrap_or(dead.len());
-                    self.change(broker, |queue, _, _| {
-                        dead[..count].iter().for_each(|it| queue.archive_failed(it.offset, letters.is_some()))
-                    })?;
-                    self.storing.notify_one();
-                }
+                Ok(()) => self.storing.notify_one(),
                 Err(ServiceError { reason, .. }) => {
                     if !had_warned {
                         tracing::warn!(

@@ -94,7 +94,7 @@ pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<
 }
 
 /// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, a length limit, or
-/// a dead-letter exchange.
+/// a dead-letter exchange or queue.
 pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
     for round in 1_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -107,6 +107,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             };
             let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
             topic.config.has_jobs
+                || sqs::dead_letter_queue(&image, topic.name()).is_some()
                 || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), sqs::ENTRY).is_some()
                 || options.is_some_and(|it| it.works_alone())
                 || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())

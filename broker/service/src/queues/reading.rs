@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_formats::{
-    records,
+    mqtt, records,
     records::{bounded, bounded::Bounded},
     time::{Instant, parse_duration},
 };
@@ -191,6 +191,10 @@ impl Scan {
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
         let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
         let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
+        if let Some(filter) = &self.settings.mqtt_filter {
+            let subject = record.as_ref().ok().and_then(|it| mqtt::subject_of(it.key));
+            subject.filter(|it| mqtt::matches(filter, it))?;
+        }
         let mut is_traced = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match parse_delivery_header(name, value.unwrap_or_default()) {

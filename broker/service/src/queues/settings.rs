@@ -36,6 +36,8 @@ pub(super) struct Settings {
     pub(super) skips_events: bool,
     /// Whether sampled records get spans.
     pub(super) is_traced: bool,
+    /// For a shared subscription of MQTT, the filter that the keys of its records match.
+    pub(super) mqtt_filter: Option<String>,
     is_named: bool,
     /// The AMQP queue that this group serves.
     pub(super) amqp: Option<Arc<amqp::topology::Queue>>,
@@ -55,12 +57,14 @@ impl Settings {
     pub(super) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
         let image = broker.node.metadata();
         let settings = GroupSettings::of(&broker.config, &image, group);
+        let settings = if group == topic { settings } else { settings.without_redrive() };
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let reads_committed = settings.text("share.isolation.level") == "read_committed";
         let amqp = broker.amqp.topology_of(&image).by_topic.get(topic).filter(|_| group == topic).cloned();
         let mut own = Self {
             amqp,
             sqs: None,
+            mqtt_filter: crate::mqtt::filter_of_group(broker, group, topic).map(str::to_owned),
             is_traced: broker.exporter.is_some(),
             policy: Policy {
                 reads_committed,
@@ -87,6 +91,9 @@ impl Settings {
             dead_letters: settings.text(DEAD_LETTERS).to_owned(),
             copies_records: settings.text(COPIES_RECORDS) == "true",
         };
+        if own.mqtt_filter.is_some() && !settings.is_set("share.delivery.count.limit") {
+            own.policy.delivery_limit = i16::MAX;
+        }
         own.apply_amqp_arguments(settings);
         if let Some(definition) = Definition::named(&image, topic).filter(|_| group == topic) {
             own.apply_sqs_attributes(&image, settings, &definition);

@@ -100,6 +100,7 @@ impl Brokers {
                 ("admin.listen", address(&sockets.admin)?),
                 ("http.listen", address(&sockets.http)?),
                 ("amqp.listen", address(&sockets.amqp)?),
+                ("mqtt.listen", address(&sockets.mqtt)?),
                 ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
                 ("log.dir", data.display().to_string()),
                 ("group.initial.rebalance.delay.ms", "0".to_owned()),
@@ -120,12 +121,12 @@ impl Brokers {
         Ok((brokers, ready))
     }
 
-    /// Each broker's URL for AMQP clients.
-    pub(super) fn amqp_urls(&self) -> Vec<String> {
+    /// Each broker's URL for `amqp` or `mqtt`.
+    pub(super) fn urls(&self, protocol: &str) -> Vec<String> {
         let settings = self.members.iter().flat_map(|member| &member.set);
         settings
-            .filter(|(name, _)| *name == "amqp.listen")
-            .map(|(_, address)| format!("amqp://{address}"))
+            .filter(|(name, _)| name.strip_suffix(".listen") == Some(protocol))
+            .map(|(_, address)| format!("{protocol}://{address}"))
             .collect()
     }
 

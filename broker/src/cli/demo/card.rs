@@ -17,7 +17,7 @@ pub(super) fn card(
     context: &Context,
     arguments: &DemoArgs,
     addresses: &[Addresses],
-    amqp_urls: &[String],
+    urls: &[Vec<String>; 2],
 ) -> String {
     let program = match (std::env::current_exe(), std::env::current_dir()) {
         (Ok(executable), Ok(folder)) => {
@@ -28,15 +28,11 @@ pub(super) fn card(
     // An environment variable or config file may point the CLI at another broker. The printed example commands then
     // need `-B` to reach the demo.
     let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
-    [
-        summary(arguments, addresses, amqp_urls),
-        commands(&program, is_default, &addresses[0]),
-        footer(arguments),
-    ]
-    .join("\n")
+    [summary(arguments, addresses, urls), commands(&program, is_default, &addresses[0]), footer(arguments)]
+        .join("\n")
 }
 
-fn summary(arguments: &DemoArgs, addresses: &[Addresses], amqp_urls: &[String]) -> String {
+fn summary(arguments: &DemoArgs, addresses: &[Addresses], [amqp, mqtt]: &[Vec<String>; 2]) -> String {
     let bootstrap: Vec<_> = addresses.iter().map(|node| node.bootstrap.as_str()).collect();
     let http: Vec<_> = addresses.iter().filter_map(|node| node.http.as_deref()).collect();
     let (brokers, durable) = match addresses.len() {
@@ -52,7 +48,8 @@ fn summary(arguments: &DemoArgs, addresses: &[Addresses], amqp_urls: &[String]) 
         ("Alluvium:", format!("{brokers} at {}", bootstrap.join(", "))),
         ("Console:", http.first().copied().unwrap_or("none").to_owned()),
         ("HTTP API:", http.join(", ")),
-        ("AMQP:", amqp_urls.join(", ")),
+        ("AMQP:", amqp.join(", ")),
+        ("MQTT:", mqtt.join(", ")),
         ("Metrics:", format!("http://{}/metrics", addresses[0].admin.as_deref().unwrap_or("none"))),
         ("Data:", format!("{data}; acknowledged once {durable}")),
         ("Topic:", format!("{TOPIC}, {PARTITIONS} partitions, {rate} records/s")),
@@ -158,10 +155,12 @@ mod tests {
             let path = "p".repeat(length);
             let (keep, chaos) = (Some(PathBuf::from(&path)), nodes > 3);
             let arguments = DemoArgs { rate: u64::MAX, keep, port: None, nodes, chaos, print_ready: None };
-            let card =
-                summary(&arguments, &addresses, &vec!["amqp://127.0.0.1:63001".to_owned(); nodes.into()])
-                    + &commands(&path, false, &addresses[0])
-                    + &footer(&arguments);
+            let card = summary(
+                &arguments,
+                &addresses,
+                &["amqp", "mqtt"].map(|it| vec![format!("{it}://127.0.0.1:63001"); nodes.into()]),
+            ) + &commands(&path, false, &addresses[0])
+                + &footer(&arguments);
             assert!(card.lines().all(|line| line.len() <= COLUMNS), "{card}");
             assert!(addresses.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
             assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 5, "{card}");

@@ -17,12 +17,13 @@ use crate::server::Sockets;
 const KAFKA: u16 = 9092;
 const HTTP: u16 = 8082;
 const AMQP: u16 = 5672;
+const MQTT: u16 = 1883;
 const ADMIN: u16 = 9644;
 
 /// Maximum number of attempts to find a range of free ports. Each attempt starts the range at an ephemeral port.
 const ATTEMPTS: usize = 1000;
 
-/// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP and AMQP ports.
+/// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP, AMQP and MQTT ports.
 ///
 /// `port` is the `--port` argument. An explicit port must be free; a default port that is in use is replaced by a free
 /// one.
@@ -32,23 +33,24 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
-    // Use the default HTTP and AMQP ports only with the default Kafka port. Otherwise leave them for another broker that may run
+    // Use the default HTTP, AMQP and MQTT ports only with the default Kafka port. Otherwise leave them for another broker that may run
     // on this machine.
     let others = |first| {
         if port.is_none_or(|it| it == KAFKA) { preferred_range(first, count) } else { free_range(count) }
     };
-    let (http, amqp) = (others(HTTP)?, others(AMQP)?);
+    let (http, amqp, mqtt) = (others(HTTP)?, others(AMQP)?, others(MQTT)?);
     let mut admin = if port.is_none() { listen(ADMIN).ok() } else { None };
-    let sockets = |((kafka, http), amqp)| {
+    let sockets = |(((kafka, http), amqp), mqtt)| {
         Ok(Sockets {
             kafka,
             http,
             amqp,
+            mqtt,
             admin: admin.take().map_or_else(|| listen(0), Ok)?,
             peer: listen(0)?,
         })
     };
-    kafka.into_iter().zip(http).zip(amqp).map(sockets).collect()
+    kafka.into_iter().zip(http).zip(amqp).zip(mqtt).map(sockets).collect()
 }
 
 /// Resets every connection to a broker that is down, until the future is dropped.

@@ -106,6 +106,13 @@ impl Queue {
         order.blocked.remove(&first)
     }
 
+    /// Whether the dead letter of a record would come before that of an earlier record in its run.
+    pub(super) fn would_overtake(&self, offset: i64) -> bool {
+        let Some(order) = self.order.as_ref().filter(|_| self.policy.batches_keys) else { return false };
+        let run = order.key_of.get(&offset).into_iter().flat_map(|key| order.run_of(*key));
+        run.take_while(|it| *it < offset).any(|it| !self.dead.contains(&it))
+    }
+
     /// Makes the record ready that follows a just acquired one in its key's run.
     pub(super) fn offer_follower(&mut self, acquired: &RecordMeta) -> Option<RecordMeta> {
         let order = self.order.as_mut().filter(|_| self.policy.batches_keys)?;

@@ -68,8 +68,9 @@ impl Queue {
         kept
     }
 
-    /// Finishes the locked records below `end`.
+    /// Finishes the records below `end` that `purge` spares.
     pub fn purge_locked(&mut self, end: i64) {
+        Vec::from_iter(self.dead.range(..end).copied()).into_iter().for_each(|offset| self.finish(offset));
         for (offset, lock) in Vec::from_iter(self.locked.extract_if(..end, |_, _| true)) {
             self.note_ending(&lock, Ending::Removed);
             self.finish(offset);

@@ -215,3 +215,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_dead_letters_of_a_run_keep_their_order_and_can_be_revived() {
+    let mut world = fifo_world(5);
+    world.queue.configure(Policy { delivery_limit: 1, ..FIFO });
+    assert_eq!(world.take("a", 9), [0, 1, 2, 3, 4]);
+    let mut dead_after = |offset| {
+        world.acknowledge_offsets("a", &[offset], AckType::Release).unwrap();
+        Vec::from_iter(world.queue.dead().map(|it| it.0))
+    };
+    assert_eq!([4, 2, 0].map(&mut dead_after), [vec![], vec![], vec![0, 2, 4]]);
+    world.queue.configure(FIFO);
+    [0, 2, 4].into_iter().for_each(|offset| world.queue.revive(offset, 0));
+    assert_eq!(world.take("b", 9), [0, 2, 4]);
+}

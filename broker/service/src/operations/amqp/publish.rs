@@ -13,13 +13,13 @@ use crate::{
     amqp::{
         arguments::{DELAYED, MAX_TTL_MS},
         changes::not_found,
-        lanes::{self, Ticket},
-        replies,
+        copies, replies,
         routing::{Routed, route},
         topology::{Name, Topology},
     },
     budget::Share,
     error::ServiceError,
+    lanes::Ticket,
     operations::append::quota,
     schemas::validation::check_records,
 };
@@ -94,7 +94,7 @@ impl Session {
                 PreconditionFailed.because(format!("invalid message: the header {name} must be an array"))
             );
         }
-        lanes::expiration_ms(message).map(drop)
+        copies::expiration_ms(message).map(drop)
     }
 
     /// Routes a message and queues its copies, in the order of these calls. Removes its header `BCC`. `bytes` is its size,
@@ -126,8 +126,12 @@ impl Session {
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
         let delay = message.properties.header("x-delay").filter(|_| is_delayed);
         let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
-        let tickets =
-            lanes::append(broker, &topology, &queues, (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)))?;
+        let tickets = copies::append(
+            broker,
+            &topology,
+            &queues,
+            (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)),
+        )?;
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.metrics.amqp_routed } else { &broker.metrics.amqp_unroutable }.inc();
         broker.amqp.exchange_rates.count([&name]);

@@ -58,7 +58,8 @@ pub async fn append(
             it.applied_to(records, max_bytes, if is_one_batch() { max_bytes } else { MAX_BYTES })
         });
     let _memory = traced.as_ref().map(|it| caller.budget().charge(it.len() * INHERITED_BYTES));
-    let (records, appending) = (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker));
+    let (records, appending) =
+        (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker, caller.context.api));
     let appended = validate_and_append(caller, topic, records, producer).await?;
     // The broker's own appends are dead letters, which the span of their last delivery stands for.
     if let Some(appending) = appending.filter(|_| !caller.context.is_broker_request) {
@@ -66,7 +67,7 @@ pub async fn append(
             .iter()
             .zip(&appended.results)
             .map(|(record, (index, result))| (record, *index, result.as_ref().copied()));
-        appending.end(&caller.broker, (caller.context.api, topic.name()), results);
+        appending.end(&caller.broker, topic.name(), results);
     }
     Ok(appended)
 }

@@ -1,4 +1,4 @@
-//! Appends messages to queues. A lane serves one partition, for all connections of this node, and has one batch in flight.
+//! Appends the messages of AMQP and MQTT. A lane serves one partition, for all connections of this node, and has one batch in flight.
 //! What arrives meanwhile forms the next batch. Each lane is an idempotent producer, so its retries add no duplicates.
 
 use std::{
@@ -7,41 +7,23 @@ use std::{
     time::Duration,
 };
 
-use alluvium_formats::{
-    amqp::message::Message,
-    records::{json::ProducedRecord, partition_of_key},
-};
+use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
-use consumer_groups::{assigned::PartitionId, share::queue::length::Length};
+use consumer_groups::assigned::PartitionId;
 use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
 use tokio::{
     sync::{Notify, SetOnce},
     time::{sleep, timeout},
 };
 
-use super::{
-    arguments::MAX_TTL_MS,
-    depth::depth,
-    error::{AmqpError, ReplyCode::PreconditionFailed},
-    topology::{Queue, Topology},
-};
 use crate::{
-    broker::Broker,
-    caller::Caller,
-    clock::entropy,
-    error::ServiceError,
-    lock,
-    operations::append::validate_record,
-    partitions::Topic,
-    queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
-    traces::Appending,
+    amqp::copies::overflow, broker::Broker, caller::Caller, clock::entropy, error::ServiceError, lock,
+    partitions::Topic, traces::Appending,
 };
 
 /// A message is read with its whole batch, so batches are kept small.
 const BATCH_BYTES: usize = 128 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
-const IMMEDIATE_TTL_MS: i64 = 1000;
 
 /// How often a lane that waits for disk space looks again.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +53,7 @@ struct Lane {
 #[derive(Default)]
 pub(crate) struct Lanes(Mutex<HashMap<PartitionId, Lane>>);
 
-/// A copy of a message that is on its way into a queue.
+/// A record that is on its way into its partition.
 pub(crate) struct Ticket {
     outcome: Arc<Outcome>,
     position: usize,
@@ -101,66 +83,40 @@ impl Ticket {
     }
 }
 
-pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
-    let parse = |bytes: &bytes::Bytes| {
-        let text = String::from_utf8_lossy(bytes);
-        let invalid =
-            || PreconditionFailed.because(format!("invalid expiration '{text}': expected milliseconds"));
-        text.parse().ok().filter(|ms| (0..=MAX_TTL_MS).contains(ms)).ok_or_else(invalid)
-    };
-    message.properties.expiration.as_ref().map(parse).transpose()
-}
-
-/// Queues a copy of the message for each queue. If one is invalid for its topic, queues none.
+/// Queues records that have been validated for their partitions.
 pub(crate) fn append(
     broker: &Arc<Broker>,
-    topology: &Topology,
-    queues: &[Arc<Queue>],
-    (message, delay_ms): (&Message, i64),
-) -> Result<Vec<Ticket>, AmqpError> {
-    let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
-    for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
-        // A queue whose topic was deleted is about to be deleted too.
-        let Some(topic) = broker.partitions.topic_by_id(queue.storage.topic_id) else { continue };
-        let ttl_ms = expiration_ms.into_iter().chain(queue.options.ttl_ms).min().map(|ms| match ms {
-            0 if topology.consumer_count(&queue.name) > 0 => IMMEDIATE_TTL_MS,
-            ms => ms.max(1),
-        });
-        let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
-        let options = [
-            (DELAY, delay_ms),
-            (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
-            (PRIORITY, priority.into()),
-        ];
-        let set = options.into_iter().filter(|(_, value)| *value > 0);
-        copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
-        validate_record(&topic, &copy, broker.clock.now_ms())
-            .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
-        let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
-        copies.push((queue, index, copy, BATCH_BYTES.min(topic.config.max_message_bytes as usize)));
-    }
-    let mut lanes = lock(&broker.amqp.lanes.0);
-    let tickets = copies.into_iter().map(|(queue, index, record, max_bytes)| {
-        let id = (queue.storage.topic_id, index);
+    protocol: &'static str,
+    records: impl IntoIterator<Item = (Arc<Topic>, i32, ProducedRecord)>,
+) -> Vec<Ticket> {
+    let mut lanes = lock(&broker.lanes.0);
+    let tickets = records.into_iter().map(|(topic, index, record)| {
+        let id = (topic.id(), index);
         let lane = lanes.entry(id).or_insert_with(|| {
             let lane = Lane::default();
             // On the thread of a local replica, an append needs no wakeup.
-            let replica =
-                broker.partitions.topic_by_id(id.0).and_then(|it| broker.partitions.replica(&it, index).ok());
+            let replica = broker.partitions.replica(&topic, index).ok();
             let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
             runtime.spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
             lane
         });
-        lane.push(broker, record, max_bytes)
+        lane.push(record, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
+            Appending::begin(broker, protocol)
+        })
     });
-    Ok(tickets.collect())
+    tickets.collect()
 }
 
 impl Lane {
-    fn push(&mut self, broker: &Broker, record: ProducedRecord, max_bytes: usize) -> Ticket {
+    fn push(
+        &mut self,
+        record: ProducedRecord,
+        max_bytes: usize,
+        begin: impl FnOnce() -> Option<Appending>,
+    ) -> Ticket {
         let bytes = record.batch_bytes();
         if self.waiting.back().is_none_or(|last| last.bytes + bytes > max_bytes) {
-            self.waiting.push_back(Batch { appending: Appending::begin(broker), ..Batch::default() });
+            self.waiting.push_back(Batch { appending: begin(), ..Batch::default() });
             self.arrived.notify_one();
         }
         let batch = self.waiting.back_mut().expect("there is a batch");
@@ -197,7 +153,7 @@ impl Producer {
 
 /// Runs a lane until it is idle.
 async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
-    let (mut producer, mut is_idle, lanes) = (Producer::new(), false, &broker.amqp.lanes.0);
+    let (mut producer, mut is_idle, lanes) = (Producer::new(), false, &broker.lanes.0);
     loop {
         let next = {
             let mut lanes = lock(lanes);
@@ -263,7 +219,7 @@ async fn write(
                 biased;
                 produced = caller.produce(&topic.info, index, &batch) => {
                     let results = (0..).zip(fitting).map(|(at, record)| (record, index, produced.as_ref().map(|first| first + at)));
-                    appending.inspect(|it| it.end(broker, ("AMQP", topic.name()), results));
+                    appending.inspect(|it| it.end(broker, topic.name(), results));
                     return produced.map(|_| rejected);
                 }
                 () = fills_up() => {}
@@ -284,35 +240,10 @@ async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> 
             ));
         }
         let _ = outcome.blocked.set(());
-        if let Some(lane) = lock(&broker.amqp.lanes.0).get(&id) {
+        if let Some(lane) = lock(&broker.lanes.0).get(&id) {
             lane.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
         }
         sleep(SPACE_INTERVAL).await;
     }
     Ok(())
-}
-
-/// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.
-async fn overflow(
-    broker: &Arc<Broker>,
-    topic: &Topic,
-    records: &[ProducedRecord],
-) -> Result<Vec<usize>, ServiceError> {
-    let queue = super::topology(broker)
-        .by_topic
-        .get(&**topic.name())
-        .filter(|it| it.options.rejects_overflow)
-        .cloned();
-    let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) else {
-        return Ok(Vec::new());
-    };
-    let (mut length, mut rejected) = (depth(broker, queue).await?.ready, Vec::new());
-    for (at, record) in records.iter().enumerate() {
-        let bytes = record.value.as_ref().map_or(0, |it| it.len() as u64);
-        match (Length { records: length.records + 1, bytes: length.bytes + bytes }) {
-            longer if longer.exceeds(max) => rejected.push(at),
-            longer => length = longer,
-        }
-    }
-    Ok(rejected)
 }

@@ -1,0 +1,82 @@
+//! MQTT over WebSocket, on any path. The client authenticates in its CONNECT packet.
+
+use std::sync::Arc;
+
+use alluvium_service::access::{listener::Authenticator, port::Server};
+use axum::{
+    extract::{
+        FromRequestParts, WebSocketUpgrade,
+        ws::{Message, WebSocket},
+    },
+    http::{HeaderMap, header, request::Parts},
+    response::{IntoResponse, Response},
+};
+use futures_util::{SinkExt, StreamExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+use crate::{admin::pages::text, guard::User};
+
+const SUBPROTOCOL: &str = "mqtt";
+/// A packet of the largest size, and a few small ones.
+const MAX_MESSAGE_BYTES: usize = (1 << 20) + (64 << 10);
+const PIPE_BYTES: usize = 16 << 10;
+
+pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+    text(headers, header::SEC_WEBSOCKET_PROTOCOL).split(',').any(|it| it.trim() == SUBPROTOCOL)
+}
+
+pub(super) async fn upgrade(
+    mut head: Parts,
+    mut user: User,
+    authenticator: Option<Arc<Authenticator>>,
+    serve: Server,
+) -> Response {
+    let upgrade = match WebSocketUpgrade::from_request_parts(&mut head, &()).await {
+        Ok(upgrade) => upgrade.protocols([SUBPROTOCOL]).read_buffer_size(4096).write_buffer_size(0),
+        Err(rejection) => return rejection.into_response(),
+    };
+    (user.caller.context.client_id, user.caller.context.api) = ("mqtt".into(), "MQTT");
+    upgrade.max_message_size(MAX_MESSAGE_BYTES).max_frame_size(MAX_MESSAGE_BYTES).on_upgrade(
+        async move |socket| {
+            let (own, theirs) = tokio::io::duplex(PIPE_BYTES);
+            tokio::join!(
+                serve(Box::new(theirs), user.caller.clone(), authenticator),
+                pump(socket, own, &user)
+            );
+        },
+    )
+}
+
+/// Copies bytes in both directions, until the MQTT connection has ended.
+async fn pump(socket: WebSocket, pipe: DuplexStream, user: &User) {
+    let ((mut sink, mut messages), (mut reader, mut writer)) = (socket.split(), tokio::io::split(pipe));
+    let inbound = async {
+        loop {
+            match messages.next().await {
+                Some(Ok(Message::Binary(bytes))) if writer.write_all(&bytes).await.is_ok() => {
+                    user.connection.buffered.consumed()
+                }
+                Some(Ok(Message::Ping(bytes) | Message::Pong(bytes))) => {
+                    user.connection.buffered.consumed_control_frame(bytes.len())
+                }
+                _ => break,
+            }
+        }
+        let _ = writer.shutdown().await;
+        std::future::pending().await
+    };
+    let outbound = async {
+        let mut bytes = Vec::with_capacity(256);
+        while let Ok(count @ 1..) = reader.read_buf(&mut bytes).await {
+            let next = Vec::with_capacity((2 * count).clamp(256, PIPE_BYTES));
+            if sink.send(Message::Binary(std::mem::replace(&mut bytes, next).into())).await.is_err() {
+                return;
+            }
+        }
+        let _ = sink.send(Message::Close(None)).await;
+    };
+    tokio::select! {
+        () = inbound => {}
+        () = outbound => {}
+    }
+}

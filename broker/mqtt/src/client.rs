@@ -1,0 +1,288 @@
+//! A connected client: handles its packets, and delivers its messages. It does not touch the socket.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use alluvium_formats::mqtt::{Message, SHARED};
+use alluvium_service::{
+    access::authorization::ConnectionUser,
+    caller::Caller,
+    clock::entropy,
+    operations::mqtt::{Exchanges, Feed, Incoming, Opened, Outgoing, Publisher, Session, Source},
+};
+use tokio::time::Instant;
+
+use crate::{
+    packet::{Ack, Packet, Version},
+    reason::{Code, Reason},
+    reply::Replies,
+    window::Window,
+};
+
+/// The most QoS 2 messages that a client may leave unreleased. It is also the receive maximum that it is told.
+pub(crate) const MAX_UNRELEASED: u16 = 1024;
+/// How long a change of a persistent session may stay in memory, if no packet promises that it is durable.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
+/// The position of an idle session is stored once the log has grown by this many offsets.
+const MAX_LAG: i64 = 10_000;
+
+/// The response to a PUBLISH, once it is committed.
+type Response = Option<(Ack, u16, Code)>;
+
+pub(crate) struct Client {
+    pub(crate) caller: Caller,
+    _user: ConnectionUser,
+    expires_ms: Option<i64>,
+    pub(crate) session: Session,
+    pub(crate) publisher: Publisher<Response>,
+    pub(crate) feed: Feed,
+    pub(crate) replies: Replies,
+    window: Window,
+    incoming: BTreeMap<u16, Incoming>,
+    /// How long the client may be silent.
+    pub(crate) keep_alive: Option<Duration>,
+    /// When the session has to be stored.
+    pub(crate) save_at: Option<Instant>,
+    /// Whether `replies` may be sent only after that.
+    pub(crate) must_save: bool,
+    keeps_will: bool,
+    /// Set by DISCONNECT.
+    pub(crate) has_left: bool,
+}
+
+impl Client {
+    pub(crate) fn new(
+        (caller, user, expires_ms): (Caller, ConnectionUser, Option<i64>),
+        Opened { session, publisher, feed, resumed }: Opened<Response>,
+        replies: Replies,
+        receive_maximum: usize,
+    ) -> Self {
+        let Exchanges { outgoing, incoming } = resumed.unwrap_or_default();
+        Self {
+            caller,
+            _user: user,
+            expires_ms,
+            session,
+            publisher,
+            feed,
+            replies,
+            window: Window::new(outgoing, receive_maximum),
+            incoming,
+            keep_alive: None,
+            save_at: None,
+            must_save: false,
+            keeps_will: true,
+            has_left: false,
+        }
+    }
+
+    pub(crate) fn check_user(&self) -> Result<(), Reason> {
+        let Caller { broker, context } = &self.caller;
+        match context.is_deleted(broker) || self.expires_ms.is_some_and(|it| broker.clock.now_ms() >= it) {
+            true => Err(Code::NotAuthorized.because("the token has expired, or the user was deleted")),
+            false => Ok(()),
+        }
+    }
+
+    fn is_persistent(&self) -> bool {
+        self.session.expiry > 0
+    }
+
+    /// Notes a change of the session. One that `is_promised` to the client is stored before the next packet is sent.
+    fn note_change(&mut self, is_promised: bool) {
+        if self.is_persistent() {
+            self.must_save |= is_promised;
+            self.save_at.get_or_insert_with(|| Instant::now() + SAVE_DELAY);
+        }
+    }
+
+    fn exchanges(&self) -> Exchanges {
+        Exchanges { outgoing: self.window.stored(), incoming: self.incoming.clone() }
+    }
+
+    pub(crate) async fn save(&mut self) -> Result<(), Reason> {
+        let exchanges = self.exchanges();
+        Box::pin(self.session.save(&self.feed, exchanges)).await?;
+        (self.must_save, self.save_at) = (false, None);
+        Ok(())
+    }
+
+    pub(crate) async fn handle(&mut self, packet: Packet) -> Result<(), Reason> {
+        match packet {
+            Packet::Publish(id, message) => self.publish(id, message).await?,
+            Packet::Ack(ack, id, is_success) => self.acknowledge(ack, id, is_success),
+            Packet::Subscribe(id, wanted) => {
+                // A subscription does not get what the client has published before it, except as retained.
+                self.finish_publishes().await?;
+                // The coordinator keeps a share group only while a stored session uses it.
+                self.must_save |= wanted.iter().any(|it| it.0.starts_with(SHARED));
+                let results = Box::pin(self.feed.subscribe(wanted)).await?;
+                self.replies.subscribed(
+                    id,
+                    results.into_iter().map(|it| it.map_err(|error| Reason::from(error).code)),
+                );
+                self.note_change(true);
+            }
+            Packet::Unsubscribe(id, filters) => {
+                self.must_save |= filters.iter().any(|it| it.starts_with(SHARED));
+                self.replies.unsubscribed(id, filters.iter().map(|it| self.feed.unsubscribe(it)).collect());
+                self.note_change(true);
+            }
+            Packet::Ping => self.replies.pong(),
+            Packet::Disconnect { expiry: Some(1..), .. } if !self.is_persistent() => {
+                return Err(
+                    Code::ProtocolError.because("DISCONNECT cannot extend a session expiry interval of 0")
+                );
+            }
+            Packet::Disconnect { keeps_will, expiry } => {
+                (self.keeps_will, self.has_left, self.session.expiry) =
+                    (keeps_will, true, expiry.unwrap_or(self.session.expiry));
+            }
+        }
+        Ok(())
+    }
+
+    async fn publish(&mut self, id: u16, message: Message) -> Result<(), Reason> {
+        let (qos, known) = (message.qos, self.incoming.get(&id).copied().filter(|_| message.qos == 2));
+        let response =
+            |code| (qos > 0).then_some((if qos == 1 { Ack::Acknowledged } else { Ack::Received }, id, code));
+        if known.is_some_and(|it| it.is_stored) {
+            self.publisher.push(response(Code::Success), None);
+            return Ok(());
+        }
+        let publication = match self.publisher.check(message).await.map_err(Reason::from) {
+            Ok(publication) => publication,
+            // An acknowledgement of version 3.1.1 cannot say that the message was not stored.
+            Err(reason) if reason.code == Code::Busy || qos > 0 && self.replies.version == Version::V3 => {
+                return Err(reason);
+            }
+            Err(reason) => {
+                known.map(|_| self.incoming.remove(&id));
+                self.publisher.push(response(reason.code), None);
+                return Ok(());
+            }
+        };
+        // Version 3.1.1 has no way to tell a client the limit.
+        let limit = if self.replies.version == Version::V5 || self.is_persistent() {
+            MAX_UNRELEASED
+        } else {
+            u16::MAX
+        };
+        if qos == 2 && known.is_none() && self.incoming.len() >= usize::from(limit) {
+            return Err(Code::ReceiveMaximumExceeded
+                .because(format!("more than {limit} messages with QoS 2 are not released")));
+        }
+        let mut publication = Some(publication);
+        if qos == 2 {
+            let incoming = known.unwrap_or_else(|| Incoming { id: entropy(), is_stored: false });
+            self.incoming.insert(id, incoming);
+            if let Some(publication) = publication.take_if(|_| self.is_persistent() || known.is_some()) {
+                // If the client sends it again, to any node, it is appended with the same ID.
+                self.must_save = true;
+                self.save().await?;
+                self.finish_publishes().await?;
+                Box::pin(publication.publish_once(&self.caller, incoming.id)).await?;
+                self.note_change(false);
+            }
+            self.incoming.insert(id, Incoming { is_stored: true, ..incoming });
+        }
+        self.publisher.push(response(Code::Success), publication);
+        Ok(())
+    }
+
+    fn acknowledge(&mut self, ack: Ack, id: u16, is_success: bool) {
+        let mut is_promised = false;
+        match (ack, self.window.find(id)) {
+            (Ack::Released, _) => {
+                // After PUBCOMP, the packet ID may stand for another message.
+                is_promised = self.incoming.remove(&id).is_some();
+                self.replies.ack(
+                    Ack::Completed,
+                    id,
+                    if is_promised { Code::Success } else { Code::UnknownPacketId },
+                );
+            }
+            (Ack::Received, Some(outgoing @ Outgoing { qos: 2, .. })) if is_success => {
+                // After PUBREL, the client would take the message for a new one.
+                (outgoing.is_released, is_promised) = (true, true);
+                self.replies.ack(Ack::Released, id, Code::Success);
+            }
+            (Ack::Received, None) if is_success => self.replies.ack(Ack::Released, id, Code::UnknownPacketId),
+            (Ack::Acknowledged, Some(Outgoing { qos: 1, .. }))
+            | (Ack::Received, Some(Outgoing { qos: 2, .. }))
+            | (Ack::Completed, Some(Outgoing { is_released: true, .. })) => self.window.complete(id),
+            _ => {}
+        }
+        self.note_change(is_promised);
+    }
+
+    /// Responds to the messages that have been committed.
+    pub(crate) fn confirm_publishes(&mut self) -> Result<(), Reason> {
+        while let Some(response) = self.publisher.pop()? {
+            response.into_iter().for_each(|(ack, id, code)| self.replies.ack(ack, id, code));
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn finish_publishes(&mut self) -> Result<(), Reason> {
+        loop {
+            self.confirm_publishes()?;
+            if self.publisher.is_idle() {
+                return Ok(());
+            }
+            self.publisher.wait().await;
+        }
+    }
+
+    /// Adds messages until `replies` has `max_bytes`. Returns true if only the feed can give it more.
+    pub(crate) async fn deliver(&mut self, max_bytes: usize) -> Result<bool, Reason> {
+        while self.window.has_room() && self.replies.bytes.len() < max_bytes {
+            if let Some(outgoing) = self.window.first_unsent() {
+                Box::pin(self.send_again(outgoing)).await?;
+                continue;
+            }
+            let Some(mut delivery) = self.feed.pop() else {
+                if self.session.lag(&self.feed) > MAX_LAG {
+                    self.note_change(false);
+                }
+                return Ok(true);
+            };
+            let (packet_id, claim) =
+                (if delivery.qos > 0 { self.window.next_id() } else { 0 }, delivery.claim.take());
+            match self.replies.publish(&delivery, packet_id, false) && delivery.qos > 0 {
+                true => self.window.add(
+                    Outgoing { packet_id, source: delivery.source, qos: delivery.qos, is_released: false },
+                    claim,
+                ),
+                false => claim.into_iter().for_each(|it| it.accept()),
+            }
+            if delivery.source != Source::Shared {
+                // A later connection must send it with the same packet ID, by which the client knows it.
+                self.note_change(delivery.qos == 2);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn send_again(&mut self, outgoing: Outgoing) -> Result<(), Reason> {
+        let Outgoing { packet_id, source, qos, is_released } = outgoing;
+        let delivery = if is_released { None } else { self.feed.reload(source, qos).await? };
+        let sent = match delivery.is_some_and(|it| self.replies.publish(&it, packet_id, true)) {
+            true => Some(outgoing),
+            false if qos == 1 => None,
+            false => {
+                // The client may hold the packet ID of a message that is gone.
+                self.note_change(!is_released);
+                self.replies.ack(Ack::Released, packet_id, Code::Success);
+                Some(Outgoing { is_released: true, ..outgoing })
+            }
+        };
+        self.window.resent(sent);
+        Ok(())
+    }
+
+    pub(crate) async fn close(self) {
+        let exchanges = self.exchanges();
+        drop(self.window);
+        self.session.close(self.feed, exchanges, self.keeps_will).await;
+    }
+}

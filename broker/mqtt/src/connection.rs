@@ -1,0 +1,208 @@
+//! Moves bytes between a socket and its `Client`, and keeps the deadlines. A connection is one task.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_service::{
+    access::{listener::Authenticator, port::Stream},
+    budget::{Budget, Share},
+    caller::Caller,
+    operations::mqtt::Eviction,
+};
+use tokio::{
+    io::{AsyncWriteExt, ReadHalf, WriteHalf},
+    time::{Instant, sleep_until, timeout},
+};
+
+use crate::{
+    client::Client,
+    handshake,
+    input::{Input, MAX_PACKET_BYTES},
+    packet,
+    reason::{Code, Reason},
+};
+
+/// No message is delivered while this much waits for the socket.
+const DELIVERY_BYTES: usize = 64 << 10;
+/// A client whose responses pile up beyond this is not read.
+const MAX_UNSENT_BYTES: usize = 2 << 20;
+/// How long a packet may take to arrive, and how long a client may take nothing of what is sent to it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often an idle connection checks its user and its position.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the last packets of a connection may take.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Output {
+    socket: WriteHalf<Box<dyn Stream>>,
+    bytes: Vec<u8>,
+    written: usize,
+    /// When the socket last took something. `None` once everything is flushed.
+    progressed: Option<Instant>,
+    memory: Share,
+}
+
+impl Output {
+    fn unsent(&self) -> usize {
+        self.bytes.len() - self.written
+    }
+
+    fn add(&mut self, bytes: &mut Vec<u8>, budget: &Budget) {
+        if !bytes.is_empty() {
+            self.bytes.drain(..std::mem::take(&mut self.written));
+            if self.bytes.is_empty() {
+                self.bytes = std::mem::take(bytes)
+            } else {
+                self.bytes.extend(std::mem::take(bytes))
+            }
+            self.memory = budget.charge(self.bytes.capacity());
+            self.progressed.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Makes some progress, and returns false if the socket has failed. Cancel-safe.
+    async fn write(&mut self) -> bool {
+        if self.unsent() > 0 {
+            let Ok(count @ 1..) = self.socket.write(&self.bytes[self.written..]).await else { return false };
+            (self.written, self.progressed) = (self.written + count, Some(Instant::now()));
+        }
+        if self.unsent() == 0 {
+            let Ok(()) = self.socket.flush().await else { return false };
+            (self.bytes, self.written, self.progressed) = (Vec::new(), 0, None);
+            self.memory.release();
+        }
+        true
+    }
+
+    /// A socket that is closed with unread input resets the connection, and the client may then miss the last packets.
+    async fn close(mut self, mut input: Input<ReadHalf<Box<dyn Stream>>>) {
+        let finish = async {
+            while self.progressed.is_some() && self.write().await {}
+            let _ = self.socket.shutdown().await;
+            input.discard().await;
+        };
+        let _ = timeout(CLOSE_TIMEOUT, finish).await;
+    }
+}
+
+pub(crate) async fn serve(
+    stream: Box<dyn Stream>,
+    caller: Caller,
+    authenticator: Option<Arc<Authenticator>>,
+) {
+    let ((reader, socket), broker, budget) =
+        (tokio::io::split(stream), Arc::clone(&caller.broker), caller.budget());
+    let mut output =
+        Output { socket, bytes: Vec::new(), written: 0, progressed: None, memory: budget.charge(0) };
+    let mut input = Input::new(reader, &budget);
+    let opened = tokio::select! {
+        opened = Box::pin(handshake::open(&mut input, caller, authenticator)) => opened,
+        () = broker.stopping.wait() => return,
+    };
+    let mut client = match opened {
+        Ok(client) => client,
+        Err(mut refusal) => {
+            output.add(&mut refusal, &budget);
+            return Box::pin(output.close(input)).await;
+        }
+    };
+    broker.metrics.mqtt_connections.inc();
+    let ended = run(&mut client, &mut input, &mut output).await;
+    broker.metrics.mqtt_connections.dec();
+    Box::pin(close(client, (input, output), ended.err())).await;
+}
+
+async fn close(
+    mut client: Box<Client>,
+    (input, mut output): (Input<ReadHalf<Box<dyn Stream>>>, Output),
+    reason: Option<Reason>,
+) {
+    // A client may publish with QoS 0 and leave at once. Its will follows its messages.
+    let is_stopping = client.caller.broker.stopping.is_set();
+    let _ = timeout(if is_stopping { CLOSE_TIMEOUT } else { STALL_TIMEOUT }, client.finish_publishes()).await;
+    if client.must_save {
+        client.replies.bytes.clear();
+    }
+    reason.iter().for_each(|it| client.replies.disconnect(it));
+    output.add(&mut client.replies.bytes, &client.caller.budget());
+    tokio::join!(output.close(input), client.close());
+}
+
+/// Returns without an error if the client has ended the connection.
+async fn run(
+    client: &mut Client,
+    input: &mut Input<ReadHalf<Box<dyn Stream>>>,
+    output: &mut Output,
+) -> Result<(), Reason> {
+    let (broker, budget, mut heard) =
+        (Arc::clone(&client.caller.broker), client.caller.budget(), Instant::now());
+    let mut stopping = Box::pin(broker.stopping.wait());
+    loop {
+        let begun = Instant::now();
+        client.check_user()?;
+        client.confirm_publishes()?;
+        // `None` means until a write or a commit has ended.
+        let pause = loop {
+            let pause = client
+                .publisher
+                .delay()
+                .filter(|_| output.unsent() + client.replies.bytes.len() < MAX_UNSENT_BYTES);
+            let Some((first, body)) =
+                (if pause == Some(Duration::ZERO) { input.next(MAX_PACKET_BYTES)? } else { None })
+            else {
+                break pause;
+            };
+            client.handle(packet::decode(client.replies.version, first, body)?).await?;
+            heard = begun;
+            if client.has_left {
+                return Ok(());
+            }
+        };
+        let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
+        if client.must_save || client.save_at.is_some_and(|it| it <= begun) {
+            client.save().await?;
+        }
+        output.add(&mut client.replies.bytes, &budget);
+
+        // The time in which the broker does not read is not the client's silence.
+        let (now, reads) = (Instant::now(), pause == Some(Duration::ZERO));
+        heard = if reads { heard + (now - begun) } else { now };
+        let silent_at = client.keep_alive.map(|it| heard + it);
+        let stalled_at = [input.begun.filter(|_| reads), output.progressed]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|it| it + STALL_TIMEOUT);
+        if silent_at.is_some_and(|it| it <= now) {
+            return Err(Code::KeepAliveTimeout
+                .because("the client was silent for one and a half times its keep alive"));
+        }
+        if stalled_at.is_some_and(|it| it <= begun) {
+            return Err(Code::Unspecified.because("the connection has made no progress for a minute"));
+        }
+        let resume_at = pause.filter(|_| !reads).map(|it| now + it);
+        let wake_at = [silent_at, stalled_at, resume_at, client.save_at]
+            .into_iter()
+            .flatten()
+            .fold(now + IDLE_INTERVAL, Instant::min);
+        tokio::select! {
+            is_open = input.fill(), if reads => if !is_open {
+                return Ok(());
+            },
+            is_open = output.write(), if output.progressed.is_some() => if !is_open {
+                // What the client has sent before it closed its socket still counts.
+                (output.bytes, output.written, output.progressed) = (Vec::new(), 0, None);
+            },
+            () = client.publisher.wait() => {}
+            waited = client.feed.wait(), if is_hungry => waited?,
+            () = sleep_until(wake_at) => {}
+            eviction = client.session.evicted() => return Err(match eviction {
+                Eviction::TakenOver => Code::TakenOver.because("another connection has this client ID"),
+                Eviction::SessionLost => Code::Busy.because("this node has lost the session: connect again"),
+            }),
+            () = &mut stopping => return Err(Code::ShuttingDown.because("the broker is stopping")),
+        }
+        if !reads {
+            heard = Instant::now();
+        }
+    }
+}

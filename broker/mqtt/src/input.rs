@@ -1,0 +1,103 @@
+//! Reads a connection's packets, within the memory budget. An idle connection keeps only a small buffer.
+
+use std::{ops::Range, time::Duration};
+
+use alluvium_service::budget::{Budget, Share};
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt},
+    time::{Instant, sleep},
+};
+
+use crate::{
+    properties::varint,
+    reason::{Code, Reason},
+};
+
+pub(crate) const MAX_PACKET_BYTES: usize = 1 << 20;
+/// This much of the buffer is exempt from the budget.
+const IDLE_BYTES: usize = 512;
+const BURST_BYTES: usize = 64 << 10;
+
+/// The place of the first packet's body, if the input has the whole packet.
+pub(crate) fn frame(input: &[u8], max_bytes: usize) -> Result<Option<Range<usize>>, Reason> {
+    let Some(mut rest) = input.get(1..).filter(|it| it.len() >= 4 || it.iter().any(|it| *it < 0x80)) else {
+        return Ok(None);
+    };
+    let length = varint(&mut rest)? as usize;
+    let start = input.len() - rest.len();
+    if start + length > max_bytes {
+        return Err(Code::TooLarge
+            .because(format!("the packet has {} bytes, and the limit is {max_bytes}", start + length)));
+    }
+    Ok((length <= rest.len()).then_some(start..start + length))
+}
+
+pub(crate) struct Input<R> {
+    socket: R,
+    buffer: Vec<u8>,
+    /// The bytes before this have been decoded.
+    start: usize,
+    memory: Share,
+    /// When the first bytes of the next packet were read.
+    pub(crate) begun: Option<Instant>,
+}
+
+impl<R: AsyncRead + Unpin> Input<R> {
+    pub(crate) fn new(socket: R, budget: &Budget) -> Self {
+        Self { socket, buffer: Vec::new(), start: 0, memory: budget.charge(0), begun: None }
+    }
+
+    /// Charges the buffer to the user who has authenticated.
+    pub(crate) fn set_budget(&mut self, budget: &Budget) {
+        self.memory = budget.charge(self.memory.bytes());
+    }
+
+    /// The first byte and the body of the next packet that has been read.
+    pub(crate) fn next(&mut self, max_bytes: usize) -> Result<Option<(u8, Bytes)>, Reason> {
+        let input = &self.buffer[self.start..];
+        let Some(body) = frame(input, max_bytes)? else {
+            self.begun = (!input.is_empty()).then(|| self.begun.unwrap_or_else(Instant::now));
+            return Ok(None);
+        };
+        (self.start, self.begun) = (self.start + body.end, None);
+        Ok(Some((input[0], Bytes::copy_from_slice(&input[body]))))
+    }
+
+    /// Reads more, and returns false at the end of the stream. Call it after `next` has returned `None`. Cancel-safe.
+    pub(crate) async fn fill(&mut self) -> bool {
+        if self.start > 0 {
+            // A read that has filled the buffer is likely to be followed by more.
+            let was_full = self.buffer.len() == self.buffer.capacity();
+            self.buffer.drain(..std::mem::take(&mut self.start));
+            match self.buffer.capacity() {
+                capacity if was_full && capacity < BURST_BYTES => _ = self.grow(4 * capacity),
+                capacity if self.buffer.is_empty() && capacity > IDLE_BYTES => {
+                    self.buffer = Vec::new();
+                    self.memory.release();
+                }
+                _ => {}
+            }
+        }
+        while self.buffer.len() == self.buffer.capacity()
+            && !self.grow((2 * self.buffer.len()).clamp(IDLE_BYTES, MAX_PACKET_BYTES))
+        {
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.socket.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
+    }
+
+    /// Reads to the end of the stream.
+    pub(crate) async fn discard(&mut self) {
+        let _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;
+    }
+
+    fn grow(&mut self, capacity: usize) -> bool {
+        let more = capacity.saturating_sub(IDLE_BYTES + self.memory.bytes());
+        let fits = more == 0 || self.memory.try_grow(more);
+        if fits {
+            self.buffer.reserve_exact(capacity - self.buffer.len());
+        }
+        fits
+    }
+}

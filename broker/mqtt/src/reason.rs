@@ -1,0 +1,70 @@
+//! The reason codes of MQTT 5. Version 3.1.1 has fewer, and mostly just closes the connection.
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::error::ServiceError;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Code {
+    Success = 0,
+    NoSubscription = 0x11,
+    Unspecified = 0x80,
+    Malformed = 0x81,
+    ProtocolError = 0x82,
+    UnsupportedVersion = 0x84,
+    InvalidClientId = 0x85,
+    BadCredentials = 0x86,
+    NotAuthorized = 0x87,
+    Unavailable = 0x88,
+    Busy = 0x89,
+    ShuttingDown = 0x8b,
+    BadAuthenticationMethod = 0x8c,
+    KeepAliveTimeout = 0x8d,
+    TakenOver = 0x8e,
+    InvalidFilter = 0x8f,
+    InvalidTopicName = 0x90,
+    UnknownPacketId = 0x92,
+    ReceiveMaximumExceeded = 0x93,
+    InvalidTopicAlias = 0x94,
+    TooLarge = 0x95,
+    QuotaExceeded = 0x97,
+    InvalidPayload = 0x99,
+}
+
+/// Why a connection ends, or a packet is rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reason {
+    pub(crate) code: Code,
+    pub(crate) text: String,
+}
+
+impl Code {
+    pub(crate) fn because(self, text: impl Into<String>) -> Reason {
+        Reason { code: self, text: text.into() }
+    }
+}
+
+impl From<bytes::TryGetError> for Reason {
+    fn from(_: bytes::TryGetError) -> Self {
+        Code::Malformed.because("the packet is truncated")
+    }
+}
+
+impl From<ServiceError> for Reason {
+    fn from(ServiceError { error, reason, .. }: ServiceError) -> Self {
+        use ErrorCode as E;
+        let code = match error {
+            E::TopicAuthorizationFailed | E::GroupAuthorizationFailed | E::ClusterAuthorizationFailed => {
+                Code::NotAuthorized
+            }
+            E::SaslAuthenticationFailed => Code::BadCredentials,
+            E::ThrottlingQuotaExceeded => Code::QuotaExceeded,
+            E::InvalidTopicException => Code::InvalidFilter,
+            E::InvalidRecord => Code::InvalidPayload,
+            E::FencedMemberEpoch => Code::TakenOver,
+            E::ResourceNotFound => Code::Busy,
+            _ if error.is_retriable() => Code::Busy,
+            _ => Code::Unspecified,
+        };
+        code.because(reason)
+    }
+}

@@ -1,0 +1,93 @@
+//! Makes the copies of a message for its queues, and applies their length limits.
+
+use std::sync::Arc;
+
+use alluvium_formats::{
+    amqp::message::Message,
+    records::{json::ProducedRecord, partition_of_key},
+};
+use consumer_groups::share::queue::length::Length;
+
+use super::{
+    arguments::MAX_TTL_MS,
+    depth::depth,
+    error::{AmqpError, ReplyCode::PreconditionFailed},
+    topology::{Queue, Topology},
+};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    lanes::{self, Ticket},
+    operations::append::validate_record,
+    partitions::Topic,
+    queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
+};
+
+/// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
+const IMMEDIATE_TTL_MS: i64 = 1000;
+
+pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
+    let parse = |bytes: &bytes::Bytes| {
+        let text = String::from_utf8_lossy(bytes);
+        let invalid =
+            || PreconditionFailed.because(format!("invalid expiration '{text}': expected milliseconds"));
+        text.parse().ok().filter(|ms| (0..=MAX_TTL_MS).contains(ms)).ok_or_else(invalid)
+    };
+    message.properties.expiration.as_ref().map(parse).transpose()
+}
+
+/// Queues a copy of the message for each queue. If one is invalid for its topic, queues none.
+pub(crate) fn append(
+    broker: &Arc<Broker>,
+    topology: &Topology,
+    queues: &[Arc<Queue>],
+    (message, delay_ms): (&Message, i64),
+) -> Result<Vec<Ticket>, AmqpError> {
+    let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
+    for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
+        // A queue whose topic was deleted is about to be deleted too.
+        let Some(topic) = broker.partitions.topic_by_id(queue.storage.topic_id) else { continue };
+        let ttl_ms = expiration_ms.into_iter().chain(queue.options.ttl_ms).min().map(|ms| match ms {
+            0 if topology.consumer_count(&queue.name) > 0 => IMMEDIATE_TTL_MS,
+            ms => ms.max(1),
+        });
+        let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
+        let options = [
+            (DELAY, delay_ms),
+            (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
+            (PRIORITY, priority.into()),
+        ];
+        let set = options.into_iter().filter(|(_, value)| *value > 0);
+        copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
+        validate_record(&topic, &copy, broker.clock.now_ms())
+            .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+        let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
+        copies.push((topic, index, copy));
+    }
+    Ok(lanes::append(broker, "AMQP", copies))
+}
+
+/// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.
+pub(crate) async fn overflow(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    records: &[ProducedRecord],
+) -> Result<Vec<usize>, ServiceError> {
+    let queue = super::topology(broker)
+        .by_topic
+        .get(&**topic.name())
+        .filter(|it| it.options.rejects_overflow)
+        .cloned();
+    let Some((queue, max)) = queue.as_ref().and_then(|it| Some((it, it.options.max_length?))) else {
+        return Ok(Vec::new());
+    };
+    let (mut length, mut rejected) = (depth(broker, queue).await?.ready, Vec::new());
+    for (at, record) in records.iter().enumerate() {
+        let bytes = record.value.as_ref().map_or(0, |it| it.len() as u64);
+        match (Length { records: length.records + 1, bytes: length.bytes + bytes }) {
+            longer if longer.exceeds(max) => rejected.push(at),
+            longer => length = longer,
+        }
+    }
+    Ok(rejected)
+}

@@ -1,0 +1,37 @@
+//! MQTT on three topics with one partition each. A message is stored once, and a session is a position in that log.
+//!
+//! ```text
+//!  PUBLISH ──> `retained`, if it is ──> the messages (`logs`) ──> `hub`: each node tails them, and matches subscriptions
+//!  CONNECT ──> `sessions`: one record per session, replaced by conditional appends <── `coordinator`: wills and expiry
+//! ```
+//! Invariants:
+//! 1. A session has one owner. Each change is conditional on the last record, so a former owner can store nothing.
+//! 2. A retained message is committed before its copy among the messages. A subscriber first fixes its position, and then reads the
+//!    retained messages to their end, so it misses no update.
+//! 3. A will is published only after the session's record says that it is due, and with an ID that makes repetitions harmless.
+
+pub(crate) mod calls;
+pub(crate) mod connections;
+pub(crate) mod coordinator;
+pub(crate) mod hub;
+pub(crate) mod logs;
+pub(crate) mod retained;
+pub(crate) mod sessions;
+
+use crate::broker::Broker;
+
+#[derive(Default)]
+pub(crate) struct Mqtt {
+    pub(crate) connections: connections::Connections,
+    pub(crate) hub: hub::Hub,
+    pub(crate) retained: retained::Retained,
+}
+
+/// The share group of a shared subscription has its name, `$share/GROUP/FILTER`.
+pub(crate) fn filter_of_group<'a>(broker: &Broker, group: &'a str, topic: &str) -> Option<&'a str> {
+    alluvium_formats::mqtt::shared_filter(group).filter(|_| topic == logs::Log::Messages.name(broker))
+}
+
+pub(crate) fn max_state_bytes(broker: &Broker) -> usize {
+    broker.config.values["mqtt.max.state.bytes"].0.trim().parse().unwrap_or(usize::MAX)
+}

@@ -1,0 +1,90 @@
+//! The MQTT connections of this node. One is listed from before it claims its session until it has released it.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::SetOnce;
+use uuid::Uuid;
+
+use crate::{broker::Broker, clock::entropy, lock};
+
+/// Why the broker ends a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eviction {
+    TakenOver,
+    /// The coordinator has ended the connection while this node was silent, or a topic was deleted or truncated.
+    SessionLost,
+}
+
+#[derive(Default)]
+pub(crate) struct Connection {
+    pub(crate) eviction: SetOnce<Eviction>,
+    /// The topic and offset of the record with which it has claimed its session.
+    pub(crate) claim: OnceLock<(Uuid, i64)>,
+    released: SetOnce<()>,
+}
+
+#[derive(Default)]
+pub(crate) struct Connections {
+    by_id: Mutex<HashMap<u64, Arc<Connection>>>,
+    /// Whether the cluster has its maximum of sessions.
+    pub(crate) is_full: AtomicBool,
+}
+
+/// The connections of one node that own a session, according to the records below `end`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Roll {
+    pub(crate) topic: Uuid,
+    pub(crate) end: i64,
+    pub(crate) connections: HashSet<u64>,
+    pub(crate) is_full: bool,
+}
+
+/// Dropping it removes the connection from the list.
+pub(crate) struct Registration {
+    broker: Arc<Broker>,
+    pub(crate) id: u64,
+    pub(crate) connection: Arc<Connection>,
+}
+
+impl Registration {
+    pub(crate) fn new(broker: &Arc<Broker>) -> Self {
+        let (id, connection) = (entropy(), Arc::default());
+        lock(&broker.mqtt.connections.by_id).insert(id, Arc::clone(&connection));
+        Self { broker: Arc::clone(broker), id, connection }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        lock(&self.broker.mqtt.connections.by_id).remove(&self.id);
+        let _ = self.connection.released.set(());
+    }
+}
+
+impl Connections {
+    pub(super) async fn take_over(&self, id: u64) {
+        let Some(connection) = lock(&self.by_id).get(&id).cloned() else { return };
+        let _ = connection.eviction.set(Eviction::TakenOver);
+        connection.released.wait().await;
+    }
+
+    /// Ends the connections that have lost their sessions, and returns those of the roll that do not exist.
+    pub(super) fn compare(&self, Roll { topic, end, mut connections, is_full }: Roll) -> HashSet<u64> {
+        self.is_full.store(is_full, Ordering::Relaxed);
+        for (id, connection) in &*lock(&self.by_id) {
+            if !connections.remove(id)
+                && connection.claim.get().is_some_and(|(own, offset)| *own != topic || *offset < end)
+            {
+                let _ = connection.eviction.set(Eviction::SessionLost);
+            }
+        }
+        connections
+    }
+}

@@ -1,0 +1,200 @@
+//! On the leader of the sessions, does what their connections cannot: it ends those of dead nodes, publishes delayed wills,
+//! and deletes expired sessions and the share groups that no session uses.
+//!
+//! Its view only tells it where to look. Each change is conditional on the session's last record.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::shared_filter;
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all, stream};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    calls::MqttCall,
+    connections::Roll,
+    logs::{Log, Query},
+    sessions::{Owner, Record, Stored},
+};
+use crate::{
+    broker::Broker, caller::Caller, error::ServiceError, operations::groups::routed, partitions::Topic,
+    queues::calls::Call,
+};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const ROLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that misses this many rolls, and sends no heartbeats, has lost its connections.
+const MISSED_ROLLS: u32 = 5;
+const MAX_SESSIONS: usize = 1_000_000;
+const CHANGES_PER_ROUND: usize = 4096;
+const CONCURRENT_CHANGES: usize = 256;
+/// A shared subscription outlasts its last session by this long, so that a client that reconnects misses nothing.
+const GROUP_GRACE: Duration = Duration::from_secs(10);
+
+struct Summary {
+    owner: Option<Owner>,
+    deadline: Option<i64>,
+    groups: Vec<String>,
+}
+
+#[derive(Default)]
+struct View {
+    next: i64,
+    sessions: HashMap<Bytes, Summary>,
+    deadlines: BTreeSet<(i64, Bytes)>,
+    /// The sessions that have a connection, by node.
+    connected: HashMap<i32, HashMap<u64, Bytes>>,
+    /// The number of sessions of each share group, and when that last fell.
+    groups: HashMap<String, (usize, Instant)>,
+    missed_rolls: HashMap<i32, u32>,
+}
+
+pub(crate) async fn run(broker: Weak<Broker>) {
+    loop {
+        sleep(ROLL_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let Some(topic) = broker.partitions.topic(&Log::Sessions.name(&broker)) else { continue };
+        if let Some(epoch) = epoch_of(&broker, &topic) {
+            // After an error, the next attempt reads the sessions again.
+            let _ = broker.worker().spawn(coordinate(Arc::clone(&broker), topic, epoch)).await;
+        }
+    }
+}
+
+/// The leader epoch, if this node is the coordinator.
+fn epoch_of(broker: &Broker, topic: &Topic) -> Option<i32> {
+    let offsets = broker.partitions.replica(topic, 0).ok()?.offsets().ok()?;
+    (topic.config.has_key_index && !broker.stopping.is_set()).then_some(offsets.epoch)
+}
+
+async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Result<(), ServiceError> {
+    let (mut view, mut dead, mut rolled) = (View::default(), Vec::new(), None);
+    let listed = routed::list(&Caller::of(&broker)).await.unwrap_or_default().into_keys();
+    view.groups
+        .extend(listed.filter(|it| shared_filter(it).is_some()).map(|group| (group, (0, Instant::now()))));
+    while epoch_of(&broker, &topic) == Some(epoch) {
+        view.catch_up(&broker, &topic).await?;
+        view.delete_unused_group(&broker).await;
+        if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
+            (rolled, dead) = (Some(Instant::now()), view.call_roll(&broker, &topic).await);
+        }
+        // A clock that is not trusted could end every session.
+        let now_ms = if broker.clock.untrusted_skew_ms() == 0 { broker.clock.now_ms() } else { 0 };
+        let due = view.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms).take(CHANGES_PER_ROUND);
+        let mut work = dead.split_off(dead.len().saturating_sub(CHANGES_PER_ROUND));
+        work.extend(due.map(|(_, key)| (key.clone(), None)));
+        let pause = if work.len() < CHANGES_PER_ROUND { INTERVAL } else { INTERVAL / 10 };
+        // What fails is found again in a later round.
+        let change = |(key, owner)| {
+            let (broker, topic) = (Arc::clone(&broker), Arc::clone(&topic));
+            async move { _ = end(&broker, topic, key, owner).await }
+        };
+        stream::iter(work).for_each_concurrent(CONCURRENT_CHANGES, change).await;
+        sleep(pause).await;
+    }
+    Ok(())
+}
+
+async fn end(
+    broker: &Arc<Broker>,
+    topic: Arc<Topic>,
+    key: Bytes,
+    dead: Option<Owner>,
+) -> Result<(), ServiceError> {
+    let mut record = Record::read(broker, topic, key).await?;
+    if let Some(owner) = dead {
+        record.disconnect(broker, owner).await?;
+    }
+    record.settle(broker).await
+}
+
+impl View {
+    async fn catch_up(&mut self, broker: &Broker, topic: &Topic) -> Result<(), ServiceError> {
+        loop {
+            let chunk = Query { topic: topic.id(), from: self.next, max_bytes: 1 << 20, ..Query::default() }
+                .run(broker)
+                .await?;
+            for record in chunk.records {
+                self.apply(
+                    record.key.unwrap_or_default(),
+                    record.value.and_then(|it| postcard::from_bytes(&it).ok()),
+                );
+            }
+            self.next = chunk.next;
+            if chunk.next >= chunk.end {
+                return Ok(());
+            }
+        }
+    }
+
+    fn apply(&mut self, key: Bytes, stored: Option<Stored>) {
+        if let Some(Summary { owner, deadline, groups }) = self.sessions.remove(&key) {
+            owner.map(|it| self.connected.entry(it.node).or_default().remove(&it.connection));
+            deadline.map(|at_ms| self.deadlines.remove(&(at_ms, key.clone())));
+            for group in groups {
+                self.groups.entry(group).and_modify(|it| *it = (it.0 - 1, Instant::now()));
+            }
+        }
+        let Some(stored) = stored else { return };
+        let (owner, deadline) = (stored.owner, stored.deadline());
+        let groups = Vec::from_iter(
+            stored.position.subscriptions.into_keys().filter(|it| shared_filter(it).is_some()),
+        );
+        owner.map(|it| self.connected.entry(it.node).or_default().insert(it.connection, key.clone()));
+        self.deadlines.extend(deadline.map(|at_ms| (at_ms, key.clone())));
+        groups
+            .iter()
+            .for_each(|group| self.groups.entry(group.clone()).or_insert((0, Instant::now())).0 += 1);
+        self.sessions.insert(key, Summary { owner, deadline, groups });
+    }
+
+    /// Deletes one group in a round, directly after `catch_up`, so that a new subscriber can hardly come in between.
+    async fn delete_unused_group(&mut self, broker: &Arc<Broker>) {
+        let unused = self
+            .groups
+            .iter_mut()
+            .find(|(_, (sessions, since))| *sessions == 0 && since.elapsed() >= GROUP_GRACE);
+        let Some((group, (_, since))) = unused else { return };
+        match timeout(ROLL_INTERVAL, routed::delete(&Caller::of(broker), group)).await {
+            Ok(deleted) if deleted.as_ref().err().is_none_or(|it| !it.error.is_retriable()) => {
+                let group = group.clone();
+                self.groups.remove(&group);
+            }
+            _ => *since = Instant::now(),
+        }
+    }
+
+    /// Compares the owners of the sessions with each node's connections. Returns those that are gone.
+    async fn call_roll(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Vec<(Bytes, Option<Owner>)> {
+        let nodes =
+            BTreeSet::from_iter(broker.node.metadata().brokers.keys().chain(self.connected.keys()).copied());
+        let calls = nodes.iter().map(|node| {
+            let connections = self.connected.get(node).into_iter().flat_map(HashMap::keys).copied().collect();
+            let roll = Roll {
+                topic: topic.id(),
+                end: self.next,
+                connections,
+                is_full: self.sessions.len() >= MAX_SESSIONS,
+            };
+            timeout(ROLL_INTERVAL, Call::Mqtt(MqttCall::Roll(roll)).send::<HashSet<u64>>(broker, *node))
+        });
+        let (responses, mut dead) = (join_all(Vec::from_iter(calls)).await, Vec::new());
+        for (node, response) in nodes.into_iter().zip(responses) {
+            let (missing, missed) =
+                (response.ok().and_then(Result::ok), self.missed_rolls.entry(node).or_default());
+            *missed = if missing.is_some() { 0 } else { missed.saturating_add(1) };
+            let has_failed = *missed > 0 && broker.node.ended_ago(node).is_some()
+                || *missed >= MISSED_ROLLS && !broker.node.is_alive(node);
+            let gone = self.connected.get(&node).into_iter().flatten();
+            let gone =
+                gone.filter(|(id, _)| has_failed || missing.as_ref().is_some_and(|it| it.contains(id)));
+            dead.extend(gone.map(|(id, key)| (key.clone(), Some(Owner { node, connection: *id }))));
+        }
+        self.connected.retain(|_, all| !all.is_empty());
+        dead
+    }
+}

@@ -1,0 +1,252 @@
+//! Tails the messages once for this node, and puts each into the inboxes of the clients whose filters match.
+//!
+//! A client whose inbox is full falls behind, and reads the log itself until it has caught up. It never delays the others.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::sleep,
+};
+use uuid::Uuid;
+
+use super::{
+    connections::{Connection, Eviction},
+    logs::{Entry, Query},
+    max_state_bytes,
+};
+use crate::{
+    broker::Broker,
+    budget::{Budget, Share},
+    error::ServiceError,
+    lock,
+};
+
+/// An inbox takes no further message once it has this much.
+const INBOX_BYTES: usize = 1 << 20;
+/// The tail yields to other tasks after this many inboxes.
+const INBOXES_PER_TURN: usize = 4096;
+const CONCURRENT_CATCH_UPS: usize = 4;
+
+/// The estimated memory of a subscription.
+pub(crate) fn size_of_filter(filter: &str) -> usize {
+    3 * filter.len() + 256 * (1 + filter.split('/').count())
+}
+
+struct Contents {
+    messages: VecDeque<Arc<Entry>>,
+    memory: Share,
+    /// Set if the inbox lacks messages, none of which is below this offset.
+    behind: Option<i64>,
+}
+
+pub(crate) struct Inbox {
+    id: u64,
+    connection: Arc<Connection>,
+    contents: Mutex<Contents>,
+    pub(crate) filled: Notify,
+}
+
+impl Inbox {
+    pub(crate) fn new(id: u64, connection: Arc<Connection>, budget: &Budget) -> Arc<Self> {
+        let contents = Contents { messages: VecDeque::new(), memory: budget.charge(0), behind: Some(0) };
+        Arc::new(Self { id, connection, contents: contents.into(), filled: Notify::new() })
+    }
+
+    fn push(&self, entry: &Arc<Entry>, bytes: usize, may_grow: bool) {
+        let contents = &mut *lock(&self.contents);
+        // Several of the client's filters may match.
+        if contents.behind.is_some() || contents.messages.back().is_some_and(|it| it.offset == entry.offset) {
+            return;
+        }
+        match may_grow && contents.memory.bytes() < INBOX_BYTES && contents.memory.try_grow(bytes) {
+            true => contents.messages.push_back(Arc::clone(entry)),
+            false => contents.behind = Some(entry.offset),
+        }
+        if contents.messages.len() <= 1 {
+            self.filled.notify_one();
+        }
+    }
+}
+
+/// A level of the filters.
+#[derive(Default)]
+struct Node {
+    children: HashMap<Box<str>, Node>,
+    inboxes: HashMap<u64, Arc<Inbox>>,
+}
+
+impl Node {
+    fn is_empty(&self) -> bool {
+        self.children.is_empty() && self.inboxes.is_empty()
+    }
+
+    fn remove(&mut self, mut levels: std::str::Split<'_, char>, id: u64) {
+        let Some(level) = levels.next() else { return drop(self.inboxes.remove(&id)) };
+        let Some(child) = self.children.get_mut(level) else { return };
+        child.remove(levels, id);
+        if child.is_empty() {
+            self.children.remove(level);
+        }
+    }
+
+    /// Visits the inboxes whose filters match the remaining `levels` of a subject.
+    fn visit(
+        &self,
+        mut levels: std::str::Split<'_, char>,
+        has_wildcards: bool,
+        visit: &mut impl FnMut(&Inbox),
+    ) {
+        let wildcard = |name: &str| self.children.get(name).filter(|_| has_wildcards);
+        wildcard("#").into_iter().flat_map(|it| it.inboxes.values()).for_each(|it| visit(it));
+        let Some(level) = levels.next() else { return self.inboxes.values().for_each(|it| visit(it)) };
+        for child in [self.children.get(level), wildcard("+")].into_iter().flatten() {
+            child.visit(levels.clone(), true, visit);
+        }
+    }
+
+    fn evict_all(&self) {
+        self.inboxes.values().for_each(|it| _ = it.connection.eviction.set(Eviction::SessionLost));
+        self.children.values().for_each(Self::evict_all);
+    }
+}
+
+#[derive(Default)]
+struct State {
+    root: Node,
+    bytes: usize,
+    /// The topic that is being tailed, if any.
+    topic: Option<Uuid>,
+    /// Each earlier message is in the inboxes that are not behind.
+    next: i64,
+}
+
+pub(crate) struct Hub {
+    state: Mutex<State>,
+    /// Limits the reads of the clients that are behind.
+    pub(crate) catch_ups: Semaphore,
+}
+
+impl Default for Hub {
+    fn default() -> Self {
+        Self { state: Mutex::default(), catch_ups: Semaphore::new(CONCURRENT_CATCH_UPS) }
+    }
+}
+
+pub(crate) enum Taken {
+    Messages(VecDeque<Arc<Entry>>, Share),
+    /// The client has to read the log.
+    Behind,
+    Nothing,
+}
+
+impl Hub {
+    /// Adds a filter that the inbox does not have yet. `end` is the log's end. Returns the offset from which the filter applies.
+    pub(crate) fn add(
+        &self,
+        broker: &Arc<Broker>,
+        inbox: &Arc<Inbox>,
+        filter: &str,
+        (topic, end): (Uuid, i64),
+    ) -> Result<i64, ServiceError> {
+        let state = &mut *lock(&self.state);
+        if state.bytes + size_of_filter(filter) > max_state_bytes(broker) {
+            return Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the subscriptions exceed mqtt.max.state.bytes",
+            ));
+        }
+        match state.topic {
+            Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
+            Some(_) => {}
+            None => {
+                (state.topic, state.next) = (Some(topic), end);
+                broker.worker().spawn(tail(Arc::clone(broker), topic));
+            }
+        }
+        let node = filter
+            .split('/')
+            .fold(&mut state.root, |node, level| node.children.entry(level.into()).or_default());
+        node.inboxes.insert(inbox.id, Arc::clone(inbox));
+        state.bytes += size_of_filter(filter);
+        Ok(end.max(state.next))
+    }
+
+    pub(crate) fn remove(&self, inbox: &Inbox, filter: &str) {
+        let state = &mut *lock(&self.state);
+        state.root.remove(filter.split('/'), inbox.id);
+        state.bytes -= size_of_filter(filter);
+    }
+
+    /// Takes what is in an inbox. If that is nothing, advances `next` past the messages that do not concern the client.
+    pub(crate) fn take(&self, inbox: &Inbox, next: &mut i64, budget: &Budget) -> Taken {
+        let (state, contents) = (lock(&self.state), &mut *lock(&inbox.contents));
+        if !contents.messages.is_empty() {
+            return Taken::Messages(
+                std::mem::take(&mut contents.messages),
+                std::mem::replace(&mut contents.memory, budget.charge(0)),
+            );
+        }
+        *next = contents.behind.unwrap_or(state.next).max(*next);
+        contents.behind = contents.behind.filter(|_| *next < state.next);
+        if contents.behind.is_some() { Taken::Behind } else { Taken::Nothing }
+    }
+
+    /// Returns the number of inboxes.
+    fn dispatch(&self, broker: &Broker, entry: &Arc<Entry>) -> usize {
+        let (subject, bytes, may_grow) =
+            (&entry.message.subject, entry.message.size(), !broker.budget.is_under_pressure());
+        let (state, mut count) = (&mut *lock(&self.state), 0);
+        state.root.visit(subject.split('/'), !subject.starts_with('$'), &mut |inbox| {
+            count += 1;
+            inbox.push(entry, bytes, may_grow);
+        });
+        state.next = entry.offset + 1;
+        count
+    }
+}
+
+/// Runs while the node has subscriptions.
+async fn tail(broker: Arc<Broker>, topic: Uuid) {
+    let (hub, mut is_lost) = (&broker.mqtt.hub, false);
+    loop {
+        let from = {
+            let state = &mut *lock(&hub.state);
+            if state.root.is_empty() || broker.stopping.is_set() {
+                return state.topic = None;
+            }
+            if is_lost {
+                state.root.evict_all();
+            }
+            state.next
+        };
+        if is_lost {
+            sleep(Duration::from_millis(100)).await;
+            continue;
+        }
+        match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).send(&broker).await
+        {
+            Ok(chunk) if chunk.next >= from => {
+                broker.metrics.mqtt_expired.inc_by((chunk.start - from).max(0).unsigned_abs());
+                let mut work = 0;
+                for entry in chunk.records.into_iter().filter_map(Entry::of) {
+                    work += 1 + hub.dispatch(&broker, &entry);
+                    if work >= INBOXES_PER_TURN {
+                        work = 0;
+                        tokio::task::yield_now().await;
+                    }
+                }
+                lock(&hub.state).next = chunk.next;
+            }
+            Err(error) if error.error != ErrorCode::ResourceNotFound => {
+                sleep(Duration::from_millis(100)).await
+            }
+            _ => is_lost = true,
+        }
+    }
+}

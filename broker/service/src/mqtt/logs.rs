@@ -1,0 +1,257 @@
+//! Creates, reads and appends to MQTT's three topics, on the broker's own behalf.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use alluvium_formats::{
+    mqtt::{self, Message},
+    records::{bounded, json::ProducedRecord},
+};
+use alluvium_protocol::ErrorCode;
+use replication::{FetchWaiter, Isolation, Partition, metadata::features::MQTT};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::calls::MqttCall;
+use crate::{
+    broker::Broker,
+    caller::{Caller, RetryBackoff, RouteTarget},
+    error::ServiceError,
+    features,
+    keys::{calls::WireRecord, checks::ID},
+    operations::append::{append, wait_for_quota},
+    partitions::Topic,
+    queues::{
+        calls::Call,
+        reading::{self, READ_BYTES, corrupt},
+    },
+    topics,
+};
+
+/// How much of the log one query looks at.
+const MAX_SCANNED_BYTES: usize = 8 << 20;
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// A leader that takes longer has probably been replaced.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Log {
+    Messages,
+    Retained,
+    Sessions,
+}
+
+const INDEXED: (&str, &str) = ("key.index.enable", "true");
+/// A packet of 1 MiB, and the headers that the broker adds.
+const LARGE: (&str, &str) = ("max.message.bytes", "1114112");
+const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");
+const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "16777216");
+
+impl Log {
+    pub(crate) fn name(self, broker: &Broker) -> String {
+        let messages = &broker.config.values["mqtt.topic"].0;
+        match self {
+            Self::Messages => messages.clone(),
+            Self::Retained => format!("{messages}.retained"),
+            Self::Sessions => "__mqtt_sessions".to_owned(),
+        }
+    }
+
+    /// Creates the topic if it is missing.
+    pub(crate) async fn open(self, broker: &Broker) -> Result<Arc<Topic>, ServiceError> {
+        let (name, retries) = (self.name(broker), RetryBackoff::new());
+        let topic = loop {
+            if let Some(topic) = broker.partitions.topic(&name) {
+                break topic;
+            }
+            if let Err(error) = Box::pin(self.create(broker, &name)).await {
+                retries.back_off(error).await?;
+            }
+        };
+        let needs_compaction = !matches!(self, Self::Messages)
+            && (!topic.config.cleanup_policy.compact || topic.config.cleanup_policy.delete);
+        if !topic.config.has_key_index
+            || topic.config.has_jobs
+            || topic.partition_count() != 1
+            || needs_compaction
+        {
+            let compact = if matches!(self, Self::Messages) { "" } else { ", cleanup.policy=compact" };
+            let reason = format!(
+                "MQTT cannot use the topic '{name}' (mqtt.topic): it needs one partition{compact} and key.index.enable=true"
+            );
+            return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
+        }
+        Ok(topic)
+    }
+
+    async fn create(self, broker: &Broker, name: &str) -> Result<(), ServiceError> {
+        features::raise(broker, (MQTT, 1)).await?;
+        let configs: &[_] = match self {
+            Self::Messages => &[
+                INDEXED,
+                LARGE,
+                ("retention.ms", "86400000"),
+                ("segment.ms", "3600000"),
+                ("dedupe.window.ms", "3600000"),
+            ],
+            Self::Retained | Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
+        };
+        topics::create_for_broker(broker, name, 1, topics::default_factor(broker), configs).await?;
+        Ok(())
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Query {
+    pub(crate) topic: Uuid,
+    pub(crate) from: i64,
+    /// The last record may exceed this. With 0, the query asks only for the end offset.
+    pub(crate) max_bytes: usize,
+    /// If set, only records whose keys match one of these are returned.
+    pub(crate) filters: Option<Vec<String>>,
+    /// Whether to wait a moment if there is nothing to read.
+    pub(crate) waits: bool,
+    /// Whether `Chunk::end` must include every append that has been acknowledged.
+    pub(crate) confirms: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) records: Vec<WireRecord>,
+    /// Where to continue. It is below `Query::from` if the log has lost records in an unclean election.
+    pub(crate) next: i64,
+    pub(crate) start: i64,
+    pub(crate) end: i64,
+}
+
+impl Query {
+    /// Asks the leader, and retries during a failover. Fails with RESOURCE_NOT_FOUND if the topic has been deleted.
+    pub(crate) async fn send(self, broker: &Arc<Broker>) -> Result<Chunk, ServiceError> {
+        let retries = RetryBackoff::new();
+        loop {
+            let topic = broker.partitions.topic_by_id(self.topic).ok_or_else(deleted)?;
+            let call =
+                Call::Mqtt(MqttCall::Read(self.clone())).send_to(broker, RouteTarget::Leader(&topic.info, 0));
+            match timeout(READ_TIMEOUT, call).await.unwrap_or_else(|_| Err(ErrorCode::RequestTimedOut.into()))
+            {
+                Ok(chunk) => return Ok(chunk),
+                Err(error) => retries.back_off(error).await?,
+            }
+        }
+    }
+
+    /// Runs on the leader.
+    pub(super) async fn run(self, broker: &Broker) -> Result<Chunk, ServiceError> {
+        let topic = broker.partitions.topic_by_id(self.topic).ok_or(ErrorCode::UnknownTopicId)?;
+        let partition = broker.partitions.replica(&topic, 0)?;
+        if self.confirms || self.from > partition.offsets()?.high_watermark {
+            partition.confirm_leadership().await?;
+        }
+        if self.waits {
+            let waiter = Arc::<FetchWaiter>::default();
+            partition.wait(&waiter);
+            if partition.offsets()?.high_watermark == self.from {
+                let _ = timeout(MAX_WAIT, waiter.wake.notified()).await;
+            }
+        }
+        let offsets = partition.offsets()?;
+        let (start, end) = (offsets.log_start, offsets.high_watermark);
+        if (end + 1..=offsets.log_end).contains(&self.from) {
+            return Err(ErrorCode::LeaderNotAvailable.into());
+        }
+        let chunk = Chunk { records: Vec::new(), next: self.from.clamp(start.min(end), end), start, end };
+        if self.max_bytes == 0 || chunk.next == end {
+            return Ok(chunk);
+        }
+        reading::run_blocking(&partition, move |partition| self.scan(partition, chunk)).await
+    }
+
+    fn scan(self, partition: &Arc<Partition>, mut chunk: Chunk) -> Result<Chunk, ServiceError> {
+        let is_wanted = |key: Option<&[u8]>| {
+            let key = || str::from_utf8(key?).ok();
+            self.filters.as_ref().is_none_or(|all| {
+                key().is_some_and(|key| all.iter().any(|filter| mqtt::matches(filter, key)))
+            })
+        };
+        // Each filter takes time for each record.
+        let mut scannable = MAX_SCANNED_BYTES / self.filters.as_ref().map_or(1, |it| it.len() / 8 + 1);
+        let mut room = self.max_bytes;
+        while chunk.next < chunk.end && scannable > 0 {
+            let (batches, next) =
+                reading::read(partition, chunk.next, READ_BYTES.min(scannable), Isolation::ReadUncommitted)?;
+            for batch in &batches {
+                scannable = scannable.saturating_sub(batch.size());
+                let visited = bounded::for_each(batch, |record| {
+                    if let Some(record) =
+                        record.ok().filter(|it| it.offset >= chunk.next && is_wanted(it.key))
+                    {
+                        let record = WireRecord::from(record);
+                        (room, chunk.next) = (room.saturating_sub(record.size()), record.offset + 1);
+                        chunk.records.push(record);
+                    }
+                    if room == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                });
+                visited.map_err(corrupt)?;
+                if room == 0 {
+                    return Ok(chunk);
+                }
+            }
+            chunk.next = next;
+        }
+        Ok(chunk)
+    }
+}
+
+pub(crate) fn deleted() -> ServiceError {
+    ServiceError::new(ErrorCode::ResourceNotFound, "a topic of MQTT was deleted")
+}
+
+/// The offset after every message that has been acknowledged.
+pub(crate) async fn end(broker: &Arc<Broker>, topic: Uuid) -> Result<i64, ServiceError> {
+    Ok(Query { topic, confirms: true, ..Query::default() }.send(broker).await?.end)
+}
+
+/// A message in one of the logs.
+#[derive(Debug)]
+pub struct Entry {
+    pub message: Message,
+    pub(crate) offset: i64,
+    pub(crate) timestamp: i64,
+}
+
+impl Entry {
+    pub(crate) fn of(WireRecord { offset, timestamp, key, value, headers }: WireRecord) -> Option<Arc<Self>> {
+        let message = Message::of_record(key.as_deref(), value, &headers)?;
+        Some(Arc::new(Self { message, offset, timestamp: timestamp.unwrap_or_default() }))
+    }
+
+    /// The seconds until the message expires, rounded up. `Some(0)` means that it has.
+    pub(crate) fn expiry_at(&self, now_ms: i64) -> Option<u32> {
+        let age = u32::try_from(now_ms.saturating_sub(self.timestamp).max(0) / 1000).unwrap_or(u32::MAX);
+        Some(self.message.expiry?.max(1).saturating_sub(age))
+    }
+}
+
+/// The record for the retained messages. An empty payload removes the subject there.
+pub(crate) fn retained_copy(record: &ProducedRecord) -> ProducedRecord {
+    ProducedRecord { value: record.value.clone().filter(|it| !it.is_empty()), ..record.clone() }
+}
+
+/// Appends a message, unless it has been stored with this ID within `dedupe.window.ms`. Returns its offset.
+pub(crate) async fn publish_once(
+    broker: &Arc<Broker>,
+    mut record: ProducedRecord,
+    retain: bool,
+    id: u64,
+) -> Result<i64, ServiceError> {
+    let (caller, mut offset) = (Caller::of(broker), -1);
+    record.headers.push((ID.into(), Some(format!("mqtt-{id:x}").into())));
+    let retained = retain.then(|| (Log::Retained, retained_copy(&record)));
+    for (log, record) in retained.into_iter().chain([(Log::Messages, record)]) {
+        let appended =
+            append(&caller, wait_for_quota(&caller).await, &*log.open(broker).await?, &[record], None)
+                .await?;
+        offset = crate::caller::only(appended.results)?.1?;
+    }
+    Ok(offset)
+}

@@ -1,0 +1,158 @@
+//! This node's index of the retained messages. It is loaded on first use, and catches up when it is needed.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::{self, Message};
+use alluvium_protocol::ErrorCode;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{
+    logs::{Entry, Log, Query},
+    max_state_bytes,
+};
+use crate::{broker::Broker, error::ServiceError, lock};
+
+/// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
+const MAX_AGE: Duration = Duration::from_secs(600);
+/// How many subjects a search looks at while it holds the lock.
+const SEARCH_STEP: usize = 1024;
+
+#[derive(Default)]
+struct Index {
+    topic: Uuid,
+    next: i64,
+    by_subject: BTreeMap<String, Arc<Entry>>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct Retained {
+    index: Mutex<Index>,
+    /// Held while reading. It has the time at which the last successful read began.
+    reading: tokio::sync::Mutex<Option<Instant>>,
+}
+
+/// The result of one step of a search.
+pub(crate) enum Found {
+    Message(Arc<Entry>),
+    /// Nothing matches up to this subject.
+    NothingUpTo(String),
+    End,
+}
+
+fn size_of_entry(message: &Message) -> usize {
+    message.size() + message.subject.len() + 128
+}
+
+impl Index {
+    fn remove(&mut self, subject: &str) {
+        self.bytes -= self.by_subject.remove(subject).map_or(0, |it| size_of_entry(&it.message));
+    }
+
+    /// Returns false if there is no room. Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
+    fn apply(&mut self, entry: Arc<Entry>, max_bytes: usize, now_ms: i64) -> bool {
+        self.remove(&entry.message.subject);
+        let (is_kept, bytes) = (
+            !entry.message.payload.is_empty() && entry.expiry_at(now_ms) != Some(0),
+            size_of_entry(&entry.message),
+        );
+        let fits = self.bytes + bytes <= max_bytes;
+        if is_kept && fits {
+            self.bytes += bytes;
+            self.by_subject.insert(entry.message.subject.clone(), entry);
+        }
+        fits || !is_kept
+    }
+}
+
+impl Retained {
+    /// Reads every message that was acknowledged `tolerance` before the call. Concurrent calls share a read.
+    pub(crate) async fn catch_up(
+        &self,
+        broker: &Arc<Broker>,
+        tolerance: Duration,
+    ) -> Result<(), ServiceError> {
+        let (asked, mut read) = (Instant::now(), self.reading.lock().await);
+        if read.is_some_and(|begun| begun + tolerance >= asked) {
+            return Ok(());
+        }
+        let (begun, topic) = (Instant::now(), Log::Retained.open(broker).await?.id());
+        let is_current = read.is_some_and(|it| it.elapsed() < MAX_AGE) && lock(&self.index).topic == topic;
+        // Subscriptions that are being served keep the old index until the new one is complete.
+        let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
+        let (mut skipped, max_bytes) = (0, max_state_bytes(broker).saturating_mul(2));
+        for round in 0.. {
+            let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
+            let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
+                .send(broker)
+                .await?;
+            if chunk.next < from {
+                fresh = Some(Index { topic, ..Index::default() });
+                continue;
+            }
+            let (mut current, now_ms) = (lock(&self.index), broker.clock.now_ms());
+            let index = fresh.as_mut().unwrap_or(&mut current);
+            let entries = chunk.records.into_iter().filter_map(Entry::of);
+            skipped += entries.filter(|it| !index.apply(Arc::clone(it), max_bytes, now_ms)).count();
+            index.next = chunk.next;
+            if chunk.next >= chunk.end {
+                break;
+            }
+        }
+        if let Some(fresh) = fresh {
+            *lock(&self.index) = fresh;
+        }
+        if skipped > 0 {
+            tracing::warn!(
+                skipped,
+                "retained MQTT messages are not served, because they exceed twice mqtt.max.state.bytes"
+            );
+        }
+        *read = Some(begun);
+        Ok(())
+    }
+
+    /// Fails if the message would make the retained ones exceed their limit.
+    pub(crate) fn check_room(&self, broker: &Broker, message: &Message) -> Result<(), ServiceError> {
+        let index = lock(&self.index);
+        let (old, new) = (
+            index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
+            size_of_entry(message),
+        );
+        match message.payload.is_empty() || new <= old || index.bytes + new - old <= max_state_bytes(broker) {
+            true => Ok(()),
+            false => Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the retained messages exceed mqtt.max.state.bytes",
+            )),
+        }
+    }
+
+    /// Looks for the first subject after `after` that matches.
+    pub(crate) fn search(&self, filter: &str, after: &str) -> Found {
+        let prefix = filter.split(['+', '#']).next().unwrap_or_default().trim_end_matches('/');
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let is_candidate = |subject: &str| {
+            if mqtt::is_subject(filter) { subject <= filter } else { subject.starts_with(prefix) }
+        };
+        let index = lock(&self.index);
+        let candidates = index
+            .by_subject
+            .range::<str, _>((start, Bound::Unbounded))
+            .take_while(|(it, _)| is_candidate(it));
+        for (at, (subject, entry)) in candidates.enumerate() {
+            match mqtt::matches(filter, subject) {
+                true => return Found::Message(Arc::clone(entry)),
+                false if at == SEARCH_STEP => return Found::NothingUpTo(subject.clone()),
+                false => {}
+            }
+        }
+        Found::End
+    }
+}

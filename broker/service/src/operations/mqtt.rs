@@ -1,0 +1,32 @@
+//! The operations of an MQTT connection. `broker/MQTT.md` lists the permissions that each one requires.
+
+mod feed;
+mod publisher;
+mod session;
+mod shared;
+
+pub use feed::{Delivery, Feed, RetainHandling};
+pub use publisher::{Publication, Publisher};
+use replication::metadata::access::acl::ResourceType;
+pub use session::{Connect, Opened, Session, open};
+pub use shared::Claim;
+
+pub use crate::mqtt::{
+    connections::Eviction,
+    sessions::{Exchanges, Incoming, Options, Outgoing, Source},
+};
+use crate::{access::AccessCheck, caller::Caller, error::ServiceError};
+
+/// Calls `check` with the ACL resource of a subject, if ACLs apply.
+fn check_subject(
+    caller: &Caller,
+    subject: &str,
+    check: impl FnOnce(&AccessCheck<'_>, (ResourceType, &str)) -> Result<(), alluvium_protocol::ErrorCode>,
+) -> Result<(), ServiceError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    if access.is_checked() {
+        Ok(check(&access, (ResourceType::Topic, &format!("mqtt/{subject}")))?)
+    } else {
+        Ok(())
+    }
+}

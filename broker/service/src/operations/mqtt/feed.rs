@@ -1,0 +1,468 @@
+//! A session's subscriptions, and the messages for them: retained ones first, and then those of the log and of share groups.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::{self, SHARED};
+use alluvium_protocol::ErrorCode;
+use replication::metadata::access::{Quota, acl::Operation};
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{
+    Claim, Options, Source, check_subject,
+    shared::{self, Member},
+};
+use crate::{
+    access::AccessCheck,
+    broker::Broker,
+    budget::{Budget, Share},
+    caller::Caller,
+    error::ServiceError,
+    mqtt::{
+        connections::Registration,
+        hub::{Inbox, Taken, size_of_filter},
+        logs::{self, Chunk, Entry, Log, Query},
+        retained::Found,
+        sessions::{Position, Subscription},
+    },
+    operations::append::quota,
+};
+
+const MAX_SUBSCRIPTIONS: usize = 1000;
+const MAX_SHARED_SUBSCRIPTIONS: usize = 32;
+/// For all filters of a session, as `size_of_filter` counts them.
+const MAX_FILTER_BYTES: usize = 2 << 20;
+const MAX_FILTER_LENGTH: usize = 1024;
+const CATCH_UP_BYTES: usize = 256 << 10;
+/// `pop` gives other tasks a turn after this many steps without a message.
+const STEPS_PER_TURN: usize = 256;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetainHandling {
+    Send,
+    SendIfNew,
+    Never,
+}
+
+/// A message as one client is to get it.
+pub struct Delivery {
+    pub entry: Arc<Entry>,
+    pub qos: u8,
+    pub retain: bool,
+    pub subscription_ids: Vec<u32>,
+    /// The seconds that are left.
+    pub expiry: Option<u32>,
+    pub source: Source,
+    pub claim: Option<Claim>,
+}
+
+/// Messages from the log that are in memory.
+struct Loaded {
+    messages: VecDeque<Arc<Entry>>,
+    /// No other message below this offset concerns the client.
+    end: i64,
+    _memory: Share,
+}
+
+enum Step {
+    Deliver(Delivery),
+    Skipped,
+    Nothing,
+}
+
+pub struct Feed {
+    caller: Caller,
+    budget: Budget,
+    tag: u64,
+    inbox: Arc<Inbox>,
+    pub(super) position: Position,
+    /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
+    connected_at: i64,
+    loaded: Option<Loaded>,
+    reading: Option<JoinSet<Result<Chunk, ServiceError>>>,
+    /// The filters whose retained messages are being sent.
+    retaining: Vec<String>,
+    members: BTreeMap<String, Member>,
+    /// Rotates among the log and the members.
+    turn: usize,
+    /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
+    pause: Option<Duration>,
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.filters().for_each(|(filter, _)| self.caller.broker.mqtt.hub.remove(&self.inbox, filter));
+    }
+}
+
+impl Feed {
+    pub(super) async fn open(
+        caller: &Caller,
+        registration: &Registration,
+        tag: u64,
+        stored: Position,
+    ) -> Result<Self, ServiceError> {
+        let (broker, budget, Position { topic, next, subscriptions }) =
+            (&caller.broker, caller.budget(), stored);
+        let end = if subscriptions.is_empty() { 0 } else { logs::end(broker, topic).await? };
+        let mut feed = Self {
+            caller: caller.clone(),
+            inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), &budget),
+            budget,
+            tag,
+            position: Position { topic, next: next.min(end), subscriptions: BTreeMap::new() },
+            connected_at: end,
+            loaded: None,
+            reading: None,
+            retaining: Vec::new(),
+            members: BTreeMap::new(),
+            turn: 0,
+            pause: None,
+        };
+        for (name, subscription) in subscriptions {
+            match name.starts_with(SHARED) {
+                true => _ = feed.members.insert(name.clone(), Member::start(caller, &name)),
+                false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
+            }
+            feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
+            feed.position
+                .subscriptions
+                .insert(name, Subscription { since: subscription.since.min(end), ..subscription });
+        }
+        feed.load_retained().await.map(|()| feed)
+    }
+
+    /// The subscriptions that are not shared.
+    fn filters(&self) -> impl Iterator<Item = (&String, &Subscription)> {
+        self.position.subscriptions.iter().filter(|(name, _)| !name.starts_with(SHARED))
+    }
+
+    /// Adds or replaces subscriptions, and returns the granted QoS of each. They get every message that is published afterwards.
+    pub async fn subscribe(
+        &mut self,
+        wanted: Vec<(String, Options, RetainHandling)>,
+    ) -> Result<Vec<Result<u8, ServiceError>>, ServiceError> {
+        let (end, mut results) = (logs::end(&self.caller.broker, self.position.topic).await?, Vec::new());
+        // What is being read may lack messages of the new filters.
+        self.reading = None;
+        for (name, options, handling) in wanted {
+            match self.add(name, options, handling, end).await {
+                Err(error)
+                    if error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded =>
+                {
+                    return Err(error);
+                }
+                result => results.push(result),
+            }
+        }
+        self.load_retained().await.map(|()| results)
+    }
+
+    async fn load_retained(&mut self) -> Result<(), ServiceError> {
+        let broker = &self.caller.broker;
+        if self.retaining.is_empty() {
+            Ok(())
+        } else {
+            broker.mqtt.retained.catch_up(broker, Duration::ZERO).await
+        }
+    }
+
+    fn check(&self, name: &str, is_shared: bool) -> Result<(), ServiceError> {
+        let filter =
+            if is_shared { mqtt::shared_filter(name) } else { Some(name).filter(|it| mqtt::is_filter(it)) };
+        let filter =
+            filter.filter(|_| name.len() <= MAX_FILTER_LENGTH).ok_or(ErrorCode::InvalidTopicException)?;
+        if mqtt::is_subject(filter) {
+            check_subject(&self.caller, filter, |access, resource| {
+                access.require(Operation::Read, resource)
+            })?;
+        }
+        if is_shared {
+            AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(name)?;
+        }
+        let all = &self.position.subscriptions;
+        let is_full = || {
+            all.len() >= MAX_SUBSCRIPTIONS
+                || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS
+                || all.keys().map(|it| size_of_filter(it)).sum::<usize>() >= MAX_FILTER_BYTES
+        };
+        match !all.contains_key(name) && is_full() {
+            true => Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the session has too many subscriptions",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    async fn add(
+        &mut self,
+        name: String,
+        mut options: Options,
+        handling: RetainHandling,
+        end: i64,
+    ) -> Result<u8, ServiceError> {
+        let (is_shared, log, broker) =
+            (name.starts_with(SHARED), (self.position.topic, end), Arc::clone(&self.caller.broker));
+        self.check(&name, is_shared)?;
+        options.qos = options.qos.min(if is_shared { 1 } else { 2 });
+        let known = self.position.subscriptions.get(&name).cloned();
+        let since = match &known {
+            Some(known) => known.since,
+            None if is_shared => {
+                shared::begin(&self.caller, &name, log).await?;
+                self.members.insert(name.clone(), Member::start(&self.caller, &name));
+                end
+            }
+            None => {
+                let since = broker.mqtt.hub.add(&broker, &self.inbox, &name, log)?;
+                if self.filters().next().is_none() {
+                    (self.position.next, self.loaded) = (since, None);
+                }
+                since
+            }
+        };
+        let sends_retained = !is_shared
+            && (handling == RetainHandling::Send || handling == RetainHandling::SendIfNew && known.is_none());
+        let retained_after = sends_retained.then(String::new).or(known.and_then(|it| it.retained_after));
+        if retained_after.is_some() && !self.retaining.contains(&name) {
+            self.retaining.insert(0, name.clone());
+        }
+        self.position.subscriptions.insert(name, Subscription { options, since, retained_after });
+        Ok(options.qos)
+    }
+
+    /// Returns whether the subscription existed.
+    pub fn unsubscribe(&mut self, name: &str) -> bool {
+        let existed = self.position.subscriptions.remove(name).is_some();
+        if existed && self.members.remove(name).is_none() {
+            self.caller.broker.mqtt.hub.remove(&self.inbox, name);
+            self.retaining.retain(|it| it != name);
+        }
+        existed
+    }
+
+    /// The next message that is in memory. Counts it as delivered.
+    pub fn pop(&mut self) -> Option<Delivery> {
+        if self.position.subscriptions.is_empty() {
+            return None;
+        }
+        let for_memory = if self.budget.has_capacity() { Duration::ZERO } else { Duration::from_millis(50) };
+        self.pause = Some(quota::charge(&self.caller, Quota::Fetch, 0).max(for_memory));
+        if self.pause != Some(Duration::ZERO) {
+            return None;
+        }
+        let mut idle = 0;
+        for _ in 0..STEPS_PER_TURN {
+            self.turn = (self.turn + 1) % (self.members.len() + 1);
+            let step = match self.turn.checked_sub(1) {
+                Some(member) => self.step_shared(member),
+                None if self.retaining.is_empty() => self.step_log(),
+                None => self.step_retained(),
+            };
+            match step {
+                Step::Deliver(delivery) => {
+                    quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
+                    self.caller.broker.metrics.mqtt_delivered.inc();
+                    return Some(delivery);
+                }
+                Step::Skipped => idle = 0,
+                Step::Nothing if idle < self.members.len() => idle += 1,
+                Step::Nothing => return self.pause.take().and(None),
+            }
+        }
+        None
+    }
+
+    /// Returns `None` if the message has expired, or the client may not read it.
+    fn delivery<'a>(
+        &self,
+        entry: Arc<Entry>,
+        source: Source,
+        matching: impl Iterator<Item = &'a Options>,
+    ) -> Option<Delivery> {
+        let (message, expiry) = (&entry.message, entry.expiry_at(self.caller.broker.clock.now_ms()));
+        let (mut qos, mut retain, mut subscription_ids) =
+            (None, matches!(source, Source::Retained(_)), Vec::new());
+        for options in matching.filter(|it| !it.no_local || message.publisher != self.tag) {
+            (qos, retain) = (
+                qos.max(Some(options.qos.min(message.qos))),
+                retain || options.retain_as_published && message.retain,
+            );
+            subscription_ids.extend(options.id);
+        }
+        let qos = qos.filter(|_| expiry != Some(0))?;
+        let may_read = |access: &AccessCheck<'_>, resource: (_, &str)| {
+            access
+                .is_allowed(Operation::Read, resource)
+                .then_some(())
+                .ok_or(ErrorCode::TopicAuthorizationFailed)
+        };
+        check_subject(&self.caller, &message.subject, may_read).ok()?;
+        Some(Delivery { entry, qos, retain, subscription_ids, expiry, source, claim: None })
+    }
+
+    fn step_retained(&mut self) -> Step {
+        let Some((filter, subscription)) =
+            self.retaining.last().and_then(|it| Some((it, self.position.subscriptions.get_mut(it)?)))
+        else {
+            return Step::Nothing;
+        };
+        let (after, options) = (&mut subscription.retained_after, subscription.options);
+        match self.caller.broker.mqtt.retained.search(filter, after.as_deref().unwrap_or_default()) {
+            Found::Message(entry) => {
+                *after = Some(entry.message.subject.clone());
+                let source = Source::Retained(entry.offset);
+                return self
+                    .delivery(entry, source, [&options].into_iter())
+                    .map_or(Step::Skipped, Step::Deliver);
+            }
+            Found::NothingUpTo(subject) => *after = Some(subject),
+            Found::End => (*after, _) = (None, self.retaining.pop()),
+        }
+        Step::Skipped
+    }
+
+    fn step_log(&mut self) -> Step {
+        if let Some(loaded) = &mut self.loaded {
+            let Some(entry) = loaded.messages.pop_front() else {
+                (self.position.next, self.loaded) = (self.position.next.max(loaded.end), None);
+                return Step::Skipped;
+            };
+            let offset = entry.offset;
+            if offset < self.position.next {
+                return Step::Skipped;
+            }
+            self.position.next = offset + 1;
+            let matching = self
+                .filters()
+                .filter(|(filter, it)| it.since <= offset && mqtt::matches(filter, &entry.message.subject));
+            let delivery = self.delivery(
+                Arc::clone(&entry),
+                Source::Message(offset),
+                matching.map(|(_, it)| &it.options),
+            );
+            return delivery
+                .filter(|it| it.qos > 0 || offset >= self.connected_at)
+                .map_or(Step::Skipped, Step::Deliver);
+        }
+        if self.reading.is_some() || self.filters().next().is_none() {
+            return Step::Nothing;
+        }
+        match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next, &self.budget) {
+            Taken::Messages(messages, memory) => {
+                self.loaded = Some(Loaded { messages, end: 0, _memory: memory });
+                return Step::Skipped;
+            }
+            Taken::Behind => {
+                let filters = Some(self.filters().map(|(filter, _)| filter.clone()).collect());
+                let query = Query {
+                    topic: self.position.topic,
+                    from: self.position.next,
+                    max_bytes: CATCH_UP_BYTES,
+                    filters,
+                    ..Query::default()
+                };
+                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), query));
+            }
+            Taken::Nothing => {}
+        }
+        Step::Nothing
+    }
+
+    fn step_shared(&mut self, at: usize) -> Step {
+        let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
+        let Some((entry, mut claim)) = member.current.as_mut().and_then(|it| it.messages.next()) else {
+            member.current = None;
+            return Step::Nothing;
+        };
+        let name = name.clone();
+        if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
+            self.unsubscribe(&name);
+            return Step::Skipped;
+        }
+        match self.delivery(
+            entry,
+            Source::Shared,
+            self.position.subscriptions.get(&name).map(|it| &it.options).into_iter(),
+        ) {
+            Some(delivery) => {
+                claim.note_sent();
+                Step::Deliver(Delivery { claim: Some(claim), ..delivery })
+            }
+            None => {
+                claim.accept();
+                Step::Skipped
+            }
+        }
+    }
+
+    /// Waits until `pop` may have a message. Call it after `pop` has returned `None`. Cancel-safe.
+    pub async fn wait(&mut self) -> Result<(), ServiceError> {
+        match self.pause {
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(pause) => sleep(pause).await,
+            None => return self.wait_for_messages().await,
+        }
+        self.pause = None;
+        Ok(())
+    }
+
+    async fn wait_for_messages(&mut self) -> Result<(), ServiceError> {
+        let mut filled = pin!(self.inbox.filled.notified());
+        let read = poll_fn(|context| {
+            if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
+                return Poll::Ready(Some(read.and_then(Result::ok)));
+            }
+            for member in self.members.values_mut().filter(|it| it.current.is_none()) {
+                if let Poll::Ready(batch @ Some(_)) = member.batches.poll_recv(context) {
+                    member.current = batch;
+                    return Poll::Ready(None);
+                }
+            }
+            filled.as_mut().poll(context).map(|()| None)
+        });
+        let Some(read) = read.await else { return Ok(()) };
+        self.reading = None;
+        let Chunk { records, next, start, .. } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
+        self.caller.broker.metrics.mqtt_expired.inc_by((start - self.position.next).max(0).unsigned_abs());
+        let memory = self.budget.charge(records.iter().map(|it| it.size()).sum());
+        self.loaded = Some(Loaded {
+            messages: records.into_iter().filter_map(Entry::of).collect(),
+            end: next,
+            _memory: memory,
+        });
+        Ok(())
+    }
+
+    /// Reads a message again that an earlier connection has sent. Returns `None` if it is gone or may no longer be delivered.
+    pub async fn reload(&mut self, source: Source, qos: u8) -> Result<Option<Delivery>, ServiceError> {
+        let (topic, from) = match source {
+            Source::Message(offset) => (self.position.topic, offset),
+            Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
+            Source::Shared => return Ok(None),
+        };
+        let chunk = Query { topic, from, max_bytes: 1, ..Query::default() }.send(&self.caller.broker).await?;
+        let Some(entry) = chunk.records.into_iter().find(|it| it.offset == from).and_then(Entry::of) else {
+            return Ok(None);
+        };
+        let (subject, own) = (entry.message.subject.clone(), Options { qos, ..Options::default() });
+        let matching =
+            self.filters().filter(|(filter, _)| mqtt::matches(filter, &subject)).map(|(_, it)| &it.options);
+        Ok(self.delivery(entry, source, matching.chain([&own])).map(|it| Delivery { qos, ..it }))
+    }
+}
+
+/// Reads in a task, which a client that does not take its messages cannot hold up.
+fn catch_up(broker: Arc<Broker>, query: Query) -> JoinSet<Result<Chunk, ServiceError>> {
+    JoinSet::from_iter([async move {
+        let _turn = broker.mqtt.hub.catch_ups.acquire().await;
+        query.send(&broker).await
+    }])
+}

@@ -1,0 +1,121 @@
+//! MQTT through failures and upgrades.
+
+use std::{
+    collections::HashSet,
+    io,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use super::client::*;
+use crate::support::{
+    broker::{earlier, program},
+    cluster::StopMode,
+    nodes::{Nodes, random},
+    seed::seed,
+    wait::wait_for,
+};
+
+/// Runs `work` on one node after another, until it succeeds.
+fn roam(urls: &[String], id: &str, mut work: impl FnMut(&mut Client) -> io::Result<()>) {
+    let mut attempts = 0..;
+    wait_for(|| {
+        let mut client = Client::try_with(
+            &urls[attempts.next()? % 3],
+            &Connect { id, expiry: 3600, ..Connect::default() },
+        )
+        .ok()?;
+        client.socket.set_read_timeout(Some(Duration::from_secs(2))).and_then(|()| work(&mut client)).ok()
+    });
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn qos_2_is_exactly_once_and_in_order_through_faults() {
+    let ((mut nodes, urls), seed, is_done) = (Nodes::start("mqtt"), seed(), AtomicBool::new(false));
+    Client::persistent(&urls[0], "device").subscribe("t", 2);
+    let publish = || {
+        // The message that is on its way, and whether it has been received. Packet IDs are used again at once.
+        let (mut number, mut is_received, mut payload) = (0, false, "0".to_owned());
+        roam(&urls[..], "publisher", |client| {
+            loop {
+                if !is_received {
+                    client.start_publish((QOS_2 | DUP, 1), "t", &[], &payload)?;
+                    is_received = client.code_of(PUBREC)? == 0;
+                }
+                client.ack(PUBREL, 1).and_then(|()| client.expect(PUBCOMP))?;
+                if payload == "end" {
+                    return Ok(());
+                }
+                (number, is_received) = (number + 1, false);
+                payload = if is_done.load(Relaxed) { "end".to_owned() } else { number.to_string() };
+            }
+        });
+        number
+    };
+    let receive = || {
+        let (mut unreleased, mut all) = (HashSet::new(), Vec::new());
+        roam(&urls[..], "device", |client| {
+            while all.last().is_none_or(|it| it != "end") {
+                match client.next()? {
+                    (PUBREL, body) => {
+                        let id = u16::from_be_bytes([body[0], body[1]]);
+                        unreleased.remove(&id);
+                        client.ack(PUBCOMP, id)?;
+                    }
+                    (DISCONNECT, _) => return Err(io::ErrorKind::ConnectionAborted.into()),
+                    packet => {
+                        let Publish { id, payload, .. } = client.decode(packet);
+                        all.extend(unreleased.insert(id).then_some(payload));
+                        client.ack(PUBREC, id)?;
+                    }
+                }
+            }
+            Ok(())
+        });
+        all
+    };
+    let (count, received) = thread::scope(|scope| {
+        let (publisher, device) = (scope.spawn(publish), scope.spawn(receive));
+        (0..4).for_each(|round| nodes.inject(random((seed, round))));
+        is_done.store(true, Relaxed);
+        (publisher.join().unwrap(), device.join().unwrap())
+    });
+    assert!(count > 10, "{count}");
+    assert_eq!(received, Vec::from_iter((0..count).map(|it| it.to_string()).chain(["end".to_owned()])));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_clients_of_an_isolated_node_lose_their_sessions_and_their_wills_are_published_once() {
+    let (nodes, urls) = Nodes::start("mqtt");
+    let mut watcher = Client::persistent(&urls[1], "watcher");
+    watcher.subscribe("#", 1);
+    let with_will = |id| Client::with(&urls[0], &Connect { id, will: Some((id, 0)), ..Connect::default() });
+    let stranded = ["moved", "lost"].map(with_will);
+    nodes.isolate(0, || {
+        wait_for(|| Client::try_with(&urls[2], &Connect { id: "moved", ..Connect::default() }).ok());
+        let mut wills = [(); 2].map(|()| watcher.take().payload);
+        wills.sort();
+        assert_eq!(wills, ["lost", "moved"]);
+    });
+    assert!(stranded.into_iter().all(|it| [0x89, 0x8e].contains(&it.ending())));
+    Client::open(&urls[0], "lost").publish(QOS_1, "t", "end");
+    assert_eq!(watcher.payloads(1), "end");
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn nodes_of_two_versions_use_mqtt_only_after_the_upgrade() {
+    let (mut nodes, urls) = Nodes::start("mqtt");
+    // The last commit without mqtt.version. It does not know mqtt.listen.
+    nodes.cluster.program = earlier(Some("723b34f"));
+    nodes.cluster.end(0, StopMode::Stopped);
+    nodes.cluster.start_all(&mut || vec!["--set=offsets.topic.num.partitions=3".to_owned()]);
+    assert!(Client::try_with(&urls[1], &Connect::default()).is_err());
+    nodes.cluster.nodes[1].as_ref().unwrap().wait_for_log("upgrade it first");
+    nodes.cluster.program = program();
+    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
+    wait_for(|| Client::try_with(&urls[1], &Connect::default()).ok());
+}

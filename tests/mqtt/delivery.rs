@@ -1,0 +1,133 @@
+//! Filters, QoS, retained messages and shared subscriptions.
+
+use serde_json::{Value, json};
+
+use super::{client::*, start};
+use crate::support::{
+    http::{each, ok},
+    wait::eventually,
+};
+
+#[test]
+fn each_message_comes_once_with_the_highest_qos_of_its_filters() {
+    let (broker, mut publisher) = start(&[]);
+    publisher.publish(QOS_1, "a/b", "before");
+    for is_v3 in [true, false] {
+        let mut client = Client::with(&broker.mqtt, &Connect { is_v3, ..Connect::default() });
+        let granted = [("a/+", 1), ("+/b/#", 2), ("z", 0), ("a/#/b", 0)]
+            .map(|(filter, qos)| client.subscribe(filter, qos));
+        assert_eq!(granted, [1, 2, 0, if is_v3 { 0x80 } else { 0x8f }]);
+        for (flags, topic) in
+            [(QOS_2, "a/b"), (QOS_2, "$a/b"), (QOS_2, "a/c"), (0, "a/b"), (QOS_1, "a"), (QOS_1, "z")]
+        {
+            publisher.publish(flags, topic, topic);
+        }
+        let received = [(); 4].map(|()| client.take()).map(|it| (it.flags, it.payload));
+        assert_eq!(
+            received,
+            [(QOS_2, "a/b"), (QOS_1, "a/c"), (0, "a/b"), (0, "z")].map(|(flags, it)| (flags, it.to_owned()))
+        );
+        client.unsubscribe("a/+");
+        ["a/c", "z"].into_iter().for_each(|topic| publisher.publish(QOS_1, topic, topic));
+        assert_eq!(client.payloads(1), "z");
+    }
+}
+
+#[test]
+fn retained_messages_follow_the_subscription_options() {
+    let (broker, mut client) = start(&[]);
+    for (topic, payload) in
+        [("r/1", "old"), ("r/1", "one"), ("r/2", "gone"), ("r/2", ""), ("r", "root"), ("rr", "other")]
+    {
+        client.publish(RETAIN, topic, payload);
+    }
+    client.subscribe("r/#", 1);
+    assert_eq!(
+        [(); 2].map(|()| client.take()).map(|it| (it.flags, it.payload)),
+        [(RETAIN, "root".into()), (RETAIN, "one".into())]
+    );
+    let (no_local, as_published, if_new) = (4, 8, 0x10);
+    client.subscribe("r/#", 1 | no_local | as_published | if_new);
+    client.publish(QOS_1, "r/1", "own");
+    let mut other = Client::open(&broker.mqtt, "other");
+    other.subscribe("r/+", 0x20);
+    other.publish(QOS_1 | RETAIN, "r/1", "live");
+    assert_eq!(
+        [client.take(), other.take()].map(|it| (it.flags, it.payload)),
+        [(QOS_1 | RETAIN, "live".into()), (0, "live".into())]
+    );
+}
+
+#[test]
+fn properties_pass_and_the_limits_of_a_client_hold() {
+    let (broker, mut publisher) = start(&[]);
+    let limits = [vec![33, 0, 1], number(39, 200)].concat();
+    let mut client = Client::with(&broker.mqtt, &Connect { properties: limits, ..Connect::default() });
+    client.subscribe("t", 1);
+    let properties = [
+        vec![1, 1, 3],
+        string("text/plain"),
+        vec![8],
+        string("replies"),
+        vec![9],
+        string("7"),
+        user_property("alluvium-expect", "5"),
+    ]
+    .concat();
+    publisher.publish(QOS_1, "t", &"x".repeat(200));
+    assert_eq!(publisher.publish_with(QOS_1, "t", &properties, "first").unwrap(), 0);
+    ok(
+        &broker.http,
+        "POST /v1/topics/mqtt/records",
+        json!([{"value": "no key"}, {"key": "t", "value": "expired", "timestamp": "2001-01-01T00:00:00Z", "headers": {"mqtt": "expiry=60"}}]),
+    );
+    publisher.publish(QOS_1, "t", "second");
+    let first = client.peek();
+    assert_eq!((&*first.payload, first.properties), ("first", properties));
+    client.send(0xc0, &[]).unwrap();
+    assert_eq!(client.next().unwrap().0, 0xd0);
+    client.ack(PUBACK, first.id).unwrap();
+    assert_eq!(client.payloads(1), "second");
+}
+
+#[test]
+fn a_client_that_stalls_delays_nobody_and_loses_nothing() {
+    let (broker, mut publisher) = start(&[]);
+    let [mut stalled, mut quick] = ["stalled", "quick"].map(|id| Client::open(&broker.mqtt, id));
+    let payloads = Vec::from_iter((0..700).map(|it| format!("{it:8000}")));
+    assert_eq!([&mut stalled, &mut quick].map(|it| it.subscribe("t/#", 1)), [1, 1]);
+    for chunk in payloads.chunks(100) {
+        for (id, payload) in (1..).zip(chunk) {
+            publisher
+                .start_publish((QOS_1, id), "t/x", &[], payload)
+                .and_then(|()| publisher.start_publish((0, 0), "other", &[], ""))
+                .unwrap();
+        }
+        assert!(
+            chunk.iter().all(|it| publisher.code_of(PUBACK).unwrap() == 0 && quick.take().payload == *it)
+        );
+    }
+    assert!(payloads.iter().all(|it| stalled.take().payload == *it));
+    publisher.publish(QOS_1, "t", "live");
+    assert_eq!(stalled.payloads(1), "live");
+}
+
+#[test]
+fn a_shared_subscription_gives_each_message_to_one_member() {
+    const SHARED: &str = "$share/g/jobs/+";
+    let (broker, mut publisher) = start(&[]);
+    publisher.publish(QOS_1, "jobs/a", "before");
+    let [mut one, mut two] = ["one", "two"].map(|id| Client::open(&broker.mqtt, id));
+    assert_eq!(one.subscribe(SHARED, 2), 1);
+    for (topic, payload) in [("other", "other"), ("jobs/a", "done"), ("jobs/b", "dropped")] {
+        publisher.publish(QOS_1, topic, payload);
+    }
+    assert_eq!([one.take().payload, one.peek().payload], ["done", "dropped"]);
+    two.subscribe(SHARED, 1);
+    one.disconnect();
+    assert_eq!(two.payloads(1), "dropped");
+    let groups = || each(&ok(&broker.http, "GET /v1/groups", Value::Null)["groups"], "name");
+    assert_eq!(groups(), json!([SHARED]));
+    two.unsubscribe(SHARED);
+    eventually("the group is deleted", || groups() == json!([]));
+}

@@ -1,0 +1,80 @@
+//! Persistent sessions, takeovers and wills.
+
+use std::{thread, time::Duration};
+
+use super::{SETTINGS, client::*, start};
+use crate::support::broker::Broker;
+
+#[test]
+fn a_session_gets_what_it_has_missed_until_it_is_cleaned_or_expires() {
+    let (broker, mut publisher) = start(&["--set=mqtt.max.session.expiry.seconds=5"]);
+    let connect = Connect { id: "device", is_v3: true, expiry: 1, ..Connect::default() };
+    let mut device = Client::with(&broker.mqtt, &connect);
+    device.subscribe("t", 1);
+    ["taken", "unacknowledged"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    let (_, unacknowledged) = (device.take(), device.peek());
+    device.disconnect();
+    [(0, "stale"), (QOS_1, "missed")].into_iter().for_each(|(flags, it)| publisher.publish(flags, "t", it));
+    let mut device = Client::with(&broker.mqtt, &connect);
+    assert_eq!((device.is_resumed, device.take()), (true, Publish { flags: QOS_1 | DUP, ..unacknowledged }));
+    assert_eq!(device.payloads(1), "missed");
+
+    assert!(!Client::open(&broker.mqtt, "device").is_resumed);
+    let brief = Connect { is_v3: false, ..connect };
+    Client::with(&broker.mqtt, &brief).disconnect();
+    thread::sleep(Duration::from_secs(2));
+    assert!(!Client::with(&broker.mqtt, &brief).is_resumed);
+}
+
+#[test]
+fn a_will_is_published_unless_its_client_leaves_in_order_or_is_back_in_time() {
+    let (broker, mut watcher) = start(&[]);
+    watcher.subscribe("#", 1);
+    let with_will = |id, delay| Connect { id, will: Some((id, delay)), expiry: 60, ..Connect::default() };
+    Client::with(&broker.mqtt, &with_will("polite", 0)).disconnect();
+    drop(Client::with(&broker.mqtt, &with_will("back", 2)));
+    let _back = Client::persistent(&broker.mqtt, "back");
+    let replaced = Client::with(&broker.mqtt, &with_will("replaced", 0));
+    Client::persistent(&broker.mqtt, "replaced").publish(QOS_1, "t", "successor");
+    assert_eq!((replaced.ending(), watcher.payloads(2)), (0x8e, "replaced successor".into()));
+    assert_eq!(
+        Client::with(&broker.mqtt, &Connect { keep_alive: 1, ..with_will("silent", 0) }).ending(),
+        0x8d
+    );
+    drop(Client::with(&broker.mqtt, &with_will("delayed", 1)));
+    assert_eq!(watcher.payloads(2), "silent delayed");
+}
+
+#[test]
+fn qos_2_is_exact_and_wills_are_published_across_a_kill() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &SETTINGS);
+    let [mut publisher, mut device] = ["publisher", "device"].map(|id| Client::persistent(&broker.mqtt, id));
+    let _doomed = Client::with(&broker.mqtt, &Connect { will: Some(("will", 0)), ..Connect::default() });
+    device.subscribe("t", 2);
+    for (id, payload) in [(7, "released"), (8, "sent")] {
+        publisher
+            .start_publish((QOS_2, id), "t", &[], payload)
+            .and_then(|()| publisher.expect(PUBREC))
+            .unwrap();
+    }
+    let (released, sent) = (device.peek(), device.peek());
+    device.ack(PUBREC, released.id).and_then(|()| device.expect(PUBREL)).unwrap();
+    publisher.ack(PUBREL, 7).and_then(|()| publisher.expect(PUBCOMP)).unwrap();
+    publisher.start_publish((QOS_2, 9), "t", &[], "last").and_then(|()| publisher.expect(PUBREC)).unwrap();
+    broker.kill();
+
+    let broker = Broker::on(data.path(), &SETTINGS);
+    let [mut publisher, mut device] = ["publisher", "device"].map(|id| Client::persistent(&broker.mqtt, id));
+    for (flags, id, payload) in [(DUP, 8, "sent"), (DUP, 9, "last"), (0, 7, "new")] {
+        publisher
+            .start_publish((QOS_2 | flags, id), "t", &[], payload)
+            .and_then(|()| publisher.expect(PUBREC))
+            .unwrap();
+    }
+    assert_eq!(device.next().unwrap(), (PUBREL, released.id.to_be_bytes().into()));
+    assert_eq!(device.take(), Publish { flags: QOS_2 | DUP, ..sent });
+    assert_eq!(device.payloads(2), "last new");
+    device.subscribe("will", 1);
+    assert_eq!(device.payloads(1), "will");
+}
