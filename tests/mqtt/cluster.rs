@@ -2,11 +2,14 @@
 
 use std::{
     collections::HashSet,
-    io,
+    io::{self, Write},
+    net::TcpStream,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::Duration,
 };
+
+use rustix::process::Signal;
 
 use super::client::*;
 use crate::support::{
@@ -103,6 +106,36 @@ fn the_clients_of_an_isolated_node_lose_their_sessions_and_their_wills_are_publi
     assert!(stranded.into_iter().all(|it| [0x89, 0x8e].contains(&it.ending())));
     Client::open(&urls[0], "lost").publish(QOS_1, "t", "end");
     assert_eq!(watcher.payloads(1), "end");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_paused_node_acts_on_nothing_that_a_client_sent_before_it_moved_and_a_slow_member_keeps_its_message() {
+    let (nodes, urls) = Nodes::start("mqtt");
+    let mut stale = Client::persistent(&urls[0], "device");
+    let paused = nodes.cluster.nodes[0].as_ref().unwrap();
+    paused.signal(Signal::STOP);
+    stale.start_publish((QOS_1 | RETAIN, 1), "t", &[], "old").unwrap();
+    let mut abandoned = TcpStream::connect(&urls[0][7..]).unwrap();
+    abandoned.write_all(b"\x10\x12\0\x04MQTT\x04\x02\0\0\0\x06device").unwrap();
+    drop(abandoned);
+    let mut device = wait_for(|| {
+        Client::try_with(&urls[1], &Connect { id: "device", expiry: 60, ..Connect::default() }).ok()
+    });
+    device.publish(QOS_1 | RETAIN, "t", "new");
+    paused.signal(Signal::CONT);
+    assert_eq!(stale.expect(PUBACK).ok(), None);
+    device.subscribe("t", 1);
+    assert_eq!(device.payloads(1), "new");
+
+    let mut worker = Client::with(&urls[2], &Connect { properties: vec![33, 0, 1], ..Connect::default() });
+    worker.subscribe("$share/g/jobs", 1);
+    ["a", "b", "c", "d"].into_iter().for_each(|it| device.publish(QOS_1, "jobs", it));
+    let first = worker.peek();
+    // Longer than a lock.
+    thread::sleep(Duration::from_secs(11));
+    worker.ack(PUBACK, first.id).unwrap();
+    assert_eq!(worker.payloads(3), "b c d");
 }
 
 #[test]

@@ -57,6 +57,9 @@ fn subscriptions_and_retained_messages_have_a_memory_limit() {
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert_eq!([retain("b", &large), retain("a", &large), retain("a", "")], [0x97, 0, 0]);
     wait_for(|| (retain("b", &large) == 0).then_some(()));
+    assert_eq!(client.publish_with(QOS_1 | RETAIN, "b", &number(2, 1), &large).unwrap(), 0);
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    wait_for(|| (client.publish_with(QOS_1 | RETAIN, "c", &[], &large).unwrap() == 0).then_some(()));
 }
 
 #[test]

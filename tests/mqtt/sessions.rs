@@ -78,3 +78,27 @@ fn qos_2_is_exact_and_wills_are_published_across_a_kill() {
     device.subscribe("will", 1);
     assert_eq!(device.payloads(1), "will");
 }
+
+#[test]
+fn a_quick_reconnect_loses_nothing_that_the_earlier_connection_has_sent() {
+    let (broker, mut watcher) = start(&[]);
+    watcher.subscribe("#", 0);
+    let mut earlier =
+        Client::with(&broker.mqtt, &Connect { id: "device", will: Some(("will", 0)), ..Connect::default() });
+    (0..500).for_each(|it| earlier.publish(0, "t", &format!("{it:200}")));
+    earlier.send(DISCONNECT, &[]).unwrap();
+    Client::open(&broker.mqtt, "device").publish(QOS_1, "t", "end");
+    assert!((0..500).all(|it| watcher.take().payload == format!("{it:200}")));
+    assert_eq!(watcher.payloads(1), "end");
+}
+
+#[test]
+fn a_message_that_was_sent_no_longer_expires() {
+    let (broker, mut publisher) = start(&[]);
+    let mut device = Client::persistent(&broker.mqtt, "device");
+    device.subscribe("t", 2);
+    publisher.publish_with(QOS_2, "t", &number(2, 2), "brief").unwrap();
+    device.peek();
+    thread::sleep(Duration::from_secs(2));
+    assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(1), "brief");
+}

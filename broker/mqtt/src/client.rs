@@ -101,7 +101,7 @@ impl Client {
 
     pub(crate) async fn save(&mut self) -> Result<(), Reason> {
         let exchanges = self.exchanges();
-        Box::pin(self.session.save(&self.feed, exchanges)).await?;
+        Box::pin(self.session.save(&self.caller, &self.feed, exchanges)).await?;
         (self.must_save, self.save_at) = (false, None);
         Ok(())
     }
@@ -149,6 +149,7 @@ impl Client {
             self.publisher.push(response(Code::Success), None);
             return Ok(());
         }
+        self.session.confirm().await?;
         let publication = match self.publisher.check(message).await.map_err(Reason::from) {
             Ok(publication) => publication,
             // An acknowledgement of version 3.1.1 cannot say that the message was not stored.

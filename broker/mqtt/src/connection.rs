@@ -29,6 +29,10 @@ const MAX_UNSENT_BYTES: usize = 2 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an idle connection checks its user and its position.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// How much more is read from a connection that the broker ends.
+const MAX_REST_BYTES: usize = 8 << 20;
+/// After handling packets for this long, a connection attends to its output.
+const TURN: Duration = Duration::from_millis(10);
 /// How long the last packets of a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -106,9 +110,39 @@ pub(crate) async fn serve(
         }
     };
     broker.metrics.mqtt_connections.inc();
-    let ended = run(&mut client, &mut input, &mut output).await;
+    output.add(&mut client.replies.bytes, &client.caller.budget());
+    let mut ended = run(&mut client, &mut input, &mut output).await;
+    if ended.as_ref().is_err_and(|it| matches!(it.code, Code::TakenOver | Code::ShuttingDown))
+        && !client.must_save
+    {
+        ended = Box::pin(read_rest(&mut client, &mut input)).await.and(if client.has_left {
+            Ok(())
+        } else {
+            ended
+        });
+    }
     broker.metrics.mqtt_connections.dec();
     Box::pin(close(client, (input, output), ended.err())).await;
+}
+
+/// Handles what the client has already sent, whatever its quota. It may have published and disconnected, and then connected again.
+async fn read_rest(client: &mut Client, input: &mut Input<ReadHalf<Box<dyn Stream>>>) -> Result<(), Reason> {
+    let (begun, mut bytes) = (Instant::now(), 0);
+    while !client.has_left && bytes < MAX_REST_BYTES && begun.elapsed() < CLOSE_TIMEOUT {
+        client.confirm_publishes()?;
+        match input.next(MAX_PACKET_BYTES)? {
+            Some((first, body)) => {
+                bytes += body.len() + 256;
+                let packet = packet::decode(client.replies.version, first, body)?;
+                // Without a cluster to answer, this would delay a shutdown.
+                let Ok(handled) = timeout(CLOSE_TIMEOUT, client.handle(packet)).await else { break };
+                handled?;
+            }
+            None if timeout(Duration::from_millis(5), input.fill()).await == Ok(true) => {}
+            None => break,
+        }
+    }
+    Ok(())
 }
 
 async fn close(
@@ -155,6 +189,9 @@ async fn run(
             heard = begun;
             if client.has_left {
                 return Ok(());
+            }
+            if begun.elapsed() >= TURN {
+                break Some(Duration::from_nanos(1));
             }
         };
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;

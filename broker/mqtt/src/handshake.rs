@@ -15,7 +15,7 @@ use crate::{
     client::{Client, MAX_UNRELEASED},
     input::Input,
     packet::{self, CONNECT, Connect, Version},
-    properties::{AUTHENTICATION_METHOD, MAX_PACKET_SIZE, RECEIVE_MAXIMUM},
+    properties::{AUTHENTICATION_METHOD, MAX_PACKET_SIZE},
     reason::{Code, Reason},
     reply::{Replies, Welcome},
 };
@@ -44,7 +44,13 @@ pub(crate) async fn open(
     if let Some(bytes) = connect.as_ref().ok().and_then(|it| it.properties.number(MAX_PACKET_SIZE)) {
         replies.max_bytes = bytes as usize;
     }
-    match async { accept(connect?, caller, authenticator, &mut replies).await }.await {
+    let accepted = tokio::select! {
+        biased;
+        // The client may have connected to another node since, and this CONNECT would take its session from it.
+        () = input.abandoned() => return Err(Vec::new()),
+        accepted = async { accept(connect?, caller, authenticator, &mut replies).await } => accepted,
+    };
+    match accepted {
         Ok(client) => {
             input.set_budget(&client.caller.budget());
             Ok(client)
@@ -94,7 +100,8 @@ async fn accept(
         (None, None) => Default::default(),
     };
     let expires_ms = connection.authenticate(authenticator.as_ref(), &mut caller, &authorization).await?;
-    let (client_id, wanted_expiry) = (session.client_id.clone(), session.expiry);
+    let (client_id, wanted_expiry, receive_maximum) =
+        (session.client_id.clone(), session.expiry, session.receive_maximum);
     let opened = mqtt::open(&caller, session).await?;
     replies.accept(Welcome {
         is_resumed: opened.resumed.is_some(),
@@ -102,7 +109,6 @@ async fn accept(
         expiry: Some(opened.session.expiry).filter(|it| *it != wanted_expiry),
         receive_maximum: MAX_UNRELEASED,
     });
-    let receive_maximum = properties.number(RECEIVE_MAXIMUM).unwrap_or(u16::MAX.into()) as usize;
     let replies = std::mem::replace(replies, Replies::new(replies.version));
     let mut client =
         Box::new(Client::new((caller, connection, expires_ms), opened, replies, receive_maximum));

@@ -87,6 +87,13 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.socket.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
     }
 
+    /// Returns if the stream ends without a further byte.
+    pub(crate) async fn abandoned(&mut self) {
+        if self.start < self.buffer.len() || self.fill().await {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Reads to the end of the stream.
     pub(crate) async fn discard(&mut self) {
         let _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;

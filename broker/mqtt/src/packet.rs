@@ -137,7 +137,8 @@ fn connect_in(version: Version, input: &mut Bytes) -> Result<Connect, Reason> {
         (has_user.then(|| string(input)).transpose()?, has_password.then(|| binary(input)).transpose()?);
     let expiry =
         own.number(SESSION_EXPIRY).unwrap_or(if version == Version::V3 && !is_clean { u32::MAX } else { 0 });
-    let session = operations::Connect { client_id, is_clean, expiry, will };
+    let receive_maximum = own.number(RECEIVE_MAXIMUM).unwrap_or(u16::MAX.into()) as usize;
+    let session = operations::Connect { client_id, is_clean, expiry, will, receive_maximum };
     if input.is_empty() {
         Ok(Connect { session, keep_alive, user, password, properties: own })
     } else {

@@ -18,7 +18,7 @@ use crate::{broker::Broker, clock::entropy, lock};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
     TakenOver,
-    /// The coordinator has ended the connection while this node was silent, or a topic was deleted or truncated.
+    /// The coordinator has ended the connection while this node was silent, or the messages cannot be read.
     SessionLost,
 }
 

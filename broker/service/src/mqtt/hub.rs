@@ -23,6 +23,7 @@ use super::{
 use crate::{
     broker::Broker,
     budget::{Budget, Share},
+    caller::Caller,
     error::ServiceError,
     lock,
 };
@@ -47,15 +48,23 @@ struct Contents {
 
 pub(crate) struct Inbox {
     id: u64,
+    user: String,
     connection: Arc<Connection>,
     contents: Mutex<Contents>,
     pub(crate) filled: Notify,
 }
 
 impl Inbox {
-    pub(crate) fn new(id: u64, connection: Arc<Connection>, budget: &Budget) -> Arc<Self> {
-        let contents = Contents { messages: VecDeque::new(), memory: budget.charge(0), behind: Some(0) };
-        Arc::new(Self { id, connection, contents: contents.into(), filled: Notify::new() })
+    pub(crate) fn new(id: u64, connection: Arc<Connection>, caller: &Caller) -> Arc<Self> {
+        let contents =
+            Contents { messages: VecDeque::new(), memory: caller.budget().charge(0), behind: Some(0) };
+        Arc::new(Self {
+            id,
+            user: caller.context.user_or_address(),
+            connection,
+            contents: contents.into(),
+            filled: Notify::new(),
+        })
     }
 
     fn push(&self, entry: &Arc<Entry>, bytes: usize, may_grow: bool) {
@@ -120,6 +129,7 @@ impl Node {
 struct State {
     root: Node,
     bytes: usize,
+    bytes_by_user: HashMap<String, usize>,
     /// The topic that is being tailed, if any.
     topic: Option<Uuid>,
     /// Each earlier message is in the inboxes that are not behind.
@@ -155,10 +165,13 @@ impl Hub {
         (topic, end): (Uuid, i64),
     ) -> Result<i64, ServiceError> {
         let state = &mut *lock(&self.state);
-        if state.bytes + size_of_filter(filter) > max_state_bytes(broker) {
+        let (bytes, max) = (size_of_filter(filter), max_state_bytes(broker));
+        if state.bytes + bytes > max
+            || state.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
+        {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the subscriptions exceed mqtt.max.state.bytes",
+                "the subscriptions exceed mqtt.max.state.bytes, or this user's three quarters of it",
             ));
         }
         match state.topic {
@@ -173,7 +186,8 @@ impl Hub {
             .split('/')
             .fold(&mut state.root, |node, level| node.children.entry(level.into()).or_default());
         node.inboxes.insert(inbox.id, Arc::clone(inbox));
-        state.bytes += size_of_filter(filter);
+        state.bytes += bytes;
+        *state.bytes_by_user.entry(inbox.user.clone()).or_default() += bytes;
         Ok(end.max(state.next))
     }
 
@@ -181,6 +195,9 @@ impl Hub {
         let state = &mut *lock(&self.state);
         state.root.remove(filter.split('/'), inbox.id);
         state.bytes -= size_of_filter(filter);
+        if let Some((user, bytes)) = state.bytes_by_user.remove_entry(&inbox.user) {
+            state.bytes_by_user.extend(Some((user, bytes - size_of_filter(filter))).filter(|it| it.1 > 0));
+        }
     }
 
     /// Takes what is in an inbox. If that is nothing, advances `next` past the messages that do not concern the client.
@@ -213,22 +230,15 @@ impl Hub {
 
 /// Runs while the node has subscriptions.
 async fn tail(broker: Arc<Broker>, topic: Uuid) {
-    let (hub, mut is_lost) = (&broker.mqtt.hub, false);
+    let hub = &broker.mqtt.hub;
     loop {
         let from = {
             let state = &mut *lock(&hub.state);
             if state.root.is_empty() || broker.stopping.is_set() {
                 return state.topic = None;
             }
-            if is_lost {
-                state.root.evict_all();
-            }
             state.next
         };
-        if is_lost {
-            sleep(Duration::from_millis(100)).await;
-            continue;
-        }
         match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).send(&broker).await
         {
             Ok(chunk) if chunk.next >= from => {
@@ -243,10 +253,15 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
                 }
                 lock(&hub.state).next = chunk.next;
             }
-            Err(error) if error.error != ErrorCode::ResourceNotFound => {
-                sleep(Duration::from_millis(100)).await
+            // The log is truncated, deleted or unavailable. The clients' positions no longer hold, or another node may serve them.
+            failed => {
+                {
+                    let state = &mut *lock(&hub.state);
+                    state.root.evict_all();
+                    state.next = failed.map_or(from, |chunk| chunk.next);
+                }
+                sleep(Duration::from_millis(100)).await;
             }
-            _ => is_lost = true,
         }
     }
 }

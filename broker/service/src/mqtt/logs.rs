@@ -44,6 +44,7 @@ pub(crate) enum Log {
 const INDEXED: (&str, &str) = ("key.index.enable", "true");
 /// A packet of 1 MiB, and the headers that the broker adds.
 const LARGE: (&str, &str) = ("max.message.bytes", "1114112");
+const DEDUPLICATED: (&str, &str) = ("dedupe.window.ms", "3600000");
 const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");
 const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "16777216");
 
@@ -87,14 +88,11 @@ impl Log {
     async fn create(self, broker: &Broker, name: &str) -> Result<(), ServiceError> {
         features::raise(broker, (MQTT, 1)).await?;
         let configs: &[_] = match self {
-            Self::Messages => &[
-                INDEXED,
-                LARGE,
-                ("retention.ms", "86400000"),
-                ("segment.ms", "3600000"),
-                ("dedupe.window.ms", "3600000"),
-            ],
-            Self::Retained | Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
+            Self::Messages => {
+                &[INDEXED, LARGE, ("retention.ms", "86400000"), ("segment.ms", "3600000"), DEDUPLICATED]
+            }
+            Self::Retained => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS, DEDUPLICATED],
+            Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
         };
         topics::create_for_broker(broker, name, 1, topics::default_factor(broker), configs).await?;
         Ok(())

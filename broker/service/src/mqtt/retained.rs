@@ -29,6 +29,8 @@ struct Index {
     next: i64,
     by_subject: BTreeMap<String, Arc<Entry>>,
     bytes: usize,
+    /// When expired messages were last removed.
+    swept: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -55,9 +57,21 @@ impl Index {
         self.bytes -= self.by_subject.remove(subject).map_or(0, |it| size_of_entry(&it.message));
     }
 
+    /// Removes the expired messages, at most once a second.
+    fn sweep(&mut self, now_ms: i64) {
+        if self.swept.is_none_or(|it| it.elapsed() >= Duration::from_secs(1)) {
+            let expired = self.by_subject.extract_if(.., |_, it| it.expiry_at(now_ms) == Some(0));
+            self.bytes -= expired.map(|(_, it)| size_of_entry(&it.message)).sum::<usize>();
+            self.swept = Some(Instant::now());
+        }
+    }
+
     /// Returns false if there is no room. Publishers are rejected at half of `max_bytes`, but Kafka producers are not.
     fn apply(&mut self, entry: Arc<Entry>, max_bytes: usize, now_ms: i64) -> bool {
         self.remove(&entry.message.subject);
+        if self.bytes > max_bytes / 2 {
+            self.sweep(now_ms);
+        }
         let (is_kept, bytes) = (
             !entry.message.payload.is_empty() && entry.expiry_at(now_ms) != Some(0),
             size_of_entry(&entry.message),
@@ -120,7 +134,10 @@ impl Retained {
 
     /// Fails if the message would make the retained ones exceed their limit.
     pub(crate) fn check_room(&self, broker: &Broker, message: &Message) -> Result<(), ServiceError> {
-        let index = lock(&self.index);
+        let mut index = lock(&self.index);
+        if index.bytes + size_of_entry(message) > max_state_bytes(broker) {
+            index.sweep(broker.clock.now_ms());
+        }
         let (old, new) = (
             index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
             size_of_entry(message),

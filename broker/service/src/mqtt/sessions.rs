@@ -151,6 +151,8 @@ pub(crate) struct Record {
     key: Bytes,
     pub(crate) offset: i64,
     pub(crate) stored: Option<Stored>,
+    /// The size of the value that was last written.
+    pub(crate) bytes: usize,
 }
 
 impl Record {
@@ -159,7 +161,7 @@ impl Record {
         topic: Arc<Topic>,
         key: Bytes,
     ) -> Result<Self, ServiceError> {
-        let mut record = Self { topic, key, offset: -1, stored: None };
+        let mut record = Self { topic, key, offset: -1, stored: None, bytes: 0 };
         record.refresh(broker).await.map(|()| record)
     }
 
@@ -196,6 +198,7 @@ impl Record {
             headers: vec![(EXPECT.into(), Some(self.offset.to_string().into()))],
             ..ProducedRecord::default()
         };
+        self.bytes = record.value.as_ref().map_or(0, Bytes::len);
         let caller = Caller::of(broker);
         let appended = append(&caller, wait_for_quota(&caller).await, &self.topic, &[record], None).await?;
         if appended.conflict.is_some() {

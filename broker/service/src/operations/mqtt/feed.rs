@@ -81,6 +81,8 @@ pub struct Feed {
     budget: Budget,
     tag: u64,
     inbox: Arc<Inbox>,
+    /// How many messages the client takes at a time.
+    window: usize,
     pub(super) position: Position,
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
     connected_at: i64,
@@ -105,7 +107,7 @@ impl Feed {
     pub(super) async fn open(
         caller: &Caller,
         registration: &Registration,
-        tag: u64,
+        (tag, window): (u64, usize),
         stored: Position,
     ) -> Result<Self, ServiceError> {
         let (broker, budget, Position { topic, next, subscriptions }) =
@@ -113,9 +115,10 @@ impl Feed {
         let end = if subscriptions.is_empty() { 0 } else { logs::end(broker, topic).await? };
         let mut feed = Self {
             caller: caller.clone(),
-            inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), &budget),
+            inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), caller),
             budget,
             tag,
+            window,
             position: Position { topic, next: next.min(end), subscriptions: BTreeMap::new() },
             connected_at: end,
             loaded: None,
@@ -127,7 +130,13 @@ impl Feed {
         };
         for (name, subscription) in subscriptions {
             match name.starts_with(SHARED) {
-                true => _ = feed.members.insert(name.clone(), Member::start(caller, &name)),
+                true => {
+                    if subscription.since == 0 {
+                        // The topic may have replaced the one on which the group began.
+                        shared::begin(caller, &name, (topic, 0)).await?;
+                    }
+                    feed.members.insert(name.clone(), Member::start(caller, &name, window));
+                }
                 false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
             }
             feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
@@ -217,7 +226,7 @@ impl Feed {
             Some(known) => known.since,
             None if is_shared => {
                 shared::begin(&self.caller, &name, log).await?;
-                self.members.insert(name.clone(), Member::start(&self.caller, &name));
+                self.members.insert(name.clone(), Member::start(&self.caller, &name, self.window));
                 end
             }
             None => {
@@ -287,6 +296,15 @@ impl Feed {
         source: Source,
         matching: impl Iterator<Item = &'a Options>,
     ) -> Option<Delivery> {
+        self.delivery_at_any_age(entry, source, matching).filter(|it| it.expiry != Some(0))
+    }
+
+    fn delivery_at_any_age<'a>(
+        &self,
+        entry: Arc<Entry>,
+        source: Source,
+        matching: impl Iterator<Item = &'a Options>,
+    ) -> Option<Delivery> {
         let (message, expiry) = (&entry.message, entry.expiry_at(self.caller.broker.clock.now_ms()));
         let (mut qos, mut retain, mut subscription_ids) =
             (None, matches!(source, Source::Retained(_)), Vec::new());
@@ -297,7 +315,7 @@ impl Feed {
             );
             subscription_ids.extend(options.id);
         }
-        let qos = qos.filter(|_| expiry != Some(0))?;
+        let qos = qos?;
         let may_read = |access: &AccessCheck<'_>, resource: (_, &str)| {
             access
                 .is_allowed(Operation::Read, resource)
@@ -455,7 +473,9 @@ impl Feed {
         let (subject, own) = (entry.message.subject.clone(), Options { qos, ..Options::default() });
         let matching =
             self.filters().filter(|(filter, _)| mqtt::matches(filter, &subject)).map(|(_, it)| &it.options);
-        Ok(self.delivery(entry, source, matching.chain([&own])).map(|it| Delivery { qos, ..it }))
+        // A message that has been sent no longer expires.
+        let delivery = self.delivery_at_any_age(entry, source, matching.chain([&own]));
+        Ok(delivery.map(|it| Delivery { qos, expiry: it.expiry.map(|it| it.max(1)), ..it }))
     }
 }
 

@@ -56,11 +56,21 @@ pub struct Publisher<T> {
     staged: VecDeque<Pending<T>>,
     sent: VecDeque<Pending<T>>,
     bytes: usize,
+    /// After it, nothing is appended or acknowledged, so that the client's repetitions keep their order.
+    failure: Option<ServiceError>,
 }
 
 impl<T> Publisher<T> {
     pub(super) fn new(caller: &Caller, topic: Uuid, tag: u64) -> Self {
-        Self { caller: caller.clone(), topic, tag, staged: VecDeque::new(), sent: VecDeque::new(), bytes: 0 }
+        Self {
+            caller: caller.clone(),
+            topic,
+            tag,
+            staged: VecDeque::new(),
+            sent: VecDeque::new(),
+            bytes: 0,
+            failure: None,
+        }
     }
 
     /// Authorizes and validates a message, and charges it to the quota.
@@ -72,6 +82,12 @@ impl<T> Publisher<T> {
         message.publisher = self.tag;
         async move {
             let broker = &caller.broker;
+            if message.subject.starts_with("$SYS/") {
+                return Err(ServiceError::new(
+                    alluvium_protocol::ErrorCode::TopicAuthorizationFailed,
+                    "$SYS is reserved",
+                ));
+            }
             check_subject(caller, &message.subject, |access, resource| {
                 access.require(Operation::Write, resource)
             })?;
@@ -124,10 +140,9 @@ impl<T> Publisher<T> {
     }
 
     fn advance(&mut self) {
-        while let Some(mut pending) = self.staged.pop_front_if(|it| it.result().is_some()) {
-            if let Some((topic, record)) =
-                pending.unsent.take().filter(|_| matches!(pending.result(), Some(Ok(_))))
-            {
+        // One whose retained copy has failed stays in front.
+        while let Some(mut pending) = self.staged.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) {
+            if let Some((topic, record)) = pending.unsent.take() {
                 pending.ticket = self.append(topic, record);
             }
             self.sent.push_back(pending);
@@ -136,10 +151,14 @@ impl<T> Publisher<T> {
 
     /// Returns the token of the oldest message, once that is committed.
     pub fn pop(&mut self) -> Result<Option<T>, ServiceError> {
+        let mut first = self.sent.front().into_iter().chain(self.staged.front());
+        self.failure = self.failure.take().or_else(|| first.find_map(|it| it.result()?.err()));
+        self.failure.clone().map_or(Ok(()), Err)?;
         self.advance();
-        let Some(pending) = self.sent.pop_front_if(|it| it.result().is_some()) else { return Ok(None) };
+        let Some(pending) = self.sent.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) else {
+            return Ok(None);
+        };
         self.bytes -= pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
-        pending.result().transpose()?;
         // A lane reports success for a topic that is deleted.
         self.caller.broker.partitions.topic_by_id(self.topic).ok_or_else(logs::deleted)?;
         if self.sent.is_empty() {

@@ -9,8 +9,9 @@ use alluvium_formats::mqtt::Message;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
+use replication::metadata::access::Quota;
 use siphasher::sip::SipHasher13;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Eviction, Exchanges, Feed, Publisher};
 use crate::{
@@ -23,11 +24,15 @@ use crate::{
         logs::Log,
         sessions::{Owner, Position, Record, Stored, Will},
     },
+    operations::append::quota,
     queues::calls::Call,
 };
 
 /// How long a new connection waits for the earlier one to store its session.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection publishes only within this time of finding that it owns its session. One that takes the session from a node
+/// that does not respond waits as long.
+const LEASE: Duration = Duration::from_secs(2);
 /// How long a broker that stops tries to release a session. The coordinator does the rest.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -38,6 +43,8 @@ pub struct Connect {
     pub expiry: u32,
     /// With its delay in seconds.
     pub will: Option<(Message, u32)>,
+    /// How many unacknowledged messages the client takes.
+    pub receive_maximum: usize,
 }
 
 /// A connection's ownership of its session.
@@ -45,6 +52,8 @@ pub struct Session {
     broker: Arc<Broker>,
     registration: Registration,
     record: Record,
+    /// When the last read or write began that showed this connection as the owner.
+    confirmed: Instant,
     /// As in `Connect`, but within the broker's limit.
     pub expiry: u32,
 }
@@ -55,6 +64,10 @@ pub struct Opened<T> {
     pub feed: Feed,
     /// Set if the session existed.
     pub resumed: Option<Exchanges>,
+}
+
+fn fenced() -> ServiceError {
+    ServiceError::new(ErrorCode::FencedMemberEpoch, "the connection has lost its session")
 }
 
 fn limited(broker: &Broker, expiry: u32) -> u32 {
@@ -109,10 +122,11 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
         let next =
             Stored { owner, ended_ms: 0, expiry, will: will.clone(), position: position.clone(), exchanges };
         if is_vacant {
-            let feed = Feed::open(caller, &registration, tag, position).await?;
+            let feed = Feed::open(caller, &registration, (tag, connect.receive_maximum), position).await?;
+            let confirmed = Instant::now();
             if record.replace(broker, Some(next)).await? {
                 let _ = registration.connection.claim.set((record.topic.id(), record.offset));
-                let session = Session { broker: Arc::clone(broker), registration, record, expiry };
+                let session = Session { broker: Arc::clone(broker), registration, record, confirmed, expiry };
                 return Ok(Opened { session, publisher, feed, resumed: resumed.map(|it| it.1) });
             }
         }
@@ -128,16 +142,17 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
 /// Ends the session's connection and publishes a will that is due. With `is_clean`, ends the session too.
 async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Result<(), ServiceError> {
     if let Some(owner @ Owner { node, connection }) = record.owner() {
-        if broker.node.is_alive(node) {
-            // If the node does not respond, the coordinator's roll ends the connection.
-            let _ = timeout(
-                TAKEOVER_TIMEOUT,
-                Call::Mqtt(MqttCall::TakeOver { connection }).send::<()>(broker, node),
-            )
-            .await;
-            record.refresh(broker).await?;
-        }
+        // If the node does not respond, the coordinator's roll ends the connection.
+        let call = Call::Mqtt(MqttCall::TakeOver { connection }).send::<()>(broker, node);
+        let has_ended =
+            broker.node.is_alive(node) && matches!(timeout(TAKEOVER_TIMEOUT, call).await, Ok(Ok(())));
+        record.refresh(broker).await?;
+        let may_publish =
+            !has_ended && record.owner() == Some(owner) && broker.node.ended_ago(node).is_none();
         record.disconnect(broker, owner).await?;
+        if may_publish {
+            sleep(LEASE).await;
+        }
     }
     if let Some(stored) = record.stored.clone().filter(|it| is_clean && it.owner.is_none()) {
         record.replace(broker, Stored { expiry: 0, ..stored }.disconnected(broker.clock.now_ms())).await?;
@@ -162,9 +177,29 @@ impl Session {
         self.own().map_or(0, |it| feed.position.next - it.position.next)
     }
 
-    /// Waits until the state is durable. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
-    pub async fn save(&mut self, feed: &Feed, exchanges: Exchanges) -> Result<(), ServiceError> {
-        while let Some(stored) = self.own() {
+    /// Call this before each publish. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
+    pub async fn confirm(&mut self) -> Result<(), ServiceError> {
+        if self.confirmed.elapsed() >= LEASE {
+            let begun = Instant::now();
+            Box::pin(self.record.refresh(&self.broker)).await?;
+            self.own().ok_or_else(fenced)?;
+            self.confirmed = begun;
+        }
+        Ok(())
+    }
+
+    /// Waits until the state is durable, and charges it to the produce quota. Fails like `confirm`.
+    pub async fn save(
+        &mut self,
+        caller: &Caller,
+        feed: &Feed,
+        exchanges: Exchanges,
+    ) -> Result<(), ServiceError> {
+        loop {
+            let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
+            if (&stored.position, &stored.exchanges) == (&feed.position, &exchanges) {
+                return Ok(());
+            }
             let next = Stored {
                 position: feed.position.clone(),
                 exchanges: exchanges.clone(),
@@ -172,10 +207,11 @@ impl Session {
                 ..*stored
             };
             if self.record.replace(&self.broker, Some(next)).await? {
+                self.confirmed = begun;
+                quota::charge(caller, Quota::Produce, self.record.bytes);
                 return Ok(());
             }
         }
-        Err(ServiceError::new(ErrorCode::FencedMemberEpoch, "another connection has the session"))
     }
 
     /// Stores the session without its connection, and publishes the will if it is due. Tries until the cluster is available.

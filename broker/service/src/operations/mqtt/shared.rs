@@ -1,36 +1,51 @@
 //! A session's member of a shared subscription, which is a share group that skips the other subjects.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use replication::metadata::features::QUEUES;
-use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use uuid::Uuid;
 
 use crate::{
     caller::{Caller, RouteTarget},
     error::ServiceError,
-    features,
+    features, lock,
     mqtt::logs::{Entry, Log},
     operations::queues::{Delivery, Receipt, ReceiveOptions, acknowledge, acquire},
     queues::calls::Call,
 };
 
-const OPTIONS: ReceiveOptions = ReceiveOptions {
-    max_records: 32,
-    max_bytes: 2 << 20,
-    max_wait: Duration::from_secs(60),
-    lock_ms: Some(30_000),
-};
+const MAX_BATCH: usize = 32;
+/// If the client's node fails, another member gets its messages after this long.
+const LOCK_MS: i64 = 10_000;
+const RENEW_INTERVAL: Duration = Duration::from_millis(2500);
 
-type Verdict = (Receipt, Option<AckType>);
+/// The receipts of the claims that exist, and the verdicts of those that have ended.
+#[derive(Default)]
+struct Locks {
+    held: HashSet<String>,
+    verdicts: Vec<(String, Option<AckType>)>,
+}
+
+/// Shared by a member and its claims. The channel wakes `settle`, and ends it after the last of them.
+#[derive(Clone)]
+struct Holder(Arc<Mutex<Locks>>, mpsc::Sender<()>);
 
 /// A message that is locked for this client. Dropping the claim returns the message to its group.
 pub struct Claim {
-    receipt: Option<Receipt>,
+    receipt: String,
     verdict: Option<AckType>,
-    verdicts: mpsc::UnboundedSender<Verdict>,
+    holder: Holder,
 }
 
 impl Claim {
@@ -46,7 +61,10 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.receipt.take().map(|receipt| self.verdicts.send((receipt, self.verdict)));
+        let locks = &mut *lock(&self.holder.0);
+        locks.held.remove(&self.receipt);
+        locks.verdicts.push((std::mem::take(&mut self.receipt), self.verdict));
+        let _ = self.holder.1.try_send(());
     }
 }
 
@@ -74,35 +92,42 @@ pub(super) async fn begin(
 }
 
 impl Member {
-    pub(super) fn start(caller: &Caller, group: &str) -> Self {
+    /// It takes no more messages at a time than the client's `window` holds.
+    pub(super) fn start(caller: &Caller, group: &str, window: usize) -> Self {
         // The feed checks the ACLs and charges the quota, for each message.
         let mut caller = caller.forwarded();
         caller.context.is_broker_request = true;
-        let ((sender, batches), (verdicts, pending)) = (mpsc::channel(1), mpsc::unbounded_channel());
-        // It ends after the last claim.
-        tokio::spawn(send_verdicts(caller.clone(), group.to_owned(), pending));
-        let mut task = JoinSet::new();
-        task.spawn(take(caller, group.to_owned(), sender, verdicts));
-        Self { batches, current: None, _task: task }
+        let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
+        tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
+        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
+        Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
 
 async fn take(
     caller: Caller,
     group: String,
+    max_records: usize,
     batches: mpsc::Sender<Batch>,
-    verdicts: mpsc::UnboundedSender<Verdict>,
+    holder: Holder,
 ) {
     let topic = Log::Messages.name(&caller.broker);
+    let options = ReceiveOptions {
+        max_records,
+        max_bytes: 2 << 20,
+        max_wait: Duration::from_secs(60),
+        lock_ms: Some(LOCK_MS),
+    };
     while let Ok(room) = batches.reserve().await {
-        let acquired = acquire(caller.clone(), (group.clone(), topic.clone()), OPTIONS).await;
+        let acquired = acquire(caller.clone(), (group.clone(), topic.clone()), options).await;
         let Some(mut acquired) = acquired.ok().filter(|it| !it.received.records.is_empty()) else {
             sleep(Duration::from_millis(100)).await;
             continue;
         };
         let message = |Delivery { record, receipt, .. }| {
             let ConsumedRecord { offset, timestamp, key, value, headers, .. } = record;
-            let claim = Claim { receipt: Some(receipt), verdict: None, verdicts: verdicts.clone() };
+            let claim = Claim { receipt: receipt.to_string(), verdict: None, holder: holder.clone() };
+            lock(&holder.0).held.insert(claim.receipt.clone());
             Some((
                 Arc::new(Entry {
                     message: Message::of_record(key.as_deref(), value, &headers)?,
@@ -117,15 +142,30 @@ async fn take(
     }
 }
 
-async fn send_verdicts(caller: Caller, group: String, mut pending: mpsc::UnboundedReceiver<Verdict>) {
-    let mut verdicts = Vec::new();
-    while pending.recv_many(&mut verdicts, 1024).await > 0 {
-        for ack_type in [Some(AckType::Accept), Some(AckType::Release), None] {
-            let receipts = verdicts.extract_if(.., |it| it.1 == ack_type).map(|it| it.0).collect();
-            // If this fails, the messages are delivered again when their locks expire.
-            let _ =
-                acknowledge(&caller, &group, receipts, Settlement { ack_type, delay_ms: None, reason: None })
-                    .await;
+/// Sends the verdicts, and renews the locks of the claims. If that fails, the messages are delivered again.
+async fn settle(caller: Caller, group: String, locks: Arc<Mutex<Locks>>, mut woken: mpsc::Receiver<()>) {
+    let send = |ack_type, receipts: Vec<String>| {
+        let receipts = receipts.iter().filter_map(|it| Receipt::parse(it)).collect();
+        acknowledge(&caller, &group, receipts, Settlement { ack_type, delay_ms: None, reason: None })
+    };
+    let verdicts = async {
+        while woken.recv().await.is_some() {
+            let mut verdicts = std::mem::take(&mut lock(&locks).verdicts);
+            for ack_type in [Some(AckType::Accept), Some(AckType::Release), None] {
+                let receipts = verdicts.extract_if(.., |it| it.1 == ack_type).map(|it| it.0).collect();
+                let _ = send(ack_type, receipts).await;
+            }
         }
+    };
+    let renewals = async {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            let held = Vec::from_iter(lock(&locks).held.iter().cloned());
+            let _ = timeout(RENEW_INTERVAL, send(Some(AckType::Renew), held)).await;
+        }
+    };
+    tokio::select! {
+        () = verdicts => {}
+        () = renewals => {}
     }
 }
