@@ -22,7 +22,6 @@ use kafka_protocol::{
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, batch::record::Record};
 use serde_json::{Value, json};
 
-use crate::amqp::client::Client;
 use crate::support::{
     broker::Broker,
     cluster::{Cluster, StopMode},
@@ -30,6 +29,7 @@ use crate::support::{
     peer::{self, Connection},
     wait::eventually,
 };
+use crate::{amqp::client::Client, mqtt, sqs::Queue};
 use alluvium_formats::amqp::table::Value as Field;
 
 /// A record's CRC as stored in `NAME.json`. It covers offset, timestamp type, timestamp, key, value and headers, with
@@ -134,7 +134,9 @@ fn compare(bootstrap: &str, expected: &Value) {
     if let Some(wanted) = expected.get("broker") {
         compare_settings(&mut connection, (4, "1", 2), wanted);
     }
-    let users = metadata.topics.iter().filter(|topic| !topic.is_internal).count();
+    // `keep` leaves out the broker's own topics in the same way.
+    let names = metadata.topics.iter().filter_map(|topic| topic.name.as_ref());
+    let users = names.filter(|name| !name.starts_with("__")).count();
     assert_eq!(users, topics.len(), "topics that were deleted are back");
     compare_groups(&mut connection, expected);
 }
@@ -478,6 +480,28 @@ fn format_15_of_a_killed_node_opens_intact() {
     );
 }
 
+/// The fixture has three SQS queues, an access key, an offline MQTT session and a retained message. Nothing in it expires.
+#[test]
+fn format_16_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-16");
+    let billing = Queue::at(&broker.http, "billing");
+    let [waiting] = &billing.poll()[..] else { panic!("the other message was deleted") };
+    assert_eq!(
+        [&waiting["Body"], &waiting["MessageId"], &waiting["MessageAttributes"]["size"]["DataType"]],
+        ["waiting", "be8abb6e-040c-42df-a791-78a123db42ce", "Number"]
+    );
+    assert!(billing.attributes()["RedrivePolicy"].as_str().unwrap().contains(":dead"));
+    let orders = Queue::at(&broker.http, "orders.fifo");
+    assert_eq!(orders.attributes()["VisibilityTimeout"], "77");
+    assert_eq!(orders.ok("ListQueueTags", json!({}))["Tags"], json!({"team": "shop"}));
+    assert_eq!(each(&ok(&broker.http, "GET /v1/access-keys", Value::Null)["keys"], "user"), json!(["ann"]));
+
+    let mut device = mqtt::client::Client::persistent(&broker.mqtt, "device");
+    assert_eq!((device.is_resumed, device.payloads(1)), (true, "missed".into()));
+    device.subscribe("state", 1);
+    assert_eq!(device.payloads(1), "retained");
+}
+
 /// Checks the topics of a killed node's directory, and returns a broker on a fresh copy of it.
 fn open_killed(format: &str) -> (tempfile::TempDir, Broker) {
     assert_opens_intact(format, "killed");
@@ -487,6 +511,8 @@ fn open_killed(format: &str) -> (tempfile::TempDir, Broker) {
         "--set=offsets.retention.minutes=2147483647",
         "--set=amqp.listen=127.0.0.1:0",
         "--set=http.listen=127.0.0.1:0",
+        "--set=mqtt.listen=127.0.0.1:0",
+        "--set=mqtt.max.session.expiry.seconds=4294967295",
     ];
     let broker = Broker::on(&temporary.path().join("data"), &settings);
     (temporary, broker)
