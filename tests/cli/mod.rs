@@ -231,7 +231,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 35] = [
+const PRINT_OTHERWISE: [&str; 38] = [
     "queue redrive",
     "transaction list",
     "transaction describe",
@@ -243,6 +243,9 @@ const PRINT_OTHERWISE: [&str; 35] = [
     "user create",
     "user list",
     "user delete",
+    "user key create",
+    "user key list",
+    "user key delete",
     "acl create",
     "acl list",
     "acl delete",

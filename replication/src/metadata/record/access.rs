@@ -106,7 +106,11 @@ fn get_credential(bytes: &mut &[u8]) -> io::Result<Option<Credential>> {
 }
 
 fn get_key(bytes: &mut &[u8]) -> io::Result<Option<AccessKey>> {
-    let 1.. = bytes.try_get_u8()? else { return Ok(None) };
+    match bytes.try_get_u8()? {
+        0 => return Ok(None),
+        1 => {}
+        other => return Err(malformed(format!("unknown access key state {other}"))),
+    }
     let (user, user_id, created_ms) = (get_name(bytes)?, bytes.try_get_u64()?, bytes.try_get_i64()?);
     Ok(Some(AccessKey { user, user_id, created_ms, secret: Secret(get_bytes(bytes)?) }))
 }
