@@ -4,10 +4,10 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::setup::{WithTls, alluvium};
 use crate::support::{
-    broker::{Broker, program, without_test_variables},
+    broker::program,
     nodes::Nodes,
-    ports::free_addresses,
     toolchain::{self, run, run_checked},
 };
 
@@ -15,13 +15,6 @@ use crate::support::{
 fn start() -> (Nodes, Vec<String>) {
     let (nodes, urls) = Nodes::start("http");
     (nodes, urls.iter().map(|url| url.replace("http://", "")).collect())
-}
-
-/// Runs a command of the CLI. A command that asks for a password gets `secret`.
-fn alluvium(bootstrap: &str, line: &str) {
-    let mut command = Command::new(program());
-    without_test_variables(&mut command).args(["-B", bootstrap, "--timeout", "60s"]);
-    run_checked(command.args(line.split(' ')), "secret");
 }
 
 /// A Python interpreter that can import the generated client.
@@ -89,22 +82,8 @@ fn generated_go_client() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn tls_with_a_password() {
-    let temporary = tempfile::tempdir().expect("a directory");
-    let folder = temporary.path().display().to_string();
-    run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
-    let addresses = free_addresses(2);
-    let broker = Broker::ephemeral_with(&[
-        "--listen",
-        &format!("PLAINTEXT://127.0.0.1:0,SASL_SSL://{}", addresses[0]),
-        &format!("--set=http.listen={}", addresses[1]),
-        "--set=http.listener.name=SASL_SSL",
-        &format!("--set=ssl.keystore.location={folder}/broker.pem"),
-        "--set=authorizer.class.name=StandardAuthorizer",
-        "--set=super.users=User:ANONYMOUS",
-    ]);
-    alluvium(&broker.bootstrap, "user create ann");
-    alluvium(&broker.bootstrap, "acl create ann all topic:ann*");
-    python_scenario("tls", &[addresses[1].clone(), format!("{folder}/ca.pem")]);
+    let broker = WithTls::start("topic:ann*");
+    python_scenario("tls", &[broker.http.clone(), broker.ca.clone()]);
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod python;
 mod queues;
 mod schemas;
 mod security;
+mod setup;
 mod sqs;
 mod streams;
 mod target;

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
+use super::setup::WithTls;
 use crate::support::{
-    broker::{Broker, program, without_test_variables},
+    broker::{Broker, program},
     nodes::Nodes,
     ports::free_addresses,
     toolchain::{self, run_checked},
@@ -13,13 +14,6 @@ fn scenario(name: &str, arguments: &[String]) {
     let mut python = Command::new(toolchain::paho());
     python.arg("-B").arg(toolchain::sources().join("python/mqtt_client.py"));
     assert_eq!(run_checked(python.arg(name).args(arguments), "").stdout, "ok\n");
-}
-
-/// Runs a command of the CLI. A command that asks for a password gets `secret`.
-fn alluvium(bootstrap: &str, line: &str) {
-    let mut command = Command::new(program());
-    without_test_variables(&mut command).args(["-B", bootstrap, "--timeout", "60s"]);
-    run_checked(command.args(line.split(' ')), "secret");
 }
 
 #[test]
@@ -53,25 +47,11 @@ fn paho_connects_over_websocket() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn tls_with_a_password() {
-    let temporary = tempfile::tempdir().expect("a directory");
-    let folder = temporary.path().display().to_string();
-    run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
-    let addresses = free_addresses(3);
-    let broker = Broker::ephemeral_with(&[
-        "--listen",
-        &format!("PLAINTEXT://127.0.0.1:0,SASL_SSL://{}", addresses[0]),
-        &format!("--set=mqtt.listen={}", addresses[1]),
-        "--set=mqtt.listener.name=SASL_SSL",
-        &format!("--set=http.listen={}", addresses[2]),
-        "--set=http.listener.name=SASL_SSL",
-        &format!("--set=ssl.keystore.location={folder}/broker.pem"),
-        "--set=authorizer.class.name=StandardAuthorizer",
-        "--set=super.users=User:ANONYMOUS",
-    ]);
-    alluvium(&broker.bootstrap, "user create ann");
-    alluvium(&broker.bootstrap, "acl create ann all topic:mqtt/ann/*");
-    let (mqtt, http) = (format!("mqtts://{}", addresses[1]), format!("https://{}", addresses[2]));
-    scenario("tls", &[mqtt, http, format!("{folder}/ca.pem")]);
+    let broker = WithTls::start("topic:mqtt/ann/*");
+    scenario(
+        "tls",
+        &[format!("mqtts://{}", broker.mqtt), format!("https://{}", broker.http), broker.ca.clone()],
+    );
 }
 
 #[test]

@@ -4,8 +4,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::setup::alluvium;
 use crate::support::{
-    broker::{Broker, program, without_test_variables},
+    broker::Broker,
     nodes::Nodes,
     ports::free_addresses,
     toolchain::{self, run_checked},
@@ -28,13 +29,6 @@ fn python(id: &str, secret: &str) -> Command {
 
 fn run_script(mut python: Command, script: &str, arguments: &[&str]) {
     run_checked(python.arg(toolchain::sources().join("python").join(script)).args(arguments), "");
-}
-
-/// Runs a command of the CLI, and returns its output. A command that asks for a password gets `secret`.
-fn alluvium(bootstrap: &str, line: &str) -> String {
-    let mut command = Command::new(program());
-    without_test_variables(&mut command).args(["-B", bootstrap, "--timeout", "60s"]);
-    run_checked(command.args(line.split(' ')), "secret").stdout
 }
 
 #[test]
