@@ -17,6 +17,7 @@ mod error;
 mod file;
 mod listeners;
 mod logging;
+mod mqtt;
 mod names;
 mod peers;
 mod security;
@@ -37,6 +38,7 @@ pub use file::client_text;
 pub use listeners::Listener;
 use log_store::config::LogConfig;
 pub use logging::log_filter;
+pub use mqtt::Mqtt;
 pub use names::{ALIASES, find, is_secret};
 pub use peers::{Peers, check_cluster_id};
 use replication::cluster::placement::NODE_SETTINGS;
@@ -134,6 +136,9 @@ pub struct Config {
     pub producer_id_expiration: Duration,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
+    pub mqtt: Mqtt,
+    /// `sqs.account.id`.
+    pub sqs_account_id: String,
     /// `metrics.partition.level`.
     pub metrics_partition_level: PartitionLevel,
     /// `metrics.partition.series.max`.
@@ -299,6 +304,14 @@ impl Config {
             transactional_id_expiration: millis("transactional.id.expiration.ms"),
             producer_id_expiration: millis("producer.id.expiration.ms"),
             retention_check_interval: millis("log.retention.check.interval.ms"),
+            mqtt: Mqtt {
+                topic: text("mqtt.topic"),
+                retained_topic: mqtt::retained_topic(&text("mqtt.topic")),
+                max_session_expiry: u32::try_from(number("mqtt.max.session.expiry.seconds"))
+                    .unwrap_or(u32::MAX),
+                max_state_bytes: size("mqtt.max.state.bytes"),
+            },
+            sqs_account_id: text("sqs.account.id"),
             metrics_partition_level: match text("metrics.partition.level").as_str() {
                 "auto" => PartitionLevel::Auto,
                 "all" => PartitionLevel::All,

@@ -31,7 +31,3 @@ pub(crate) struct Mqtt {
 pub(crate) fn filter_of_group<'a>(broker: &Broker, group: &'a str, topic: &str) -> Option<&'a str> {
     alluvium_formats::mqtt::shared_filter(group).filter(|_| topic == logs::Log::Messages.name(broker))
 }
-
-pub(crate) fn max_state_bytes(broker: &Broker) -> usize {
-    broker.config.values["mqtt.max.state.bytes"].0.trim().parse().unwrap_or(usize::MAX)
-}

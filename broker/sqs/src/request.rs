@@ -76,7 +76,7 @@ impl Request {
     }
 
     pub(crate) fn account(&self) -> &str {
-        &self.broker.config.values["sqs.account.id"].0
+        &self.broker.config.sqs_account_id
     }
 
     pub(crate) fn url(&self, queue: &str) -> String {

@@ -97,7 +97,7 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
             "expected http://HOST:PORT or https://HOST:PORT, without a path".to_owned(),
         ));
     }
-    let names = [text("mqtt.topic").to_owned(), format!("{}.retained", text("mqtt.topic"))];
+    let names = [text("mqtt.topic").to_owned(), super::mqtt::retained_topic(text("mqtt.topic"))];
     problems
         .extend(names.iter().find_map(|it| crate::topics::creation_error(it)).map(|it| ("mqtt.topic", it)));
     if text("sqs.account.id").len() != 12 || !text("sqs.account.id").bytes().all(|it| it.is_ascii_digit()) {

@@ -57,7 +57,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
     loop {
         sleep(ROLL_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        let Some(topic) = broker.partitions.topic(&Log::Sessions.name(&broker)) else { continue };
+        let Some(topic) = broker.partitions.topic(Log::Sessions.name(&broker)) else { continue };
         if let Some(epoch) = epoch_of(&broker, &topic) {
             // After an error, the next attempt reads the sessions again.
             let _ = broker.worker().spawn(coordinate(Arc::clone(&broker), topic, epoch)).await;

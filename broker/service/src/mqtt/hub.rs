@@ -18,7 +18,6 @@ use uuid::Uuid;
 use super::{
     connections::{Connection, Eviction},
     logs::{Entry, Query},
-    max_state_bytes,
 };
 use crate::{
     broker::Broker,
@@ -165,7 +164,7 @@ impl Hub {
         (topic, end): (Uuid, i64),
     ) -> Result<i64, ServiceError> {
         let state = &mut *lock(&self.state);
-        let (bytes, max) = (size_of_filter(filter), max_state_bytes(broker));
+        let (bytes, max) = (size_of_filter(filter), broker.config.mqtt.max_state_bytes);
         if state.bytes + bytes > max
             || state.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
         {

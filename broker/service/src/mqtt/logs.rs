@@ -49,12 +49,11 @@ const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");
 const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "16777216");
 
 impl Log {
-    pub(crate) fn name(self, broker: &Broker) -> String {
-        let messages = &broker.config.values["mqtt.topic"].0;
+    pub(crate) fn name(self, broker: &Broker) -> &str {
         match self {
-            Self::Messages => messages.clone(),
-            Self::Retained => format!("{messages}.retained"),
-            Self::Sessions => "__mqtt_sessions".to_owned(),
+            Self::Messages => &broker.config.mqtt.topic,
+            Self::Retained => &broker.config.mqtt.retained_topic,
+            Self::Sessions => "__mqtt_sessions",
         }
     }
 
@@ -62,10 +61,10 @@ impl Log {
     pub(crate) async fn open(self, broker: &Broker) -> Result<Arc<Topic>, ServiceError> {
         let (name, retries) = (self.name(broker), RetryBackoff::new());
         let topic = loop {
-            if let Some(topic) = broker.partitions.topic(&name) {
+            if let Some(topic) = broker.partitions.topic(name) {
                 break topic;
             }
-            if let Err(error) = Box::pin(self.create(broker, &name)).await {
+            if let Err(error) = Box::pin(self.create(broker, name)).await {
                 retries.back_off(error).await?;
             }
         };

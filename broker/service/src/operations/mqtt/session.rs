@@ -70,10 +70,6 @@ fn fenced() -> ServiceError {
     ServiceError::new(ErrorCode::FencedMemberEpoch, "the connection has lost its session")
 }
 
-fn limited(broker: &Broker, expiry: u32) -> u32 {
-    expiry.min(broker.config.values["mqtt.max.session.expiry.seconds"].0.trim().parse().unwrap_or(u32::MAX))
-}
-
 /// Claims a client's session, and ends its earlier connection on any node. The same client ID of another user is another session.
 pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
     static LINES: LineLimit = LineLimit::new(1);
@@ -100,7 +96,7 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     }
     let (owner, expiry) = (
         Some(Owner { node: broker.config.node_id, connection: registration.id }),
-        limited(broker, connect.expiry),
+        connect.expiry.min(broker.config.mqtt.max_session_expiry),
     );
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
     loop {
@@ -220,8 +216,10 @@ impl Session {
         drop(feed);
         let release = async {
             while let Some(stored) = self.own() {
-                let (will, expiry) =
-                    (stored.will.clone().filter(|_| keeps_will), limited(&broker, self.expiry));
+                let (will, expiry) = (
+                    stored.will.clone().filter(|_| keeps_will),
+                    self.expiry.min(broker.config.mqtt.max_session_expiry),
+                );
                 let next = Stored {
                     position: position.clone(),
                     exchanges: exchanges.clone(),

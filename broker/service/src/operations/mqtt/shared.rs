@@ -111,7 +111,7 @@ async fn take(
     batches: mpsc::Sender<Batch>,
     holder: Holder,
 ) {
-    let topic = Log::Messages.name(&caller.broker);
+    let topic = Log::Messages.name(&caller.broker).to_owned();
     let options = ReceiveOptions {
         max_records,
         max_bytes: 2 << 20,
