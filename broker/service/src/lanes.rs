@@ -169,16 +169,11 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
             };
             continue;
         };
-        let deleted = async {
-            while broker.partitions.topic_by_id(id.0).is_some() {
-                sleep(Duration::from_millis(100)).await;
-            }
-        };
         let result = tokio::select! {
             biased;
             result = write(&broker, id, &mut producer, (&records, appending), &outcome) => result,
             // The messages share the fate of the queue's other messages.
-            () = deleted => Ok(Vec::new()),
+            () = broker.partitions.deleted(id.0) => Ok(Vec::new()),
         };
         if result.is_err() {
             // The batch may or may not have been stored, so the next sequence number is unknown.
@@ -236,7 +231,7 @@ async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> 
         if broker.budget.is_under_pressure() || broker.stopping.is_set() {
             return Err(ServiceError::new(
                 ErrorCode::KafkaStorageError,
-                "the disks of the queue's replicas are full",
+                "the disks of the partition's replicas are full",
             ));
         }
         let _ = outcome.blocked.set(());

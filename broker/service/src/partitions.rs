@@ -163,6 +163,13 @@ impl Partitions {
         self.current().by_id.get(&id).cloned()
     }
 
+    /// Waits until this node knows that a topic is deleted. An append would go on looking for its leader.
+    pub(crate) async fn deleted(&self, id: Uuid) {
+        while self.topic_by_id(id).is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    }
+
     /// Looks up a topic and checks its name with `authorize`. A lookup by name is authorized first, so a denial does
     /// not reveal whether the topic exists.
     pub(crate) fn authorized_topic(

@@ -32,11 +32,9 @@ impl Queue {
         self.topic.id()
     }
 
-    /// Waits until this node knows that the queue's topic is deleted. An append would go on looking for its leader.
+    /// Returns the error for a request whose queue is deleted while it runs.
     pub async fn deleted(&self, caller: &Caller) -> ServiceError {
-        while caller.broker.partitions.topic_by_id(self.id()).is_some() {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
+        caller.broker.partitions.deleted(self.id()).await;
         ServiceError::new(ErrorCode::LeaderNotAvailable, "the queue was deleted during the request")
     }
 
