@@ -1,6 +1,6 @@
 //! Disk-full tests. They need root to mount a small ext4 file system.
 
-use std::{io::Write, path::PathBuf, process::Command};
+use std::{io::Write, path::PathBuf, process::Command, time::Duration};
 
 use kafka_protocol::{
     messages::{DeleteTopicsRequest, FindCoordinatorRequest, InitProducerIdRequest, TopicName},
@@ -12,6 +12,7 @@ use crate::amqp::{
     self,
     client::{Client, Field, method},
 };
+use crate::mqtt::client::{self as mqtt, PUBACK, QOS_1};
 use crate::support::{
     broker::{Broker, http_get},
     peer::{self, Connection},
@@ -349,4 +350,29 @@ fn a_full_disk_blocks_amqp_publishers_but_not_consumers() {
         Vec::from_iter(std::iter::from_fn(take)),
         Vec::from_iter(1..=last.expect("connection.blocked"))
     );
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_full_disk_delays_mqtt_acknowledgements_and_ends_a_connection_that_cannot_be_read() {
+    let disk = SmallDisk::mount(160);
+    let broker = Broker::on(
+        &disk.path().join("data"),
+        &["--set=mqtt.listen=127.0.0.1:0", "--set=wal.file.bytes=4194304"],
+    );
+    let [mut patient, mut blocked, mut reader] =
+        ["patient", "blocked", "reader"].map(|id| mqtt::Client::open(&broker.mqtt, id));
+    reader.subscribe("late", 1);
+    let (ballast, padding) = (disk.path().join("ballast"), "x".repeat(500_000));
+    std::fs::write(&ballast, vec![7; 60 << 20]).expect("the ballast fits");
+    blocked.socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    assert!((0..1000).any(|_| blocked.publish_with(QOS_1, "filling", &[], &padding).is_err()));
+    patient.start_publish((QOS_1, 1), "late", &[], "stored").unwrap();
+    // SUBSCRIBE waits for the connection's earlier messages.
+    blocked.send(0x82, b"\0\x01\0\0\x01t\0").unwrap();
+    blocked.socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    assert_eq!(blocked.ending(), 0x89);
+    std::fs::remove_file(ballast).expect("removing the ballast");
+    assert_eq!(patient.code_of(PUBACK).unwrap(), 0);
+    assert_eq!(reader.payloads(1), "stored");
 }

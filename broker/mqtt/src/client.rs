@@ -9,7 +9,7 @@ use alluvium_service::{
     clock::entropy,
     operations::mqtt::{Exchanges, Feed, Incoming, Opened, Outgoing, Publisher, Session, Source},
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     packet::{Ack, Packet, Version},
@@ -18,12 +18,14 @@ use crate::{
     window::Window,
 };
 
-/// The most QoS 2 messages that a client may leave unreleased. It is also the receive maximum that it is told.
+/// The most QoS 2 messages that a client may leave unreleased. CONNACK has it as the receive maximum.
 pub(crate) const MAX_UNRELEASED: u16 = 1024;
 /// How long a change of a persistent session may stay in memory, if no packet promises that it is durable.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 /// The position of an idle session is stored once the log has grown by this many offsets.
 const MAX_LAG: i64 = 10_000;
+/// How long a connection that is not being read waits for its next commit. An append fails sooner, unless the disks are full.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The response to a PUBLISH, once it is committed.
 type Response = Option<(Ack, u16, Code)>;
@@ -230,7 +232,9 @@ impl Client {
             if self.publisher.is_idle() {
                 return Ok(());
             }
-            self.publisher.wait().await;
+            let waited = timeout(COMMIT_TIMEOUT, self.publisher.wait()).await;
+            waited
+                .map_err(|_| Code::Busy.because("timed out waiting for the earlier messages to be stored"))?;
         }
     }
 
