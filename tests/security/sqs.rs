@@ -132,3 +132,25 @@ fn each_action_needs_its_permission_and_quotas_apply() {
     (0..2).for_each(|_| _ = ann.call("SendMessage", &request).unwrap());
     assert!(begun.elapsed() >= Duration::from_secs(1));
 }
+
+#[test]
+fn a_long_poll_gets_nothing_after_its_key_is_deleted() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    let [ann, bob] = ["ann", "bob"].map(|user| {
+        let signer = Signer::create(&broker.http, &endpoints, user);
+        for resource in ["topic:q", "group:q"] {
+            run_ok(&endpoints.open, &format!("acl create {user} all {resource}"));
+        }
+        signer
+    });
+    let request = json!({"QueueName": "q", "QueueUrl": "q", "MessageBody": "secret", "WaitTimeSeconds": 20});
+    ann.call("CreateQueue", &request).unwrap();
+    std::thread::scope(|scope| {
+        let poll = scope.spawn(|| bob.call("ReceiveMessage", &request));
+        std::thread::sleep(Duration::from_millis(500));
+        run_ok(&endpoints.secured, &format!("user key delete {} --yes {ADMIN}", bob.id));
+        ann.call("SendMessage", &request).unwrap();
+        assert!(!poll.join().unwrap().is_ok_and(|it| it.get("Messages").is_some()));
+    });
+    assert_eq!(ann.call("ReceiveMessage", &request).unwrap()["Messages"][0]["Body"], "secret");
+}

@@ -157,6 +157,8 @@ pub struct Context {
     pub principal: Principal,
     /// The client's user, if it authenticated with a stored credential.
     pub stored_user: Option<StoredUser>,
+    /// The ID of the access key with which the request is signed.
+    pub(crate) access_key: Option<Arc<str>>,
     /// Name of the API.
     pub api: &'static str,
     /// The Kafka API version of the request. `i16::MAX` if the request did not use the Kafka protocol; such a request
@@ -194,9 +196,13 @@ impl Context {
         }
     }
 
-    /// Whether the client's user has been deleted since it authenticated.
+    /// Whether the client's user or access key has been deleted since it authenticated.
     pub fn is_deleted(&self, broker: &Broker) -> bool {
-        self.stored_user.as_ref().is_some_and(|user| user.is_deleted(&broker.node.metadata().access))
+        self.stored_user.as_ref().is_some_and(|user| {
+            let access = &broker.node.metadata().access;
+            user.is_deleted(access)
+                || self.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
+        })
     }
 
     /// The context of a connection that has sent nothing yet.
@@ -214,6 +220,7 @@ impl Context {
             is_forwarded: false,
             is_broker_request: false,
             stored_user: None,
+            access_key: None,
             worked: Some(Duration::ZERO),
             delay: Duration::ZERO,
             trace: None,

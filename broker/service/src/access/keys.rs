@@ -105,6 +105,7 @@ pub(crate) async fn commit(
 
 /// The key with which a request claims to be signed.
 pub struct Claim<'a> {
+    id: Arc<str>,
     key: AccessKey,
     authenticator: &'a Authenticator,
 }
@@ -121,7 +122,7 @@ impl Authenticator {
             let _ = timeout(REQUEST_TIMEOUT / 10, caller.broker.node.confirmed_metadata()).await;
         }
         match find() {
-            Some(key) => Ok(Claim { key, authenticator: self }),
+            Some(key) => Ok(Claim { id: id.into(), key, authenticator: self }),
             None => Err(self.reject(caller, "the access key ID is unknown").await),
         }
     }
@@ -159,6 +160,7 @@ impl Claim<'_> {
         }
         (caller.context.principal, caller.context.stored_user) =
             (Principal::user(&stored.name), Some(stored));
+        caller.context.access_key = Some(self.id);
         if connection.acquire_slot(caller)? {
             audit::authenticated(&caller.broker, &caller.context, MECHANISM);
         }
