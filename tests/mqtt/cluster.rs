@@ -10,14 +10,16 @@ use std::{
 };
 
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::client::*;
 use crate::support::{
     broker::{earlier, program},
     cluster::StopMode,
+    http::{each, ok},
     nodes::{Nodes, random},
     seed::seed,
-    wait::wait_for,
+    wait::{eventually, wait_for},
 };
 
 /// Runs `work` on one node after another, until it succeeds.
@@ -106,6 +108,34 @@ fn the_clients_of_an_isolated_node_lose_their_sessions_and_their_wills_are_publi
     assert!(stranded.into_iter().all(|it| [0x89, 0x8e].contains(&it.ending())));
     Client::open(&urls[0], "lost").publish(QOS_1, "t", "end");
     assert_eq!(watcher.payloads(1), "end");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_shared_message_that_is_acknowledged_during_a_failover_stays_finished_and_an_orphaned_group_is_deleted() {
+    let (mut nodes, urls) = Nodes::start("mqtt");
+    Client::open(&urls[0], "").disconnect();
+    let http = |at: usize| nodes.cluster.nodes[at].as_ref().unwrap().http.clone();
+    let leader =
+        wait_for(|| ok(&http(0), "GET /v1/topics/mqtt", Value::Null)["partitions"][0]["leader"].as_u64());
+    let (leader, other) = (leader as usize - 1, leader as usize % 3);
+    let (base, mut worker) = (http(other), Client::open(&urls[other], "worker"));
+    worker.subscribe("$share/g/jobs", 1);
+    Client::open(&urls[other], "").publish(QOS_1, "jobs", "once");
+    let first = worker.peek();
+    // No session mentions this group.
+    ok(&base, "POST /v1/queues/%24share%2Fg%2Forphan/receive?topic=mqtt", Value::Null);
+    // The lock is stored within a second.
+    thread::sleep(Duration::from_secs(2));
+    nodes.cluster.nodes[leader].as_ref().unwrap().signal(Signal::STOP);
+    worker.ack(PUBACK, first.id).unwrap();
+    nodes.cluster.end(leader, StopMode::Killed);
+    // Longer than a lock.
+    thread::sleep(Duration::from_secs(15));
+    Client::open(&urls[other], "").publish(QOS_1, "jobs", "end");
+    assert_eq!(worker.payloads(1), "end");
+    let groups = || each(&ok(&base, "GET /v1/groups", Value::Null)["groups"], "name");
+    eventually("the group is deleted", || groups() == json!(["$share/g/jobs"]));
 }
 
 #[test]

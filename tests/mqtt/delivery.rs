@@ -131,3 +131,16 @@ fn a_shared_subscription_gives_each_message_to_one_member() {
     two.unsubscribe(SHARED);
     eventually("the group is deleted", || groups() == json!([]));
 }
+
+#[test]
+fn members_that_acknowledge_nothing_do_not_stop_the_others() {
+    const SHARED: &str = "$share/g/jobs";
+    let (broker, mut publisher) = start(&[]);
+    let mut stalled = [(); 8].map(|()| Client::open(&broker.mqtt, ""));
+    stalled.iter_mut().for_each(|it| _ = it.subscribe(SHARED, 1));
+    // Together, they hold more than an ordinary share group's 2,000 locks, and less than all.
+    (1..=3000).for_each(|id| publisher.start_publish((QOS_1, id), "jobs", &[], "job").unwrap());
+    stalled.iter_mut().for_each(|it| (0..256).for_each(|_| _ = it.peek()));
+    publisher.subscribe(SHARED, 1);
+    assert_eq!(publisher.payloads(1), "job");
+}

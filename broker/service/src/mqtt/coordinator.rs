@@ -12,7 +12,11 @@ use std::{
 use alluvium_formats::mqtt::shared_filter;
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
 
 use super::{
     calls::MqttCall,
@@ -34,6 +38,7 @@ const CHANGES_PER_ROUND: usize = 4096;
 const CONCURRENT_CHANGES: usize = 256;
 /// A shared subscription outlasts its last session by this long, so that a client that reconnects misses nothing.
 const GROUP_GRACE: Duration = Duration::from_secs(10);
+const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Summary {
     owner: Option<Owner>,
@@ -73,10 +78,12 @@ fn epoch_of(broker: &Broker, topic: &Topic) -> Option<i32> {
 
 async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Result<(), ServiceError> {
     let (mut view, mut dead, mut rolled) = (View::default(), Vec::new(), None);
-    let listed = routed::list(&Caller::of(&broker)).await.unwrap_or_default().into_keys();
-    view.groups
-        .extend(listed.filter(|it| shared_filter(it).is_some()).map(|group| (group, (0, Instant::now()))));
+    let (sender, mut listings) = mpsc::channel(1);
+    let _listing = JoinSet::from_iter([list_groups(Caller::of(&broker), sender)]);
     while epoch_of(&broker, &topic) == Some(epoch) {
+        for group in listings.try_recv().unwrap_or_default() {
+            view.groups.entry(group).or_insert((0, Instant::now()));
+        }
         view.catch_up(&broker, &topic).await?;
         view.delete_unused_group(&broker).await;
         if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
@@ -97,6 +104,16 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Resul
         sleep(pause).await;
     }
     Ok(())
+}
+
+/// Finds the groups that no session mentions: those of an earlier coordinator's time, and those that a connection has created
+/// again after losing its session. A listing waits for every node, so it is a task of its own.
+async fn list_groups(caller: Caller, listings: mpsc::Sender<Vec<String>>) {
+    while let Ok(room) = listings.reserve().await {
+        let listed = routed::list(&caller).await.unwrap_or_default().into_keys();
+        room.send(listed.filter(|it| shared_filter(it).is_some()).collect());
+        sleep(LISTING_INTERVAL).await;
+    }
 }
 
 async fn end(

@@ -18,7 +18,7 @@ use crate::{
 /// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
 const LONG_LOCK_MS: i64 = 60_000;
 
-/// For AMQP and SQS queues. A FIFO queue also looks this far for a message group that is not blocked.
+/// For AMQP and SQS queues, and MQTT's shared subscriptions. A FIFO queue also looks this far for a message group that is not blocked.
 const MAX_LOCKS: usize = 120_000;
 const AMQP_PRIORITY_LOOKAHEAD: usize = 100_000;
 /// A length limit is exact for the records that the queue has read.
@@ -98,6 +98,10 @@ impl Settings {
         if let Some(definition) = Definition::named(&image, topic).filter(|_| group == topic) {
             own.apply_sqs_attributes(&image, settings, &definition);
         }
+        let is_of_other_protocol = own.amqp.is_some() || own.sqs.is_some() || own.mqtt_filter.is_some();
+        if is_of_other_protocol && !settings.is_set("share.partition.max.record.locks") {
+            own.policy.max_locks = MAX_LOCKS;
+        }
         own
     }
 
@@ -110,9 +114,6 @@ impl Settings {
             Some(returns) => policy.delivery_limit = returns as i16 + 1,
             None if !group.is_set("share.delivery.count.limit") => policy.delivery_limit = i16::MAX,
             None => {}
-        }
-        if !group.is_set("share.partition.max.record.locks") {
-            policy.max_locks = MAX_LOCKS;
         }
         if !group.is_set("share.lookahead.records") {
             let for_length =
@@ -139,9 +140,6 @@ impl Settings {
             None if has_own_limit => policy.delivery_limit,
             _ => i16::MAX,
         };
-        if !group.is_set("share.partition.max.record.locks") {
-            policy.max_locks = MAX_LOCKS;
-        }
         policy.ttl_ms = definition.retention().map_or(policy.ttl_ms, |seconds| i64::from(seconds) * 1000);
         if attributes.fifo.is_some() {
             (policy.orders_by_key, policy.batches_keys) = (true, true);

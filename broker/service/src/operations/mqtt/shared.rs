@@ -7,6 +7,7 @@ use std::{
 };
 
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
+use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use replication::metadata::features::QUEUES;
 use tokio::{
@@ -17,7 +18,7 @@ use tokio::{
 use uuid::Uuid;
 
 use crate::{
-    caller::{Caller, RouteTarget},
+    caller::{Caller, RetryBackoff, RouteTarget},
     error::ServiceError,
     features, lock,
     mqtt::logs::{Entry, Log},
@@ -142,18 +143,24 @@ async fn take(
     }
 }
 
-/// Sends the verdicts, and renews the locks of the claims. If that fails, the messages are delivered again.
+/// Sends the verdicts, and renews the locks of the claims. If that fails for long, the messages are delivered again.
 async fn settle(caller: Caller, group: String, locks: Arc<Mutex<Locks>>, mut woken: mpsc::Receiver<()>) {
-    let send = |ack_type, receipts: Vec<String>| {
+    let send = async |ack_type, receipts: &[String]| {
         let receipts = receipts.iter().filter_map(|it| Receipt::parse(it)).collect();
-        acknowledge(&caller, &group, receipts, Settlement { ack_type, delay_ms: None, reason: None })
+        let sent =
+            acknowledge(&caller, &group, receipts, Settlement { ack_type, delay_ms: None, reason: None });
+        // A leader that takes longer has probably been replaced.
+        timeout(RENEW_INTERVAL, sent).await.map_err(|_| ErrorCode::RequestTimedOut)?.map_err(|it| it.error)
     };
     let verdicts = async {
         while woken.recv().await.is_some() {
             let mut verdicts = std::mem::take(&mut lock(&locks).verdicts);
             for ack_type in [Some(AckType::Accept), Some(AckType::Release), None] {
-                let receipts = verdicts.extract_if(.., |it| it.1 == ack_type).map(|it| it.0).collect();
-                let _ = send(ack_type, receipts).await;
+                let receipts = Vec::from_iter(verdicts.extract_if(.., |it| it.1 == ack_type).map(|it| it.0));
+                let retries = RetryBackoff::new();
+                while let Err(error) = send(ack_type, &receipts).await
+                    && retries.back_off(error).await.is_ok()
+                {}
             }
         }
     };
@@ -161,7 +168,7 @@ async fn settle(caller: Caller, group: String, locks: Arc<Mutex<Locks>>, mut wok
         loop {
             sleep(RENEW_INTERVAL).await;
             let held = Vec::from_iter(lock(&locks).held.iter().cloned());
-            let _ = timeout(RENEW_INTERVAL, send(Some(AckType::Renew), held)).await;
+            let _ = send(Some(AckType::Renew), &held).await;
         }
     };
     tokio::select! {
