@@ -3,12 +3,15 @@
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
+    time::Duration,
 };
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{client::Client, produce, text};
+use super::{bytes, client::Client, produce, text, verdict};
 use crate::support::{
+    cluster::StopMode,
+    http::ok,
     nodes::{Nodes, random},
     seed::seed,
     wait::wait_for,
@@ -60,4 +63,36 @@ fn repeated_requests_and_resumed_reads_give_each_record_once_through_faults() {
     });
     assert!(count > 10, "{count}");
     assert_eq!(followed, Vec::from_iter((0..=count).map(|it| it.to_string()).chain(["end".to_owned()])));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
+    let (mut nodes, urls) = Nodes::start("http");
+    ok(&urls[0], "POST /v1/topics", json!({"name": "q", "partitions": 3, "replicas": 1}));
+    let partitions = ok(&urls[0], "GET /v1/topics/q", Value::Null)["partitions"].take();
+    let is_online = |partition: &Value| partitions[partition.as_u64().unwrap_or(0) as usize]["leader"] != 3;
+    let client = Client::open(&urls[0]);
+    let produce = |partition: &Value, value| {
+        let records = json!([{"partition": partition, "value": bytes(value)}]);
+        client.call("Topics/Produce", json!({"topic": "q", "records": records})).unwrap();
+    };
+    (0..3).for_each(|partition| produce(&partition.into(), "early"));
+    let (mut worker, mut held) = (client.start("Queues/Work").unwrap(), Vec::new());
+    worker.send(json!({"queue": "q", "credit": 10}));
+    while held.len() < 3 {
+        held.extend(worker.until("deliveries").as_array().unwrap().iter().cloned());
+    }
+    held.retain(|it| is_online(&it["record"]["partition"]));
+    assert_eq!(held.len(), 2, "{partitions}");
+
+    nodes.cluster.end(2, StopMode::Killed);
+    // A lock lasts for 30 s.
+    thread::sleep(Duration::from_secs(33));
+    for delivery in &held {
+        worker.send(json!({"verdicts": [verdict(delivery, "ACK")]}));
+        assert_eq!(worker.next(), Ok(Some(json!({"settled": [delivery["receipt"]]}))));
+        produce(&delivery["record"]["partition"], "late");
+        assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "late");
+    }
 }
