@@ -158,22 +158,25 @@ impl ProducedRecord {
 /// Packs records into batches of at most `max_bytes`. If `producer` gives a producer ID, the batches use producer epoch
 /// 0 and sequence numbers starting at 0.
 pub fn pack<'a>(
-    records: impl Iterator<Item = &'a ProducedRecord>,
+    records: impl Iterator<Item = &'a ProducedRecord> + Clone,
     max_bytes: usize,
     producer: Option<i64>,
     now_ms: i64,
 ) -> Vec<RecordBatch> {
     let (mut builders, mut bytes) = (Vec::new(), max_bytes);
+    let mut left: usize = records.clone().map(|it| it.batch_bytes() - BATCH_OVERHEAD).sum();
     for (sequence, record) in (0..).zip(records) {
-        bytes += record.batch_bytes() - BATCH_OVERHEAD;
+        let size = record.batch_bytes() - BATCH_OVERHEAD;
+        bytes += size;
         if bytes > max_bytes {
-            builders.push(
-                producer.map_or_else(BatchBuilder::default, |id| {
-                    BatchBuilder::default().producer(id, 0, sequence)
-                }),
-            );
-            bytes = record.batch_bytes();
+            let builder = BatchBuilder::default().capacity(max_bytes.min(BATCH_OVERHEAD + left));
+            builders.push(match producer {
+                Some(id) => builder.producer(id, 0, sequence),
+                None => builder,
+            });
+            bytes = BATCH_OVERHEAD + size;
         }
+        left -= size;
         let headers: Vec<_> =
             record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
         if let Some(builder) = builders.last_mut() {

@@ -39,7 +39,12 @@ impl Record {
         ConsumedRecord { partition, offset, timestamp, key, value, headers, .. }: ConsumedRecord,
         notes: Notes,
     ) -> Self {
-        let errors = [("key", notes.key_error), ("value", notes.value_error)];
+        let decode_error = match (notes.key_error, notes.value_error) {
+            (None, None) => String::new(),
+            (Some(key), None) => format!("the key: {key}"),
+            (None, Some(value)) => format!("the value: {value}"),
+            (Some(key), Some(value)) => format!("the key: {key}; the value: {value}"),
+        };
         Self {
             key,
             value,
@@ -49,10 +54,7 @@ impl Record {
             offset: Some(offset),
             key_schema_id: notes.key_schema_id,
             value_schema_id: notes.value_schema_id,
-            decode_error: Vec::from_iter(
-                errors.into_iter().filter_map(|(part, reason)| Some(format!("the {part}: {}", reason?))),
-            )
-            .join("; "),
+            decode_error,
         }
     }
 }

@@ -93,8 +93,13 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
     let (topic, start) =
         (find(user, &topic, false).await?, if offset.is_empty() { "start" } else { &offset });
     let cursor = Cursor::open(user, topic, partition, start, read_committed).await?;
-    let mut cursor =
-        Cursor { filter, decodes: decode.then_some(JsonStyle::Plain), max_bytes: RESPONSE_BYTES, ..cursor };
+    let mut cursor = Cursor {
+        filter,
+        is_binary: true,
+        decodes: decode.then_some(JsonStyle::Plain),
+        max_bytes: RESPONSE_BYTES,
+        ..cursor
+    };
     let (mut left, wait) =
         (if limit == 0 { u64::MAX } else { limit }, if follow { POLL_INTERVAL } else { Duration::ZERO });
     outbox.send(ReadResponse { records: Vec::new(), next: format_cursor(&cursor.positions) }).await?;

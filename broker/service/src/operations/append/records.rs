@@ -130,8 +130,13 @@ async fn validate_and_append(
         }
         positions.into_iter().zip(offsets)
     });
-    let results: BTreeMap<_, _> = join_all(appends).await.into_iter().flatten().collect();
-    Ok(AppendedRecords { results: results.into_values().collect(), ..AppendedRecords::default() })
+    let mut results = Vec::with_capacity(records.len());
+    join_all(appends).await.into_iter().for_each(|it| results.extend(it));
+    results.sort_by_key(|(at, _)| *at);
+    Ok(AppendedRecords {
+        results: results.into_iter().map(|it| it.1).collect(),
+        ..AppendedRecords::default()
+    })
 }
 
 /// Derives a producer ID from an idempotency key, for use with `append`. `content` holds the parts of the request that

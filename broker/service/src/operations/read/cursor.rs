@@ -4,7 +4,7 @@ use std::{collections::VecDeque, ops::ControlFlow, sync::Arc, time::Duration};
 
 use alluvium_formats::records::{
     self,
-    bounded::{self, MAX_RECORD_BYTES, memory_as_json},
+    bounded::{self, MAX_RECORD_BYTES, memory_as_json, memory_of},
     json::ConsumedRecord,
 };
 use alluvium_protocol::ErrorCode;
@@ -59,6 +59,8 @@ pub struct Cursor {
     pub filter: String,
     /// If set, keys and values that name a schema are returned, and filtered, as JSON text.
     pub decodes: Option<JsonStyle>,
+    /// Whether the records are sent as they are. Otherwise they reserve memory for their JSON escapes too.
+    pub is_binary: bool,
     /// With `decodes`, one entry for each of the most recently returned records.
     pub notes: Vec<Notes>,
     /// Soft size limit for a response: the record that reaches it is the last one included.
@@ -77,6 +79,7 @@ impl Cursor {
             restarts: false,
             filter: String::new(),
             decodes: None,
+            is_binary: false,
             notes: Vec::new(),
             max_bytes: DEFAULT_MAX_BYTES,
             memory: None,
@@ -239,7 +242,7 @@ impl Cursor {
         if let Some(code) = response.error {
             return Err(code.into());
         }
-        let (mut bytes, mut too_large) = (0, None);
+        let (mut bytes, mut too_large, is_binary) = (0, None, self.is_binary);
         for (batch, is_visible) in
             records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?
         {
@@ -254,12 +257,9 @@ impl Cursor {
                                  record: Record<'_>,
                                  notes| {
                     if has_text(&record, &filter) {
-                        *memory += memory_as_json(&record);
-                        kept.push_back((
-                            ConsumedRecord::new(&topic, index, record),
-                            notes,
-                            sizes_of(&record),
-                        ));
+                        let sizes = sizes_of(&record, is_binary);
+                        *memory += sizes.0;
+                        kept.push_back((ConsumedRecord::new(&topic, index, record), notes, sizes));
                     }
                     // `found` is full after the same record.
                     if kept.len() >= room.0 || *memory >= room.1 {
@@ -285,7 +285,9 @@ impl Cursor {
                     Err(oversized) if oversized.offset >= *position => too_large = Some(oversized.offset),
                     Ok(record) if record.offset >= *position => {
                         match &mut decoded {
-                            None if has_text(&record, &self.filter) && found.admit(sizes_of(&record)) => {
+                            None if has_text(&record, &self.filter)
+                                && found.admit(sizes_of(&record, is_binary)) =>
+                            {
                                 found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
                             }
                             Some(kept) => {
@@ -339,8 +341,13 @@ fn has_text(record: &Record<'_>, filter: &str) -> bool {
 }
 
 /// What a record takes of the memory budget, and of `Cursor::max_bytes`.
-fn sizes_of(record: &Record<'_>) -> (usize, usize) {
-    (memory_as_json(record), parts_of(record).map(|part| part.len() + 1).sum())
+fn sizes_of(record: &Record<'_>, is_binary: bool) -> (usize, usize) {
+    let size = |part: Option<&[u8]>| part.map_or(0, |it| it.len() + 1);
+    let headers: usize = record.headers.map(|(name, value)| size(Some(name)) + size(value)).sum();
+    (
+        if is_binary { memory_of(record) } else { memory_as_json(record) },
+        size(record.key) + size(record.value) + headers,
+    )
 }
 
 struct Found {
