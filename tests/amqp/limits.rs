@@ -13,10 +13,7 @@ use super::{
     client::{Client, Field::*, frame, header, method},
     start,
 };
-use crate::support::{
-    broker::{Broker, http_get},
-    wait::eventually,
-};
+use crate::support::{broker::Broker, wait::eventually};
 
 #[test]
 fn a_malformed_frame_ends_only_its_connection() {
@@ -80,13 +77,7 @@ fn a_flood_and_consumers_that_do_not_read_stay_within_the_budget() {
     let broker = Broker::ephemeral_with(
         &[&SETTINGS[..], &[&budget, "--set=socket.request.max.bytes=8388608"]].concat(),
     );
-    let used = || -> u64 {
-        let metrics = http_get(&broker.admin, "/metrics");
-        metrics
-            .lines()
-            .find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok())
-            .expect("the metric")
-    };
+    let used = || broker.budgeted_bytes();
     let mut stalled = [(); 3].map(|()| Client::open(&broker.amqp));
     stalled[0].queue("q", []);
     stalled.iter_mut().for_each(|it| it.consume("q", 0).unwrap());

@@ -82,7 +82,7 @@ fn generated_go_client() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn tls_with_a_password() {
-    let broker = WithTls::start("topic:ann*");
+    let broker = WithTls::start(&["topic:ann*"]);
     python_scenario("tls", &[broker.http.clone(), broker.ca.clone()]);
 }
 

@@ -47,7 +47,7 @@ fn paho_connects_over_websocket() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn tls_with_a_password() {
-    let broker = WithTls::start("topic:mqtt/ann/*");
+    let broker = WithTls::start(&["topic:mqtt/ann/*"]);
     scenario(
         "tls",
         &[format!("mqtts://{}", broker.mqtt), format!("https://{}", broker.http), broker.ca.clone()],

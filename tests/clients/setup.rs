@@ -19,6 +19,8 @@ pub(super) fn alluvium(bootstrap: &str, line: &str) -> String {
 
 /// A broker whose HTTP and MQTT ports need TLS and a password.
 pub(super) struct WithTls {
+    /// The Kafka listener with the same settings.
+    pub(super) kafka: String,
     pub(super) http: String,
     pub(super) mqtt: String,
     /// The file of the CA's certificate.
@@ -28,8 +30,8 @@ pub(super) struct WithTls {
 }
 
 impl WithTls {
-    /// The user `ann` has all permissions on `resource`.
-    pub(super) fn start(resource: &str) -> Self {
+    /// The user `ann` has all permissions on `resources`.
+    pub(super) fn start(resources: &[&str]) -> Self {
         let temporary = tempfile::tempdir().expect("a directory");
         let folder = temporary.path().display().to_string();
         run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
@@ -46,7 +48,9 @@ impl WithTls {
             "--set=super.users=User:ANONYMOUS",
         ]);
         alluvium(&broker.bootstrap, "user create ann");
-        alluvium(&broker.bootstrap, &format!("acl create ann all {resource}"));
-        Self { http, mqtt, ca: format!("{folder}/ca.pem"), _broker: broker, _folder: temporary }
+        for resource in resources {
+            alluvium(&broker.bootstrap, &format!("acl create ann all {resource}"));
+        }
+        Self { kafka, http, mqtt, ca: format!("{folder}/ca.pem"), _broker: broker, _folder: temporary }
     }
 }

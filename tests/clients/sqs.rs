@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::setup::alluvium;
+use super::setup::{WithTls, alluvium};
 use crate::support::{
     broker::Broker,
     nodes::Nodes,
@@ -70,6 +70,21 @@ fn clients_sign_requests_with_an_access_key() {
     let url = broker.http.as_str();
     run_script(python(id, secret), "sqs_client.py", &["signatures", url]);
     run_script(python(id, secret), "celery_sqs.py", &[url, url]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn boto3_uses_tls() {
+    let broker = WithTls::start(&["topic:celery*", "group:celery*", "cluster"]);
+    let credentials = format!("-X user=ann -X password=secret -X ca={}", broker.ca);
+    let key: Value = serde_json::from_str(&alluvium(
+        &broker.kafka,
+        &format!("{credentials} user key create ann -O jsonl"),
+    ))
+    .expect("JSON");
+    let mut python = python(key["id"].as_str().expect("an ID"), key["secret"].as_str().expect("a secret"));
+    python.env("AWS_CA_BUNDLE", &broker.ca);
+    run_script(python, "sqs_client.py", &["signatures", &format!("https://{}", broker.http)]);
 }
 
 #[test]

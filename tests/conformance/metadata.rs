@@ -1,9 +1,6 @@
 //! Metadata and bootstrap (`CODES.md`, section M).
 
-use std::{
-    collections::HashSet,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use alluvium::protocol::{
     ErrorCode, Str,
@@ -298,7 +295,7 @@ fn two_listeners(arguments: &[&str]) -> (Broker, [String; 2]) {
     let broker = Broker::ephemeral_with(&[&listeners, arguments].concat());
     let port = |address: &str| address.rsplit(':').next().expect("a port").to_owned();
     let (inside, admin) = (port(&broker.bootstrap), port(&broker.admin));
-    let mut listening = listening_ports(broker.pid());
+    let mut listening = broker.listening_ports();
     listening.retain(|port| *port != inside && *port != admin && !broker.http.ends_with(&format!(":{port}")));
     let outside = listening.pop().expect("a second listener");
     (broker, [inside, outside])
@@ -318,23 +315,6 @@ fn connections_of_an_address_are_counted_over_all_listeners() {
     open(&inside).assert_closed();
     assert_eq!(first.call(&named(&[]), 12).brokers.len(), 1);
     drop(broker);
-}
-
-/// The TCP ports on which a process listens.
-fn listening_ports(pid: u32) -> Vec<String> {
-    let sockets: HashSet<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .expect("its descriptors")
-        .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok())
-        .filter_map(|link| Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
-        .collect();
-    let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("its sockets");
-    let listening = table.lines().skip(1).filter_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let port = fields[1].split(':').nth(1)?;
-        // State 0A in /proc/net/tcp is LISTEN.
-        (fields[3] == "0A" && sockets.contains(fields[9])).then_some(port)
-    });
-    listening.map(|port| u16::from_str_radix(port, 16).expect("a port").to_string()).collect()
 }
 
 /// The first replica is the preferred leader, and the leader is in sync.

@@ -12,10 +12,7 @@ use super::{
     client::{Client, framed},
     produce, read, start,
 };
-use crate::support::{
-    broker::{Broker, http_get},
-    wait::eventually,
-};
+use crate::support::{broker::Broker, wait::eventually};
 
 #[test]
 fn a_malformed_request_ends_only_its_own_call() {
@@ -59,13 +56,7 @@ fn clients_that_do_not_read_or_finish_stay_within_the_budget() {
     let broker = Broker::ephemeral_with(
         &[&SETTINGS[..], &[&budget, "--set=socket.request.max.bytes=8388608"]].concat(),
     );
-    let used = || -> u64 {
-        let metrics = http_get(&broker.admin, "/metrics");
-        metrics
-            .lines()
-            .find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok())
-            .expect("the metric")
-    };
+    let used = || broker.budgeted_bytes();
     let client = Client::open(&broker.http);
     (0..8).for_each(|_| drop(client.call("Topics/Produce", produce("t", &"x".repeat(900_000))).unwrap()));
     let before = broker.peak_resident_bytes();

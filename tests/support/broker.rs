@@ -265,6 +265,32 @@ impl Broker {
         self.child.id()
     }
 
+    /// The TCP ports on which the broker listens.
+    pub(crate) fn listening_ports(&self) -> Vec<String> {
+        let pid = self.pid();
+        let sockets: Vec<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
+            .expect("its descriptors")
+            .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok())
+            .filter_map(|link| Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
+            .collect();
+        let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("its sockets");
+        let listening = table.lines().skip(1).filter_map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let port = fields[1].split(':').nth(1)?;
+            // State 0A in /proc/net/tcp is LISTEN.
+            (fields[3] == "0A" && sockets.iter().any(|it| it == fields[9])).then_some(port)
+        });
+        listening.map(|port| u16::from_str_radix(port, 16).expect("a port").to_string()).collect()
+    }
+
+    /// The part of the memory budget that is in use.
+    pub(crate) fn budgeted_bytes(&self) -> u64 {
+        let metrics = http_get(&self.admin, "/metrics");
+        let value =
+            metrics.lines().find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok());
+        value.expect("the metric")
+    }
+
     /// The broker's stderr so far.
     pub(crate) fn log(&self) -> String {
         self.log.lock().expect("the log").clone()

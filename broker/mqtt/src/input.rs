@@ -1,12 +1,12 @@
 //! Reads a connection's packets, within the memory budget. An idle connection keeps only a small buffer.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
 
 use alluvium_service::budget::{Budget, Share};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
-    time::{Instant, sleep},
+    time::Instant,
 };
 
 use crate::{
@@ -19,18 +19,24 @@ pub(crate) const MAX_PACKET_BYTES: usize = 1 << 20;
 const IDLE_BYTES: usize = 512;
 const BURST_BYTES: usize = 64 << 10;
 
-/// The place of the first packet's body, if the input has the whole packet.
-pub(crate) fn frame(input: &[u8], max_bytes: usize) -> Result<Option<Range<usize>>, Reason> {
+/// The place of the first packet's body, if the input has its length. It may end beyond the input.
+fn body_of(input: &[u8]) -> Result<Option<Range<usize>>, Reason> {
     let Some(mut rest) = input.get(1..).filter(|it| it.len() >= 4 || it.iter().any(|it| *it < 0x80)) else {
         return Ok(None);
     };
     let length = varint(&mut rest)? as usize;
     let start = input.len() - rest.len();
-    if start + length > max_bytes {
-        return Err(Code::TooLarge
-            .because(format!("the packet has {} bytes, and the limit is {max_bytes}", start + length)));
+    Ok(Some(start..start + length))
+}
+
+/// The place of the first packet's body, if the input has the whole packet.
+pub(crate) fn frame(input: &[u8], max_bytes: usize) -> Result<Option<Range<usize>>, Reason> {
+    match body_of(input)? {
+        Some(Range { end, .. }) if end > max_bytes => {
+            Err(Code::TooLarge.because(format!("the packet has {end} bytes, and the limit is {max_bytes}")))
+        }
+        body => Ok(body.filter(|it| it.end <= input.len())),
     }
-    Ok((length <= rest.len()).then_some(start..start + length))
 }
 
 pub(crate) struct Input<R> {
@@ -38,6 +44,8 @@ pub(crate) struct Input<R> {
     buffer: Vec<u8>,
     /// The bytes before this have been decoded.
     start: usize,
+    budget: Budget,
+    /// Covers the buffer, or the whole packet that is being read into it.
     memory: Share,
     /// When the first bytes of the next packet were read.
     pub(crate) begun: Option<Instant>,
@@ -45,12 +53,19 @@ pub(crate) struct Input<R> {
 
 impl<R: AsyncRead + Unpin> Input<R> {
     pub(crate) fn new(socket: R, budget: &Budget) -> Self {
-        Self { socket, buffer: Vec::new(), start: 0, memory: budget.charge(0), begun: None }
+        Self {
+            socket,
+            buffer: Vec::new(),
+            start: 0,
+            budget: budget.clone(),
+            memory: budget.charge(0),
+            begun: None,
+        }
     }
 
     /// Charges the buffer to the user who has authenticated.
     pub(crate) fn set_budget(&mut self, budget: &Budget) {
-        self.memory = budget.charge(self.memory.bytes());
+        (self.budget, self.memory) = (budget.clone(), budget.charge(self.memory.bytes()));
     }
 
     /// The first byte and the body of the next packet that has been read.
@@ -71,7 +86,10 @@ impl<R: AsyncRead + Unpin> Input<R> {
             let was_full = self.buffer.len() == self.buffer.capacity();
             self.buffer.drain(..std::mem::take(&mut self.start));
             match self.buffer.capacity() {
-                capacity if was_full && capacity < BURST_BYTES => _ = self.grow(4 * capacity),
+                capacity if was_full && capacity < BURST_BYTES && !self.budget.is_under_pressure() => {
+                    self.memory = self.budget.charge(4 * capacity);
+                    self.buffer.reserve_exact(4 * capacity - self.buffer.len());
+                }
                 capacity if self.buffer.is_empty() && capacity > IDLE_BYTES => {
                     self.buffer = Vec::new();
                     self.memory.release();
@@ -79,10 +97,18 @@ impl<R: AsyncRead + Unpin> Input<R> {
                 _ => {}
             }
         }
-        while self.buffer.len() == self.buffer.capacity()
-            && !self.grow((2 * self.buffer.len()).clamp(IDLE_BYTES, MAX_PACKET_BYTES))
-        {
-            sleep(Duration::from_millis(20)).await;
+        if self.buffer.len() == self.buffer.capacity() {
+            // A packet's memory is reserved at once. Connections that each held a part could wait for one another.
+            let needed = body_of(&self.buffer)
+                .ok()
+                .flatten()
+                .map_or(0, |it| it.end)
+                .clamp(IDLE_BYTES, MAX_PACKET_BYTES);
+            if needed > self.memory.bytes().max(IDLE_BYTES) {
+                self.memory = self.budget.take(needed).await;
+            }
+            self.buffer
+                .reserve_exact((2 * self.buffer.len()).max(BURST_BYTES).min(needed) - self.buffer.len());
         }
         self.socket.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
     }
@@ -97,14 +123,5 @@ impl<R: AsyncRead + Unpin> Input<R> {
     /// Reads to the end of the stream.
     pub(crate) async fn discard(&mut self) {
         let _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;
-    }
-
-    fn grow(&mut self, capacity: usize) -> bool {
-        let more = capacity.saturating_sub(IDLE_BYTES + self.memory.bytes());
-        let fits = more == 0 || self.memory.try_grow(more);
-        if fits {
-            self.buffer.reserve_exact(capacity - self.buffer.len());
-        }
-        fits
     }
 }
