@@ -96,6 +96,7 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
     let mut cursor = Cursor {
         filter,
         is_binary: true,
+        waits_for_memory: true,
         decodes: decode.then_some(JsonStyle::Plain),
         max_bytes: RESPONSE_BYTES,
         ..cursor

@@ -61,6 +61,8 @@ pub struct Cursor {
     pub decodes: Option<JsonStyle>,
     /// Whether the records are sent as they are. Otherwise they reserve memory for their JSON escapes too.
     pub is_binary: bool,
+    /// Whether a fetch waits for memory as long as for a leader, so that a stream outlasts a burst.
+    pub waits_for_memory: bool,
     /// With `decodes`, one entry for each of the most recently returned records.
     pub notes: Vec<Notes>,
     /// Soft size limit for a response: the record that reaches it is the last one included.
@@ -80,6 +82,7 @@ impl Cursor {
             filter: String::new(),
             decodes: None,
             is_binary: false,
+            waits_for_memory: false,
             notes: Vec::new(),
             max_bytes: DEFAULT_MAX_BYTES,
             memory: None,
@@ -150,7 +153,7 @@ impl Cursor {
             };
             let taken = match found.budget.reserve(nodes.values().map(fetched).sum()).await {
                 Ok(_reserved) => self.take_all(caller, join_all(now).await, &mut found).await,
-                Err(error) if found.records.is_empty() => return Err(error),
+                Err(error) if found.records.is_empty() && !self.waits_for_memory => return Err(error),
                 Err(error) => Err(error),
             };
             throttle(caller, Quota::Fetch).await;
