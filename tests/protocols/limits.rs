@@ -18,6 +18,8 @@ use crate::{
 };
 
 const BUDGET: u64 = 32 << 20;
+/// The start of a packet of almost 1 MiB.
+const LARGE_PUBLISH: &[u8] = b"\x30\xf0\xff\x3f";
 
 fn start() -> Broker {
     let budget = format!("--set=queued.max.request.bytes={BUDGET}");
@@ -51,7 +53,7 @@ fn mqtt_clients_that_do_not_read_or_finish_stay_within_the_budget() {
         let mut client = mqtt::Client::open(&broker.mqtt, "");
         match at % 2 {
             0 => _ = client.subscribe("t/#", 0),
-            _ => leave_unfinished(&client.socket, b"\x30\xf0\xff\x3f", 1_000_000),
+            _ => leave_unfinished(&client.socket, LARGE_PUBLISH, 1_000_000),
         }
         client
     };
@@ -78,6 +80,70 @@ fn mqtt_packets_that_exceed_the_budget_together_are_read_in_turn() {
             });
         }
     });
+}
+
+#[test]
+fn a_message_reaches_more_mqtt_subscribers_than_the_budget_has_copies_for_beside_stalled_ones() {
+    let broker = start();
+    let subscriber = |properties: &[u8]| {
+        let connect = mqtt::Connect { properties: properties.to_vec(), ..mqtt::Connect::default() };
+        let mut client = mqtt::Client::with(&broker.mqtt, &connect);
+        client.subscribe("t", 1);
+        client
+    };
+    // These have a receive maximum of 1, and acknowledge nothing for now.
+    let mut stalled = Vec::from_iter((0..100).map(|_| subscriber(&[33, 0, 1])));
+    let (mut prompt, mut publisher) =
+        (Vec::from_iter((0..100).map(|_| subscriber(&[]))), mqtt::Client::open(&broker.mqtt, ""));
+    let payloads = ["a".to_owned(), "b".repeat(200_000), "c".repeat(200_000), "d".to_owned()];
+    payloads.iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    let take_all = |clients: &mut [mqtt::Client]| {
+        thread::scope(|scope| {
+            for client in clients {
+                scope.spawn(|| assert!(payloads.iter().all(|it| client.take().payload == *it)));
+            }
+        });
+    };
+    take_all(&mut prompt);
+    eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
+    take_all(&mut stalled);
+    eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
+}
+
+#[test]
+fn idle_mqtt_clients_hold_nothing_and_one_that_waits_for_memory_is_not_silent() {
+    let broker = start();
+    let mut idle = [(); 20].map(|()| mqtt::Client::open(&broker.mqtt, ""));
+    idle.iter_mut().for_each(|it| it.publish(QOS_1, "t", &"x".repeat(60_000)));
+    eventually("they keep no buffers", || broker.budgeted_bytes() < 100_000);
+    idle.iter().for_each(|it| leave_unfinished(&it.socket, LARGE_PUBLISH, 1000));
+    eventually("uploads take their share", || broker.budgeted_bytes() >= BUDGET / 8 * 3);
+    let mut waiting =
+        mqtt::Client::with(&broker.mqtt, &mqtt::Connect { keep_alive: 1, ..mqtt::Connect::default() });
+    waiting.start_publish((QOS_1, 1), "t", &[], &"x".repeat(100_000)).unwrap();
+    thread::sleep(Duration::from_secs(2));
+    ok(&broker.http, "POST /v1/topics/other/records", json!([{"value": "small"}]));
+    drop(idle);
+    assert_eq!(waiting.code_of(mqtt::PUBACK).unwrap(), 0);
+}
+
+#[test]
+fn a_grpc_stream_waits_for_memory() {
+    let broker = start();
+    let client = grpc::client::Client::open(&broker.http);
+    client.call("Topics/Produce", grpc::produce("t", "before")).unwrap();
+    let mut reader = client.stream("Topics/Read", json!({"topic": "t", "follow": true})).unwrap();
+    reader.until("records");
+    let requests = [(); 30].map(|()| TcpStream::connect(&broker.bootstrap).unwrap());
+    requests
+        .iter()
+        .for_each(|it| leave_unfinished(it, &[&900_000_u32.to_be_bytes()[..], &[0, 0, 0, 9]].concat(), 1000));
+    eventually("Kafka requests take the user's share", || broker.budgeted_bytes() > BUDGET / 8 * 5);
+    // Longer than a fetch, and than an HTTP request waits for memory.
+    thread::sleep(Duration::from_secs(5));
+    drop(requests);
+    client.call("Topics/Produce", grpc::produce("t", "after")).unwrap();
+    assert_eq!(reader.until("records")[0]["value"], grpc::bytes("after"));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use tokio::{
 use crate::{
     client::Client,
     handshake,
-    input::{Input, MAX_PACKET_BYTES},
+    input::{Input, MAX_PACKET_BYTES, MEMORY_INTERVAL},
     packet,
     reason::{Code, Reason},
 };
@@ -29,6 +29,8 @@ const MAX_UNSENT_BYTES: usize = 2 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an idle connection checks its user and its position.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Under memory pressure, a client that has taken no message for this long loses those that are loaded for it.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// How much more is read from a connection that the broker ends.
 const MAX_REST_BYTES: usize = 8 << 20;
 /// After handling packets for this long, a connection attends to its output.
@@ -169,7 +171,7 @@ async fn run(
 ) -> Result<(), Reason> {
     let (broker, budget, mut heard) =
         (Arc::clone(&client.caller.broker), client.caller.budget(), Instant::now());
-    let mut stopping = Box::pin(broker.stopping.wait());
+    let (mut stopping, mut shed_at) = (Box::pin(broker.stopping.wait()), None);
     loop {
         let begun = Instant::now();
         client.check_user()?;
@@ -183,7 +185,7 @@ async fn run(
             let Some((first, body)) =
                 (if pause == Some(Duration::ZERO) { input.next(MAX_PACKET_BYTES)? } else { None })
             else {
-                break pause;
+                break pause.map(|it| if it.is_zero() && !input.make_room() { MEMORY_INTERVAL } else { it });
             };
             client.handle(packet::decode(client.replies.version, first, body)?).await?;
             heard = begun;
@@ -194,7 +196,16 @@ async fn run(
                 break Some(Duration::from_nanos(1));
             }
         };
+        let popped = client.feed.popped();
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
+        shed_at = match shed_at.filter(|_| client.feed.popped() == popped) {
+            _ if is_hungry => None,
+            Some(at) if at > begun => Some(at),
+            due => {
+                due.inspect(|_| client.feed.shed());
+                Some(begun + SHED_INTERVAL)
+            }
+        };
         if client.must_save || client.save_at.is_some_and(|it| it <= begun) {
             client.save().await?;
         }
@@ -217,7 +228,7 @@ async fn run(
             return Err(Code::Unspecified.because("the connection has made no progress for a minute"));
         }
         let resume_at = pause.filter(|_| !reads).map(|it| now + it);
-        let wake_at = [silent_at, stalled_at, resume_at, client.save_at]
+        let wake_at = [silent_at, stalled_at, resume_at, shed_at, client.save_at]
             .into_iter()
             .flatten()
             .fold(now + IDLE_INTERVAL, Instant::min);

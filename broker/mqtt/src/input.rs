@@ -1,12 +1,12 @@
 //! Reads a connection's packets, within the memory budget. An idle connection keeps only a small buffer.
 
-use std::ops::Range;
+use std::{future::ready, ops::Range, time::Duration};
 
 use alluvium_service::budget::{Budget, Share};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
-    time::Instant,
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -18,6 +18,8 @@ pub(crate) const MAX_PACKET_BYTES: usize = 1 << 20;
 /// This much of the buffer is exempt from the budget.
 const IDLE_BYTES: usize = 512;
 const BURST_BYTES: usize = 64 << 10;
+/// How often a connection that waits for memory tries again.
+pub(crate) const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The place of the first packet's body, if the input has its length. It may end beyond the input.
 fn body_of(input: &[u8]) -> Result<Option<Range<usize>>, Reason> {
@@ -79,36 +81,55 @@ impl<R: AsyncRead + Unpin> Input<R> {
         Ok(Some((input[0], Bytes::copy_from_slice(&input[body]))))
     }
 
-    /// Reads more, and returns false at the end of the stream. Call it after `next` has returned `None`. Cancel-safe.
-    pub(crate) async fn fill(&mut self) -> bool {
+    /// Prepares the next read, and returns false if that has to wait for memory. Call it after `next` has returned `None`.
+    pub(crate) fn make_room(&mut self) -> bool {
         if self.start > 0 {
-            // A read that has filled the buffer is likely to be followed by more.
-            let was_full = self.buffer.len() == self.buffer.capacity();
+            let (capacity, was_full) = (self.buffer.capacity(), self.buffer.len() == self.buffer.capacity());
             self.buffer.drain(..std::mem::take(&mut self.start));
-            match self.buffer.capacity() {
-                capacity if was_full && capacity < BURST_BYTES && !self.budget.is_under_pressure() => {
-                    self.memory = self.budget.charge(4 * capacity);
-                    self.buffer.reserve_exact(4 * capacity - self.buffer.len());
-                }
-                capacity if self.buffer.is_empty() && capacity > IDLE_BYTES => {
-                    self.buffer = Vec::new();
-                    self.memory.release();
-                }
-                _ => {}
+            // Buffers that are larger than their packets must not cause the pressure that makes packets wait.
+            let has_plenty = self.budget.for_records() >= self.budget.total() / 8;
+            if was_full && capacity < BURST_BYTES && has_plenty {
+                // A read that has filled the buffer is likely to be followed by more.
+                self.memory = self.budget.charge(4 * capacity);
+                self.buffer.reserve_exact(4 * capacity - self.buffer.len());
+            } else if self.buffer.is_empty() && (capacity > 4 * BURST_BYTES || !has_plenty) {
+                self.shrink();
             }
         }
         if self.buffer.len() == self.buffer.capacity() {
             // A packet's memory is reserved at once. Connections that each held a part could wait for one another.
-            let needed = body_of(&self.buffer)
-                .ok()
-                .flatten()
-                .map_or(0, |it| it.end)
-                .clamp(IDLE_BYTES, MAX_PACKET_BYTES);
+            let needed = body_of(&self.buffer).ok().flatten().map_or(0, |it| it.end).max(IDLE_BYTES);
             if needed > self.memory.bytes().max(IDLE_BYTES) {
-                self.memory = self.budget.take(needed).await;
+                let take = if needed > BURST_BYTES { Budget::try_take_for_upload } else { Budget::try_take };
+                let Some(memory) = take(&self.budget, needed) else {
+                    self.begun = None;
+                    return false;
+                };
+                self.memory = memory;
             }
             self.buffer
                 .reserve_exact((2 * self.buffer.len()).max(BURST_BYTES).min(needed) - self.buffer.len());
+        }
+        true
+    }
+
+    /// Replaces the buffer, which is empty, with that of an idle connection.
+    fn shrink(&mut self) {
+        self.buffer = Vec::with_capacity(IDLE_BYTES);
+        self.memory.release();
+    }
+
+    /// Reads more, and returns false at the end of the stream. Call it after `next` has returned `None`. Cancel-safe.
+    pub(crate) async fn fill(&mut self) -> bool {
+        while !self.make_room() {
+            sleep(MEMORY_INTERVAL).await;
+        }
+        if self.buffer.is_empty() && self.buffer.capacity() > IDLE_BYTES {
+            tokio::select! {
+                biased;
+                read = self.socket.read_buf(&mut self.buffer) => return read.is_ok_and(|count| count > 0),
+                () = ready(()) => self.shrink(),
+            }
         }
         self.socket.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
     }

@@ -6,6 +6,7 @@
 //! | a Kafka request of 1 MiB or more | 3/4, counting only such requests | 1/2 |
 //! | request processing: parsing, reading records | 7/8 | 5/8 |
 //! | an HTTP body of 512 KiB or more, or a response with several records or batches | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
+//! | an MQTT packet of more than 64 KiB | 1/2, or 3/4 for a user that holds at most 1/16 | 3/8 |
 //!
 //! These limits keep a few clients that declare huge requests, or never read their responses, from starving the others.
 //! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
@@ -128,6 +129,13 @@ impl Budget {
             share.large = large;
         }
         Some(share)
+    }
+
+    /// Like `try_take`, for a packet that may take long to arrive. Such packets leave a quarter of the budget to other requests.
+    pub fn try_take_for_upload(&self, bytes: usize) -> Option<Share> {
+        let _admitting = lock(&self.shared.admitting);
+        let is_modest = || self.left_for_large() > 0 && bytes <= self.left(6, 8);
+        (!self.is_under_pressure() || is_modest()).then(|| self.charge(bytes))
     }
 
     /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed

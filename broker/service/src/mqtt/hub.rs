@@ -1,6 +1,7 @@
 //! Tails the messages once for this node, and puts each into the inboxes of the clients whose filters match.
 //!
 //! A client whose inbox is full falls behind, and reads the log itself until it has caught up. It never delays the others.
+//! An inbox is also full while its user is under memory pressure, because reading the log needs the rest of the budget.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -45,9 +46,16 @@ struct Contents {
     behind: Option<i64>,
 }
 
+impl Contents {
+    fn behind(budget: &Budget) -> Self {
+        Self { messages: VecDeque::new(), memory: budget.charge(0), behind: Some(0) }
+    }
+}
+
 pub(crate) struct Inbox {
     id: u64,
     user: String,
+    budget: Budget,
     connection: Arc<Connection>,
     contents: Mutex<Contents>,
     pub(crate) filled: Notify,
@@ -55,30 +63,37 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     pub(crate) fn new(id: u64, connection: Arc<Connection>, caller: &Caller) -> Arc<Self> {
-        let contents =
-            Contents { messages: VecDeque::new(), memory: caller.budget().charge(0), behind: Some(0) };
+        let contents = Contents::behind(&caller.budget());
         Arc::new(Self {
             id,
             user: caller.context.user_or_address(),
+            budget: caller.budget(),
             connection,
             contents: contents.into(),
             filled: Notify::new(),
         })
     }
 
-    fn push(&self, entry: &Arc<Entry>, bytes: usize, may_grow: bool) {
+    fn push(&self, entry: &Arc<Entry>, bytes: usize) {
         let contents = &mut *lock(&self.contents);
         // Several of the client's filters may match.
         if contents.behind.is_some() || contents.messages.back().is_some_and(|it| it.offset == entry.offset) {
             return;
         }
-        match may_grow && contents.memory.bytes() < INBOX_BYTES && contents.memory.try_grow(bytes) {
-            true => contents.messages.push_back(Arc::clone(entry)),
-            false => contents.behind = Some(entry.offset),
+        if contents.memory.bytes() < INBOX_BYTES && !self.budget.is_under_pressure() {
+            contents.memory.charge(bytes);
+            contents.messages.push_back(Arc::clone(entry));
+        } else {
+            contents.behind = Some(entry.offset);
         }
         if contents.messages.len() <= 1 {
             self.filled.notify_one();
         }
+    }
+
+    /// Drops the messages. The client reads them from the log, at its own position.
+    pub(crate) fn clear(&self) {
+        *lock(&self.contents) = Contents::behind(&self.budget);
     }
 }
 
@@ -200,12 +215,12 @@ impl Hub {
     }
 
     /// Takes what is in an inbox. If that is nothing, advances `next` past the messages that do not concern the client.
-    pub(crate) fn take(&self, inbox: &Inbox, next: &mut i64, budget: &Budget) -> Taken {
+    pub(crate) fn take(&self, inbox: &Inbox, next: &mut i64) -> Taken {
         let (state, contents) = (lock(&self.state), &mut *lock(&inbox.contents));
         if !contents.messages.is_empty() {
             return Taken::Messages(
                 std::mem::take(&mut contents.messages),
-                std::mem::replace(&mut contents.memory, budget.charge(0)),
+                std::mem::replace(&mut contents.memory, inbox.budget.charge(0)),
             );
         }
         *next = contents.behind.unwrap_or(state.next).max(*next);
@@ -214,13 +229,12 @@ impl Hub {
     }
 
     /// Returns the number of inboxes.
-    fn dispatch(&self, broker: &Broker, entry: &Arc<Entry>) -> usize {
-        let (subject, bytes, may_grow) =
-            (&entry.message.subject, entry.message.size(), !broker.budget.is_under_pressure());
+    fn dispatch(&self, entry: &Arc<Entry>) -> usize {
+        let (subject, bytes) = (&entry.message.subject, entry.message.size());
         let (state, mut count) = (&mut *lock(&self.state), 0);
         state.root.visit(subject.split('/'), !subject.starts_with('$'), &mut |inbox| {
             count += 1;
-            inbox.push(entry, bytes, may_grow);
+            inbox.push(entry, bytes);
         });
         state.next = entry.offset + 1;
         count
@@ -244,7 +258,7 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
                 broker.metrics.mqtt_expired.inc_by((chunk.start - from).max(0).unsigned_abs());
                 let mut work = 0;
                 for entry in chunk.records.into_iter().filter_map(Entry::of) {
-                    work += 1 + hub.dispatch(&broker, &entry);
+                    work += 1 + hub.dispatch(&entry);
                     if work >= INBOXES_PER_TURN {
                         work = 0;
                         tokio::task::yield_now().await;

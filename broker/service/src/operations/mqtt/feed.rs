@@ -1,4 +1,6 @@
 //! A session's subscriptions, and the messages for them: retained ones first, and then those of the log and of share groups.
+//!
+//! Messages that are in memory are delivered whatever the memory budget says, because that is what frees them. Only loading more waits.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,6 +42,8 @@ const MAX_SHARED_SUBSCRIPTIONS: usize = 32;
 const MAX_FILTER_BYTES: usize = 2 << 20;
 const MAX_FILTER_LENGTH: usize = 1024;
 const CATCH_UP_BYTES: usize = 256 << 10;
+/// How often a feed that waits for memory tries again.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// `pop` gives other tasks a turn after this many steps without a message.
 const STEPS_PER_TURN: usize = 256;
 
@@ -67,7 +71,7 @@ struct Loaded {
     messages: VecDeque<Arc<Entry>>,
     /// No other message below this offset concerns the client.
     end: i64,
-    _memory: Share,
+    memory: Share,
 }
 
 enum Step {
@@ -87,7 +91,7 @@ pub struct Feed {
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
     connected_at: i64,
     loaded: Option<Loaded>,
-    reading: Option<JoinSet<Result<Chunk, ServiceError>>>,
+    reading: Option<JoinSet<Result<Loaded, ServiceError>>>,
     /// The filters whose retained messages are being sent.
     retaining: Vec<String>,
     members: BTreeMap<String, Member>,
@@ -95,6 +99,7 @@ pub struct Feed {
     turn: usize,
     /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
     pause: Option<Duration>,
+    popped: u64,
 }
 
 impl Drop for Feed {
@@ -127,6 +132,7 @@ impl Feed {
             members: BTreeMap::new(),
             turn: 0,
             pause: None,
+            popped: 0,
         };
         for (name, subscription) in subscriptions {
             match name.starts_with(SHARED) {
@@ -262,9 +268,14 @@ impl Feed {
         if self.position.subscriptions.is_empty() {
             return None;
         }
-        let for_memory = if self.budget.has_capacity() { Duration::ZERO } else { Duration::from_millis(50) };
+        // Retained messages are not charged to the client before they are sent.
+        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_capacity();
+        let for_memory = if lacks_memory { MEMORY_INTERVAL } else { Duration::ZERO };
         self.pause = Some(quota::charge(&self.caller, Quota::Fetch, 0).max(for_memory));
         if self.pause != Some(Duration::ZERO) {
+            if lacks_memory {
+                self.shed();
+            }
             return None;
         }
         let mut idle = 0;
@@ -279,6 +290,7 @@ impl Feed {
                 Step::Deliver(delivery) => {
                     quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.metrics.mqtt_delivered.inc();
+                    self.popped += 1;
                     return Some(delivery);
                 }
                 Step::Skipped => idle = 0,
@@ -287,6 +299,22 @@ impl Feed {
             }
         }
         None
+    }
+
+    /// How many messages `pop` has returned.
+    pub fn popped(&self) -> u64 {
+        self.popped
+    }
+
+    /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
+    pub fn shed(&mut self) {
+        if self.budget.is_under_pressure() {
+            (self.loaded, self.reading) = (None, None);
+            self.inbox.clear();
+            for member in self.members.values_mut() {
+                (member.current, _) = (None, member.batches.try_recv());
+            }
+        }
     }
 
     /// Returns `None` if the message has expired, or the client may not read it.
@@ -353,6 +381,9 @@ impl Feed {
                 (self.position.next, self.loaded) = (self.position.next.max(loaded.end), None);
                 return Step::Skipped;
             };
+            if loaded.messages.is_empty() {
+                loaded.memory.release();
+            }
             let offset = entry.offset;
             if offset < self.position.next {
                 return Step::Skipped;
@@ -373,9 +404,9 @@ impl Feed {
         if self.reading.is_some() || self.filters().next().is_none() {
             return Step::Nothing;
         }
-        match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next, &self.budget) {
+        match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next) {
             Taken::Messages(messages, memory) => {
-                self.loaded = Some(Loaded { messages, end: 0, _memory: memory });
+                self.loaded = Some(Loaded { messages, end: 0, memory });
                 return Step::Skipped;
             }
             Taken::Behind => {
@@ -387,7 +418,7 @@ impl Feed {
                     filters,
                     ..Query::default()
                 };
-                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), query));
+                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query));
             }
             Taken::Nothing => {}
         }
@@ -448,14 +479,7 @@ impl Feed {
         });
         let Some(read) = read.await else { return Ok(()) };
         self.reading = None;
-        let Chunk { records, next, start, .. } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
-        self.caller.broker.metrics.mqtt_expired.inc_by((start - self.position.next).max(0).unsigned_abs());
-        let memory = self.budget.charge(records.iter().map(|it| it.size()).sum());
-        self.loaded = Some(Loaded {
-            messages: records.into_iter().filter_map(Entry::of).collect(),
-            end: next,
-            _memory: memory,
-        });
+        self.loaded = Some(read.ok_or(ErrorCode::BrokerNotAvailable)??);
         Ok(())
     }
 
@@ -480,9 +504,18 @@ impl Feed {
 }
 
 /// Reads in a task, which a client that does not take its messages cannot hold up.
-fn catch_up(broker: Arc<Broker>, query: Query) -> JoinSet<Result<Chunk, ServiceError>> {
+fn catch_up(broker: Arc<Broker>, budget: Budget, query: Query) -> JoinSet<Result<Loaded, ServiceError>> {
     JoinSet::from_iter([async move {
-        let _turn = broker.mqtt.hub.catch_ups.acquire().await;
-        query.send(&broker).await
+        let _turn = loop {
+            match broker.mqtt.hub.catch_ups.acquire().await {
+                turn if budget.has_capacity() => break turn,
+                turn => drop(turn),
+            }
+            sleep(MEMORY_INTERVAL).await;
+        };
+        let (from, Chunk { records, next, start, .. }) = (query.from, query.send(&broker).await?);
+        broker.metrics.mqtt_expired.inc_by((start - from).max(0).unsigned_abs());
+        let memory = budget.charge(records.iter().map(|it| it.size()).sum());
+        Ok(Loaded { messages: records.into_iter().filter_map(Entry::of).collect(), end: next, memory })
     }])
 }
