@@ -18,4 +18,10 @@ fn write_seeds() {
     }
 }
 
-libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| (TARGET.parse)(input));
+fn init() {
+    // libFuzzer's hook aborts also on a library's panic that the parser catches. Any other still ends the run.
+    drop(std::panic::take_hook());
+    write_seeds();
+}
+
+libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| (TARGET.parse)(input));

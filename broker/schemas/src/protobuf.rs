@@ -148,6 +148,9 @@ fn source_of(text: &str, texts: &HashMap<String, String>) -> Result<(String, boo
     let descriptor = FileDescriptorProto::decode(&bytes[..])
         .map_err(|error| format!("it is neither source text nor a descriptor: {error}"))?;
     check_size(&descriptor)?;
+    if let Some(syntax) = descriptor.syntax.as_deref().filter(|it| !["proto2", "proto3"].contains(it)) {
+        return Err(format!("the descriptor has the syntax '{syntax:.50}': expected proto2 or proto3"));
+    }
     let imports =
         descriptor.dependency.iter().map(|it| format!("import {};\n", print::quoted(it.as_bytes())));
     let mut texts = texts.clone();

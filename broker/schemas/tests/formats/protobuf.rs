@@ -153,6 +153,12 @@ fn imports_are_built_in_or_registered() {
 }
 
 #[test]
+fn a_descriptor_with_an_unknown_syntax_is_rejected() {
+    // In base64, a descriptor whose only field is the syntax `editions`.
+    assert_fails(try_parse(Protobuf, "YghlZGl0aW9ucw==", &[]), "the syntax 'editions'");
+}
+
+#[test]
 fn costly_schemas_and_records_are_rejected() {
     with_stack(|| {
         assert_fails(
