@@ -128,6 +128,36 @@ fn idle_mqtt_clients_hold_nothing_and_one_that_waits_for_memory_is_not_silent() 
 }
 
 #[test]
+fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_messages_up() {
+    let broker = start();
+    let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
+    let mut publisher = mqtt::Client::open(&broker.mqtt, "");
+    let mut stall = |filter: &str, topic: &str, messages: usize| {
+        let mut clients = [(); 40].map(|()| mqtt::Client::with(&broker.mqtt, &connect));
+        clients.iter_mut().for_each(|it| _ = it.subscribe(filter, 1));
+        (0..messages).for_each(|_| publisher.publish(QOS_1, topic, &"x".repeat(400_000)));
+        clients.iter_mut().for_each(|it| _ = it.peek());
+        clients
+    };
+    let mut leaving = stall("t", "t", 3);
+    leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
+    eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
+    let _members = stall("$share/g/jobs", "jobs", 130);
+    thread::sleep(Duration::from_secs(3));
+    eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
+}
+
+#[test]
+fn slow_mqtt_uploads_of_small_packets_leave_room_for_other_requests() {
+    let broker = start();
+    let slow = Vec::from_iter((0..400).map(|_| mqtt::Client::open(&broker.mqtt, "")));
+    // Each packet has 64,000 bytes.
+    slow.iter().for_each(|it| leave_unfinished(&it.socket, b"\x30\x80\xf4\x03", 1000));
+    eventually("they take their user's share", || broker.budgeted_bytes() >= BUDGET / 8 * 5);
+    (0..20).for_each(|_| assert!(broker.budgeted_bytes() < BUDGET / 8 * 5 + (1 << 20)));
+}
+
+#[test]
 fn a_grpc_stream_waits_for_memory() {
     let broker = start();
     let client = grpc::client::Client::open(&broker.http);

@@ -185,7 +185,7 @@ async fn run(
             let Some((first, body)) =
                 (if pause == Some(Duration::ZERO) { input.next(MAX_PACKET_BYTES)? } else { None })
             else {
-                break pause.map(|it| if it.is_zero() && !input.make_room() { MEMORY_INTERVAL } else { it });
+                break pause;
             };
             client.handle(packet::decode(client.replies.version, first, body)?).await?;
             heard = begun;
@@ -196,6 +196,8 @@ async fn run(
                 break Some(Duration::from_nanos(1));
             }
         };
+        let lacks_memory = pause == Some(Duration::ZERO) && !input.make_room();
+        let pause = if lacks_memory { Some(MEMORY_INTERVAL) } else { pause };
         let popped = client.feed.popped();
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
         shed_at = match shed_at.filter(|_| client.feed.popped() == popped) {
@@ -215,7 +217,7 @@ async fn run(
         let (now, reads) = (Instant::now(), pause == Some(Duration::ZERO));
         heard = if reads { heard + (now - begun) } else { now };
         let silent_at = client.keep_alive.map(|it| heard + it);
-        let stalled_at = [input.begun.filter(|_| reads), output.progressed]
+        let stalled_at = [input.begun.filter(|_| reads || lacks_memory), output.progressed]
             .into_iter()
             .flatten()
             .min()

@@ -2,7 +2,7 @@
 
 use std::{future::ready, ops::Range, time::Duration};
 
-use alluvium_service::budget::{Budget, Share};
+use alluvium_service::budget::{Budget, Share, Transfer};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
@@ -100,12 +100,12 @@ impl<R: AsyncRead + Unpin> Input<R> {
             // A packet's memory is reserved at once. Connections that each held a part could wait for one another.
             let needed = body_of(&self.buffer).ok().flatten().map_or(0, |it| it.end).max(IDLE_BYTES);
             if needed > self.memory.bytes().max(IDLE_BYTES) {
-                let take = if needed > BURST_BYTES { Budget::try_take_for_upload } else { Budget::try_take };
-                let Some(memory) = take(&self.budget, needed) else {
-                    self.begun = None;
+                let transfer =
+                    if needed > BURST_BYTES { Transfer::LargePacket } else { Transfer::SmallPacket };
+                if !self.budget.has_room_for(transfer) {
                     return false;
-                };
-                self.memory = memory;
+                }
+                self.memory = self.budget.charge(needed);
             }
             self.buffer
                 .reserve_exact((2 * self.buffer.len()).max(BURST_BYTES).min(needed) - self.buffer.len());

@@ -6,7 +6,7 @@
 //! | a Kafka request of 1 MiB or more | 3/4, counting only such requests | 1/2 |
 //! | request processing: parsing, reading records | 7/8 | 5/8 |
 //! | an HTTP body of 512 KiB or more, or a response with several records or batches | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
-//! | an MQTT packet of more than 64 KiB | 1/2, or 3/4 for a user that holds at most 1/16 | 3/8 |
+//! | a `Transfer` of MQTT | 1/2 to 3/4 | 1/8 less |
 //!
 //! These limits keep a few clients that declare huge requests, or never read their responses, from starving the others.
 //! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
@@ -37,6 +37,15 @@ const LARGE: usize = 1 << 20;
 const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
+
+/// Memory that an MQTT client holds for as long as it is slow. The values are the limits for all users, in eighths of the budget.
+/// Each leaves room for the next, and the last for request processing.
+#[derive(Clone, Copy)]
+pub enum Transfer {
+    LargePacket = 4,
+    Delivery = 5,
+    SmallPacket = 6,
+}
 
 /// A handle to the memory budget. Clones share the same counters.
 #[derive(Clone, Debug)]
@@ -131,11 +140,10 @@ impl Budget {
         Some(share)
     }
 
-    /// Like `try_take`, for a packet that may take long to arrive. Such packets leave a quarter of the budget to other requests.
-    pub fn try_take_for_upload(&self, bytes: usize) -> Option<Share> {
-        let _admitting = lock(&self.shared.admitting);
-        let is_modest = || self.left_for_large() > 0 && bytes <= self.left(6, 8);
-        (!self.is_under_pressure() || is_modest()).then(|| self.charge(bytes))
+    /// Whether a transfer may begin. A user that holds little may go on until three quarters of the budget are used.
+    pub fn has_room_for(&self, transfer: Transfer) -> bool {
+        let eighths = transfer as usize;
+        self.left(eighths, eighths - 1) > 0 || self.left_for_large() > 0 && self.left(6, 8) > 0
     }
 
     /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed

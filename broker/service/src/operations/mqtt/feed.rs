@@ -23,7 +23,7 @@ use super::{
 use crate::{
     access::AccessCheck,
     broker::Broker,
-    budget::{Budget, Share},
+    budget::{Budget, Share, Transfer},
     caller::Caller,
     error::ServiceError,
     mqtt::{
@@ -94,7 +94,8 @@ pub struct Feed {
     reading: Option<JoinSet<Result<Loaded, ServiceError>>>,
     /// The filters whose retained messages are being sent.
     retaining: Vec<String>,
-    members: BTreeMap<String, Member>,
+    /// A member runs from when the client takes messages until it is shed.
+    members: BTreeMap<String, Option<Member>>,
     /// Rotates among the log and the members.
     turn: usize,
     /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
@@ -141,7 +142,7 @@ impl Feed {
                         // The topic may have replaced the one on which the group began.
                         shared::begin(caller, &name, (topic, 0)).await?;
                     }
-                    feed.members.insert(name.clone(), Member::start(caller, &name, window));
+                    feed.members.insert(name.clone(), None);
                 }
                 false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
             }
@@ -232,13 +233,13 @@ impl Feed {
             Some(known) => known.since,
             None if is_shared => {
                 shared::begin(&self.caller, &name, log).await?;
-                self.members.insert(name.clone(), Member::start(&self.caller, &name, self.window));
+                self.members.insert(name.clone(), None);
                 end
             }
             None => {
                 let since = broker.mqtt.hub.add(&broker, &self.inbox, &name, log)?;
                 if self.filters().next().is_none() {
-                    (self.position.next, self.loaded) = (since, None);
+                    self.position.next = since;
                 }
                 since
             }
@@ -259,6 +260,9 @@ impl Feed {
         if existed && self.members.remove(name).is_none() {
             self.caller.broker.mqtt.hub.remove(&self.inbox, name);
             self.retaining.retain(|it| it != name);
+            if self.filters().next().is_none() {
+                self.unload();
+            }
         }
         existed
     }
@@ -269,7 +273,7 @@ impl Feed {
             return None;
         }
         // Retained messages are not charged to the client before they are sent.
-        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_capacity();
+        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
         let for_memory = if lacks_memory { MEMORY_INTERVAL } else { Duration::ZERO };
         self.pause = Some(quota::charge(&self.caller, Quota::Fetch, 0).max(for_memory));
         if self.pause != Some(Duration::ZERO) {
@@ -309,12 +313,14 @@ impl Feed {
     /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
     pub fn shed(&mut self) {
         if self.budget.is_under_pressure() {
-            (self.loaded, self.reading) = (None, None);
-            self.inbox.clear();
-            for member in self.members.values_mut() {
-                (member.current, _) = (None, member.batches.try_recv());
-            }
+            self.unload();
+            self.members.values_mut().for_each(|it| *it = None);
         }
+    }
+
+    fn unload(&mut self) {
+        (self.loaded, self.reading) = (None, None);
+        self.inbox.clear();
     }
 
     /// Returns `None` if the message has expired, or the client may not read it.
@@ -427,6 +433,7 @@ impl Feed {
 
     fn step_shared(&mut self, at: usize) -> Step {
         let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
+        let member = member.get_or_insert_with(|| Member::start(&self.caller, name, self.window));
         let Some((entry, mut claim)) = member.current.as_mut().and_then(|it| it.messages.next()) else {
             member.current = None;
             return Step::Nothing;
@@ -469,7 +476,7 @@ impl Feed {
             if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
                 return Poll::Ready(Some(read.and_then(Result::ok)));
             }
-            for member in self.members.values_mut().filter(|it| it.current.is_none()) {
+            for member in self.members.values_mut().flatten().filter(|it| it.current.is_none()) {
                 if let Poll::Ready(batch @ Some(_)) = member.batches.poll_recv(context) {
                     member.current = batch;
                     return Poll::Ready(None);
@@ -508,7 +515,7 @@ fn catch_up(broker: Arc<Broker>, budget: Budget, query: Query) -> JoinSet<Result
     JoinSet::from_iter([async move {
         let _turn = loop {
             match broker.mqtt.hub.catch_ups.acquire().await {
-                turn if budget.has_capacity() => break turn,
+                turn if budget.has_room_for(Transfer::Delivery) => break turn,
                 turn => drop(turn),
             }
             sleep(MEMORY_INTERVAL).await;
