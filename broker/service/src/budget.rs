@@ -6,7 +6,7 @@
 //! | a Kafka request of 1 MiB or more | 3/4, counting only such requests | 1/2 |
 //! | request processing: parsing, reading records | 7/8 | 5/8 |
 //! | an HTTP body of 512 KiB or more, or a response with several records or batches | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
-//! | a `Transfer` of MQTT | 1/2 to 3/4 | 1/8 less |
+//! | a `Transfer` of MQTT | 1/2 to 5/8, or 3/4 for a user that holds at most 1/16 | 3/8 to 5/8 |
 //!
 //! These limits keep a few clients that declare huge requests, or never read their responses, from starving the others.
 //! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
@@ -38,13 +38,12 @@ const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
-/// Memory that an MQTT client holds for as long as it is slow. The values are the limits for all users, in eighths of the budget.
-/// Each leaves room for the next, and the last for request processing.
+/// Memory that an MQTT client holds for as long as it is slow. Each kind leaves a user room for the next.
 #[derive(Clone, Copy)]
 pub enum Transfer {
-    LargePacket = 4,
-    Delivery = 5,
-    SmallPacket = 6,
+    LargePacket,
+    Delivery,
+    SmallPacket,
 }
 
 /// A handle to the memory budget. Clones share the same counters.
@@ -142,8 +141,12 @@ impl Budget {
 
     /// Whether a transfer may begin. A user that holds little may go on until three quarters of the budget are used.
     pub fn has_room_for(&self, transfer: Transfer) -> bool {
-        let eighths = transfer as usize;
-        self.left(eighths, eighths - 1) > 0 || self.left_for_large() > 0 && self.left(6, 8) > 0
+        let (all, user) = match transfer {
+            Transfer::LargePacket => (4, 3),
+            Transfer::Delivery => (5, 4),
+            Transfer::SmallPacket => (5, 5),
+        };
+        self.left(all, user) > 0 || self.left_for_large() > 0 && self.left(6, 8) > 0
     }
 
     /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed
@@ -336,6 +339,19 @@ mod tests {
         assert_eq!(budget.used(), 24 << 20);
         drop(response);
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn the_transfers_of_greedy_users_leave_room_for_a_modest_one() {
+        let budget = Budget::new(64 << 20);
+        let [one, two, modest] = ["one", "two", "modest"].map(|name| budget.of_user(name.to_owned()));
+        let fill = |user: &Budget| {
+            let take = || user.has_room_for(Transfer::SmallPacket).then(|| user.charge(64 << 10));
+            Vec::from_iter(std::iter::from_fn(take))
+        };
+        let _held = [fill(&one), fill(&two)];
+        assert_eq!(budget.used(), 44 << 20);
+        assert!(modest.has_room_for(Transfer::LargePacket) && modest.has_capacity());
     }
 
     #[tokio::test]
