@@ -265,6 +265,19 @@ impl Client {
         completed.map(|()| message).expect("an exchange")
     }
 
+    /// Takes `count` messages, `work` for each, and checks that each topic has at least half of an equal share.
+    #[track_caller]
+    pub(crate) fn assert_takes_turns(&mut self, topics: &[&str], count: usize, work: Duration) {
+        let take = |_| {
+            let message = self.peek();
+            std::thread::sleep(work);
+            self.ack(PUBACK, message.id).map(|()| message.topic).expect("PUBACK")
+        };
+        let taken = Vec::from_iter((0..count).map(take));
+        let share = |topic: &&str| taken.iter().filter(|it| it == topic).count();
+        assert!(topics.iter().all(|it| share(it) >= count / topics.len() / 2), "{taken:?}");
+    }
+
     /// The next payloads, separated by spaces.
     #[track_caller]
     pub(crate) fn payloads(&mut self, count: usize) -> String {

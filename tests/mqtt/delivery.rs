@@ -1,5 +1,7 @@
 //! Filters, QoS, retained messages and shared subscriptions.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::{client::*, start};
@@ -143,4 +145,19 @@ fn members_that_acknowledge_nothing_do_not_stop_the_others() {
     stalled.iter_mut().for_each(|it| (0..256).for_each(|_| _ = it.peek()));
     publisher.subscribe(SHARED, 1);
     assert_eq!(publisher.payloads(1), "job");
+}
+
+#[test]
+fn the_backlogs_of_a_clients_subscriptions_take_turns() {
+    let (broker, mut publisher) = start(&[]);
+    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    ["own", "$share/g/a", "$share/g/b"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
+    worker.disconnect();
+    // The worker's own messages take several reads of the log.
+    for topic in ["own", "a", "b"].repeat(40) {
+        publisher.publish(QOS_1, topic, &"x".repeat(20_000));
+    }
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    worker.assert_takes_turns(&["own", "a", "b"], 60, Duration::from_millis(20));
 }

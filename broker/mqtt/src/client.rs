@@ -245,7 +245,7 @@ impl Client {
                 Box::pin(self.send_again(outgoing)).await?;
                 continue;
             }
-            let Some(mut delivery) = self.feed.pop() else {
+            let Some(mut delivery) = self.feed.pop()? else {
                 if self.session.lag(&self.feed) > MAX_LAG {
                     self.note_change(false);
                 }

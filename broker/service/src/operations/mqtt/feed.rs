@@ -268,9 +268,12 @@ impl Feed {
     }
 
     /// The next message that is in memory. Counts it as delivered.
-    pub fn pop(&mut self) -> Option<Delivery> {
+    pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
         if self.position.subscriptions.is_empty() {
-            return None;
+            return Ok(None);
+        }
+        if let Some(read) = self.reading.as_mut().and_then(JoinSet::try_join_next) {
+            self.finish_reading(read.ok())?;
         }
         // Retained messages are not charged to the client before they are sent.
         let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
@@ -280,7 +283,7 @@ impl Feed {
             if lacks_memory {
                 self.shed();
             }
-            return None;
+            return Ok(None);
         }
         let mut idle = 0;
         for _ in 0..STEPS_PER_TURN {
@@ -295,14 +298,14 @@ impl Feed {
                     quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.metrics.mqtt_delivered.inc();
                     self.popped += 1;
-                    return Some(delivery);
+                    return Ok(Some(delivery));
                 }
                 Step::Skipped => idle = 0,
                 Step::Nothing if idle < self.members.len() => idle += 1,
-                Step::Nothing => return self.pause.take().and(None),
+                Step::Nothing => return Ok(self.pause.take().and(None)),
             }
         }
-        None
+        Ok(None)
     }
 
     /// How many messages `pop` has returned.
@@ -434,10 +437,7 @@ impl Feed {
     fn step_shared(&mut self, at: usize) -> Step {
         let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
         let member = member.get_or_insert_with(|| Member::start(&self.caller, name, self.window));
-        let Some((entry, mut claim)) = member.current.as_mut().and_then(|it| it.messages.next()) else {
-            member.current = None;
-            return Step::Nothing;
-        };
+        let Some((entry, mut claim)) = member.pop() else { return Step::Nothing };
         let name = name.clone();
         if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
             self.unsubscribe(&name);
@@ -471,20 +471,22 @@ impl Feed {
     }
 
     async fn wait_for_messages(&mut self) -> Result<(), ServiceError> {
-        let mut filled = pin!(self.inbox.filled.notified());
+        let inbox = Arc::clone(&self.inbox);
+        let mut filled = pin!(inbox.filled.notified());
         let read = poll_fn(|context| {
             if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
                 return Poll::Ready(Some(read.and_then(Result::ok)));
             }
-            for member in self.members.values_mut().flatten().filter(|it| it.current.is_none()) {
-                if let Poll::Ready(batch @ Some(_)) = member.batches.poll_recv(context) {
-                    member.current = batch;
-                    return Poll::Ready(None);
-                }
+            if self.members.values_mut().flatten().any(|it| it.poll_ready(context).is_ready()) {
+                return Poll::Ready(None);
             }
             filled.as_mut().poll(context).map(|()| None)
         });
-        let Some(read) = read.await else { return Ok(()) };
+        read.await.map_or(Ok(()), |read| self.finish_reading(read))
+    }
+
+    /// `read` is `None` if its task has failed.
+    fn finish_reading(&mut self, read: Option<Result<Loaded, ServiceError>>) -> Result<(), ServiceError> {
         self.reading = None;
         self.loaded = Some(read.ok_or(ErrorCode::BrokerNotAvailable)??);
         Ok(())

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, HashSet},
     sync::{Arc, Mutex},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -69,14 +70,14 @@ impl Drop for Claim {
     }
 }
 
-pub(super) struct Batch {
-    pub(super) messages: std::vec::IntoIter<(Arc<Entry>, Claim)>,
+struct Batch {
+    messages: std::vec::IntoIter<(Arc<Entry>, Claim)>,
     _memory: Vec<crate::budget::Share>,
 }
 
 pub(super) struct Member {
-    pub(super) batches: mpsc::Receiver<Batch>,
-    pub(super) current: Option<Batch>,
+    batches: mpsc::Receiver<Batch>,
+    current: Option<Batch>,
     _task: JoinSet<()>,
 }
 
@@ -102,6 +103,24 @@ impl Member {
         tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
         let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
+    }
+
+    /// The next message that has been acquired. A batch's memory is released with its last message.
+    pub(super) fn pop(&mut self) -> Option<(Arc<Entry>, Claim)> {
+        let mut batch = self.current.take().or_else(|| self.batches.try_recv().ok())?;
+        let message = batch.messages.next();
+        self.current = Some(batch).filter(|it| it.messages.len() > 0);
+        message
+    }
+
+    /// Is ready when `pop` may have a message.
+    pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.current.is_none()
+            && let Poll::Ready(batch) = self.batches.poll_recv(context)
+        {
+            self.current = batch;
+        }
+        if self.current.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
