@@ -29,8 +29,6 @@ const MAX_UNSENT_BYTES: usize = 2 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an idle connection checks its user and its position.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// Under memory pressure, a client that has taken no message for this long loses those that are loaded for it.
-const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// How much more is read from a connection that the broker ends.
 const MAX_REST_BYTES: usize = 8 << 20;
 /// After handling packets for this long, a connection attends to its output.
@@ -171,7 +169,7 @@ async fn run(
 ) -> Result<(), Reason> {
     let (broker, budget, mut heard) =
         (Arc::clone(&client.caller.broker), client.caller.budget(), Instant::now());
-    let (mut stopping, mut shed_at) = (Box::pin(broker.stopping.wait()), None);
+    let mut stopping = Box::pin(broker.stopping.wait());
     loop {
         let begun = Instant::now();
         client.check_user()?;
@@ -198,16 +196,8 @@ async fn run(
         };
         let lacks_memory = pause == Some(Duration::ZERO) && !input.make_room();
         let pause = if lacks_memory { Some(MEMORY_INTERVAL) } else { pause };
-        let popped = client.feed.popped();
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
-        shed_at = match shed_at.filter(|_| client.feed.popped() == popped) {
-            _ if is_hungry => None,
-            Some(at) if at > begun => Some(at),
-            due => {
-                due.inspect(|_| client.feed.shed());
-                Some(begun + SHED_INTERVAL)
-            }
-        };
+        let shed_at = (!is_hungry).then(|| client.feed.shed_if_due(begun));
         if client.must_save || client.save_at.is_some_and(|it| it <= begun) {
             client.save().await?;
         }

@@ -14,7 +14,10 @@ use std::{
 use alluvium_formats::mqtt::{self, SHARED};
 use alluvium_protocol::ErrorCode;
 use replication::metadata::access::{Quota, acl::Operation};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use super::{
     Claim, Options, Source, check_subject,
@@ -44,6 +47,8 @@ const MAX_FILTER_LENGTH: usize = 1024;
 const CATCH_UP_BYTES: usize = 256 << 10;
 /// How often a feed that waits for memory tries again.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+/// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// `pop` gives other tasks a turn after this many steps without a message.
 const STEPS_PER_TURN: usize = 256;
 
@@ -100,7 +105,8 @@ pub struct Feed {
     turn: usize,
     /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
     pause: Option<Duration>,
-    popped: u64,
+    /// Set while the client takes no messages.
+    shed_at: Option<Instant>,
 }
 
 impl Drop for Feed {
@@ -133,7 +139,7 @@ impl Feed {
             members: BTreeMap::new(),
             turn: 0,
             pause: None,
-            popped: 0,
+            shed_at: None,
         };
         for (name, subscription) in subscriptions {
             match name.starts_with(SHARED) {
@@ -269,6 +275,7 @@ impl Feed {
 
     /// The next message that is in memory. Counts it as delivered.
     pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
+        self.shed_at = None;
         if self.position.subscriptions.is_empty() {
             return Ok(None);
         }
@@ -297,7 +304,6 @@ impl Feed {
                 Step::Deliver(delivery) => {
                     quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.metrics.mqtt_delivered.inc();
-                    self.popped += 1;
                     return Ok(Some(delivery));
                 }
                 Step::Skipped => idle = 0,
@@ -308,13 +314,16 @@ impl Feed {
         Ok(None)
     }
 
-    /// How many messages `pop` has returned.
-    pub fn popped(&self) -> u64 {
-        self.popped
+    /// Call this instead of `wait` while the client can take no message. Returns when to call it again.
+    pub fn shed_if_due(&mut self, now: Instant) -> Instant {
+        if self.shed_at.take_if(|it| *it <= now).is_some() {
+            self.shed();
+        }
+        *self.shed_at.get_or_insert(now + SHED_INTERVAL)
     }
 
     /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
-    pub fn shed(&mut self) {
+    fn shed(&mut self) {
         if self.budget.is_under_pressure() {
             self.unload();
             self.members.values_mut().for_each(|it| *it = None);
