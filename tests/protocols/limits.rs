@@ -142,9 +142,46 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     let mut leaving = stall("t", "t", 3);
     leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
     eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
-    let _members = stall("$share/g/jobs", "jobs", 130);
-    thread::sleep(Duration::from_secs(3));
+    let (_members, begun) = (stall("$share/g/jobs", "jobs", 130), Instant::now());
+    while begun.elapsed() < Duration::from_secs(3) {
+        assert!(broker.budgeted_bytes() < BUDGET / 8 * 6);
+    }
     eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
+}
+
+/// Uploads that keep their user under memory pressure for a minute.
+fn cause_pressure(broker: &Broker) -> Vec<mqtt::Client> {
+    let uploads = Vec::from_iter((0..14).map(|_| mqtt::Client::open(&broker.mqtt, "")));
+    uploads.iter().for_each(|it| leave_unfinished(&it.socket, LARGE_PUBLISH, 1000));
+    eventually("uploads take their share", || broker.budgeted_bytes() >= BUDGET / 8 * 3);
+    uploads
+}
+
+#[test]
+fn the_subscriptions_of_a_slow_mqtt_client_take_turns_under_memory_pressure() {
+    let broker = start();
+    let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
+    let (mut worker, mut publisher) =
+        (mqtt::Client::with(&broker.mqtt, &connect), mqtt::Client::open(&broker.mqtt, ""));
+    ["own", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
+    let _uploads = cause_pressure(&broker);
+    ["own", "jobs"].repeat(8).into_iter().for_each(|it| publisher.publish(QOS_1, it, "x"));
+    // It loses the messages that are loaded for it each time.
+    worker.assert_takes_turns(&["own", "jobs"], 8, Duration::from_millis(1200));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn an_mqtt_packet_that_waits_for_memory_times_out_after_a_minute() {
+    let broker = start();
+    let (waiting, begun) = (mqtt::Client::open(&broker.mqtt, ""), Instant::now());
+    // This fits into the buffer of an idle connection. The uploads begin later, and so outlast it.
+    leave_unfinished(&waiting.socket, LARGE_PUBLISH, 100);
+    thread::sleep(Duration::from_secs(30));
+    let _uploads = cause_pressure(&broker);
+    leave_unfinished(&waiting.socket, b"", 1000);
+    assert_eq!(waiting.ending(), 0x80);
+    assert!(begun.elapsed() >= Duration::from_secs(60) && broker.budgeted_bytes() >= BUDGET / 8 * 3);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use alluvium_protocol::ErrorCode;
 use replication::metadata::access::{Quota, acl::Operation};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::{
@@ -49,6 +49,8 @@ const CATCH_UP_BYTES: usize = 256 << 10;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
+/// After a shed, one source loads alone for this long. Otherwise the fastest would get every turn of a slow client.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// `pop` gives other tasks a turn after this many steps without a message.
 const STEPS_PER_TURN: usize = 256;
 
@@ -107,6 +109,12 @@ pub struct Feed {
     pause: Option<Duration>,
     /// Set while the client takes no messages.
     shed_at: Option<Instant>,
+    /// Set from a shed until the sources load again.
+    is_shed: bool,
+    /// Rotates like `turn`, but once per shed.
+    favored: usize,
+    /// Until then, or until it has a message, only the `favored` source is asked.
+    head_start: Option<Instant>,
 }
 
 impl Drop for Feed {
@@ -140,6 +148,9 @@ impl Feed {
             turn: 0,
             pause: None,
             shed_at: None,
+            is_shed: false,
+            favored: 0,
+            head_start: None,
         };
         for (name, subscription) in subscriptions {
             match name.starts_with(SHARED) {
@@ -276,25 +287,24 @@ impl Feed {
     /// The next message that is in memory. Counts it as delivered.
     pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
         self.shed_at = None;
+        self.head_start.take_if(|it| *it <= Instant::now());
         if self.position.subscriptions.is_empty() {
             return Ok(None);
         }
         if let Some(read) = self.reading.as_mut().and_then(JoinSet::try_join_next) {
             self.finish_reading(read.ok())?;
         }
-        // Retained messages are not charged to the client before they are sent.
-        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
-        let for_memory = if lacks_memory { MEMORY_INTERVAL } else { Duration::ZERO };
-        self.pause = Some(quota::charge(&self.caller, Quota::Fetch, 0).max(for_memory));
+        self.pause = Some(self.required_pause());
         if self.pause != Some(Duration::ZERO) {
-            if lacks_memory {
-                self.shed();
-            }
             return Ok(None);
         }
-        let mut idle = 0;
+        let (sources, mut idle) = (self.members.len() + 1, 0);
+        if std::mem::take(&mut self.is_shed) && sources > 1 {
+            (self.favored, self.head_start) =
+                ((self.favored + 1) % sources, Some(Instant::now() + HEAD_START));
+        }
         for _ in 0..STEPS_PER_TURN {
-            self.turn = (self.turn + 1) % (self.members.len() + 1);
+            self.turn = if self.head_start.is_some() { self.favored } else { self.turn + 1 } % sources;
             let step = match self.turn.checked_sub(1) {
                 Some(member) => self.step_shared(member),
                 None if self.retaining.is_empty() => self.step_log(),
@@ -304,6 +314,7 @@ impl Feed {
                 Step::Deliver(delivery) => {
                     quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.metrics.mqtt_delivered.inc();
+                    self.head_start = None;
                     return Ok(Some(delivery));
                 }
                 Step::Skipped => idle = 0,
@@ -312,6 +323,18 @@ impl Feed {
             }
         }
         Ok(None)
+    }
+
+    /// How long the client has to wait for its quota or for memory.
+    fn required_pause(&mut self) -> Duration {
+        // Retained messages are not charged to the client before they are sent.
+        let must_load = self.is_shed || !self.retaining.is_empty();
+        let lacks_memory = must_load && !self.budget.has_room_for(Transfer::Delivery);
+        let throttle = quota::charge(&self.caller, Quota::Fetch, 0).min(SHED_INTERVAL);
+        if lacks_memory || throttle == SHED_INTERVAL {
+            self.shed();
+        }
+        if lacks_memory { throttle.max(MEMORY_INTERVAL) } else { throttle }
     }
 
     /// Call this instead of `wait` while the client can take no message. Returns when to call it again.
@@ -325,6 +348,7 @@ impl Feed {
     /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
     fn shed(&mut self) {
         if self.budget.is_under_pressure() {
+            self.is_shed = true;
             self.unload();
             self.members.values_mut().for_each(|it| *it = None);
         }
@@ -473,7 +497,10 @@ impl Feed {
         match self.pause {
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(pause) => sleep(pause).await,
-            None => return self.wait_for_messages().await,
+            None => match self.head_start {
+                Some(end) => timeout_at(end, self.wait_for_messages()).await.unwrap_or(Ok(()))?,
+                None => self.wait_for_messages().await?,
+            },
         }
         self.pause = None;
         Ok(())
