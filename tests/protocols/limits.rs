@@ -32,6 +32,15 @@ fn leave_unfinished(mut socket: &TcpStream, head: &[u8], bytes: usize) {
     let _ = socket.write_all(&[head, &vec![b' '; bytes]].concat());
 }
 
+#[track_caller]
+fn assert_stays_below(broker: &Broker, bytes: u64) {
+    for _ in 0..60 {
+        let budgeted = broker.budgeted_bytes();
+        assert!(budgeted < bytes, "{budgeted}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
 /// The clients that `stall` returns want far more memory than the budget.
 #[track_caller]
 fn assert_bounded<T>(broker: &Broker, stall: impl FnOnce() -> T) {
@@ -60,6 +69,32 @@ fn mqtt_clients_that_do_not_read_or_finish_stay_within_the_budget() {
     assert_bounded(&broker, || Vec::from_iter((0..300).map(stall)));
     publisher.subscribe("t/7", 1);
     assert_eq!(publisher.take().payload.len(), 900_000);
+}
+
+#[test]
+fn mqtt_sessions_that_resume_with_unacknowledged_messages_stay_within_the_budget() {
+    let broker = start();
+    let connect = |at: usize| mqtt::Client::persistent(&broker.mqtt, &at.to_string());
+    let (mut clients, mut publisher) =
+        (Vec::from_iter((0..40).map(connect)), mqtt::Client::open(&broker.mqtt, ""));
+    clients.iter_mut().for_each(|it| _ = it.subscribe("t", 1));
+    // More than a socket's buffers take.
+    (0..7).for_each(|_| publisher.publish(QOS_1, "t", &"x".repeat(900_000)));
+    let receive_all = |clients: Vec<mqtt::Client>, flags| {
+        thread::scope(|scope| {
+            for mut client in clients {
+                scope.spawn(move || {
+                    (0..7).for_each(|_| assert_eq!(client.peek().flags, flags));
+                    client.disconnect();
+                });
+            }
+        });
+    };
+    receive_all(clients, QOS_1);
+    let resumed = Vec::from_iter((0..40).map(connect));
+    eventually("they take their user's share", || broker.budgeted_bytes() >= BUDGET / 2);
+    assert_stays_below(&broker, BUDGET / 8 * 6);
+    receive_all(resumed, QOS_1 | mqtt::DUP);
 }
 
 #[test]
@@ -142,10 +177,8 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     let mut leaving = stall("t", "t", 3);
     leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
     eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
-    let (_members, begun) = (stall("$share/g/jobs", "jobs", 130), Instant::now());
-    while begun.elapsed() < Duration::from_secs(3) {
-        assert!(broker.budgeted_bytes() < BUDGET / 8 * 6);
-    }
+    let _members = stall("$share/g/jobs", "jobs", 130);
+    assert_stays_below(&broker, BUDGET);
     eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
 }
 

@@ -1,6 +1,6 @@
 //! A connected client: handles its packets, and delivers its messages. It does not touch the socket.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, task::Poll, time::Duration};
 
 use alluvium_formats::mqtt::{Message, SHARED};
 use alluvium_service::{
@@ -242,7 +242,9 @@ impl Client {
     pub(crate) async fn deliver(&mut self, max_bytes: usize) -> Result<bool, Reason> {
         while self.window.has_room() && self.replies.bytes.len() < max_bytes {
             if let Some(outgoing) = self.window.first_unsent() {
-                Box::pin(self.send_again(outgoing)).await?;
+                if Box::pin(self.send_again(outgoing)).await?.is_pending() {
+                    return Ok(true);
+                }
                 continue;
             }
             let Some(mut delivery) = self.feed.pop()? else {
@@ -268,9 +270,10 @@ impl Client {
         Ok(false)
     }
 
-    async fn send_again(&mut self, outgoing: Outgoing) -> Result<(), Reason> {
+    async fn send_again(&mut self, outgoing: Outgoing) -> Result<Poll<()>, Reason> {
         let Outgoing { packet_id, source, qos, is_released } = outgoing;
-        let delivery = if is_released { None } else { self.feed.reload(source, qos).await? };
+        let reloaded = if is_released { Poll::Ready(None) } else { self.feed.reload(source, qos).await? };
+        let Poll::Ready(delivery) = reloaded else { return Ok(Poll::Pending) };
         let sent = match delivery.is_some_and(|it| self.replies.publish(&it, packet_id, true)) {
             true => Some(outgoing),
             false if qos == 1 => None,
@@ -282,7 +285,7 @@ impl Client {
             }
         };
         self.window.resent(sent);
-        Ok(())
+        Ok(Poll::Ready(()))
     }
 
     pub(crate) async fn close(self) {

@@ -199,6 +199,7 @@ async fn run(
         let is_hungry = client.deliver(DELIVERY_BYTES.saturating_sub(output.unsent())).await?;
         let shed_at = (!is_hungry).then(|| client.feed.shed_if_due(begun));
         if client.must_save || client.save_at.is_some_and(|it| it <= begun) {
+            let _unsent = budget.charge(client.replies.bytes.capacity());
             client.save().await?;
         }
         output.add(&mut client.replies.bytes, &budget);

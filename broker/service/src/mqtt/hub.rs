@@ -32,7 +32,8 @@ use crate::{
 const INBOX_BYTES: usize = 1 << 20;
 /// The tail yields to other tasks after this many inboxes.
 const INBOXES_PER_TURN: usize = 4096;
-const CONCURRENT_CATCH_UPS: usize = 4;
+/// Each read can exceed the memory budget by its result.
+const CONCURRENT_READS: usize = 4;
 
 /// The estimated memory of a subscription.
 pub(crate) fn size_of_filter(filter: &str) -> usize {
@@ -154,11 +155,17 @@ pub(crate) struct Hub {
     state: Mutex<State>,
     /// Limits the reads of the clients that are behind.
     pub(crate) catch_ups: Semaphore,
+    /// Limits the reads of single messages that are sent again, which are not to queue behind those.
+    pub(crate) reloads: Semaphore,
 }
 
 impl Default for Hub {
     fn default() -> Self {
-        Self { state: Mutex::default(), catch_ups: Semaphore::new(CONCURRENT_CATCH_UPS) }
+        Self {
+            state: Mutex::default(),
+            catch_ups: Semaphore::new(CONCURRENT_READS),
+            reloads: Semaphore::new(CONCURRENT_READS),
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use replication::metadata::access::{Quota, acl::Operation};
 pub use subscriptions::RetainHandling;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -420,8 +420,19 @@ impl Feed {
         Ok(())
     }
 
-    /// Reads a message again that an earlier connection has sent. Returns `None` if it is gone or may no longer be delivered.
-    pub async fn reload(&mut self, source: Source, qos: u8) -> Result<Option<Delivery>, ServiceError> {
+    /// Reads a message again that an earlier connection has sent. It is `None` if it is gone or may no longer be delivered.
+    /// If the result is pending, try again after `wait`.
+    pub async fn reload(&mut self, source: Source, qos: u8) -> Result<Poll<Option<Delivery>>, ServiceError> {
+        match timeout(MEMORY_INTERVAL, self.caller.broker.mqtt.hub.reloads.acquire()).await {
+            Ok(_permit) if self.budget.has_room_for(Transfer::Delivery) => {
+                return self.read_again(source, qos).await.map(Poll::Ready);
+            }
+            _ => self.pause = Some(MEMORY_INTERVAL),
+        }
+        Ok(Poll::Pending)
+    }
+
+    async fn read_again(&self, source: Source, qos: u8) -> Result<Option<Delivery>, ServiceError> {
         let (topic, from) = match source {
             Source::Message(offset) => (self.position.topic, offset),
             Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
