@@ -182,6 +182,26 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
 }
 
+#[test]
+fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_deliveries() {
+    let broker = start();
+    let mut subscriber = mqtt::Client::open(&broker.mqtt, "");
+    subscriber.subscribe("own", 1);
+    let mut members = [(); 21].map(|()| mqtt::Client::open(&broker.mqtt, ""));
+    let join = |client: &mut mqtt::Client| {
+        Vec::from_iter((0..32).map(|at| client.subscribe(&format!("$share/g/{at}"), 1)))
+    };
+    // Five eighths of the budget, at 32 KiB each.
+    assert_eq!(
+        members.iter_mut().flat_map(join).collect::<Vec<_>>(),
+        [vec![1; 640], vec![0x97; 32]].concat()
+    );
+    subscriber.publish(QOS_1, "own", "delivered");
+    assert_eq!(subscriber.payloads(1), "delivered");
+    members[0].unsubscribe("$share/g/0");
+    eventually("its place is free", || subscriber.subscribe("$share/g/0", 1) == 1);
+}
+
 /// Uploads that keep their user under memory pressure for a minute.
 fn cause_pressure(broker: &Broker) -> Vec<mqtt::Client> {
     let uploads = Vec::from_iter((0..14).map(|_| mqtt::Client::open(&broker.mqtt, "")));

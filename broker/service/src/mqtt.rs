@@ -18,13 +18,26 @@ pub(crate) mod logs;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 
-use crate::broker::Broker;
+use crate::{broker::Broker, budget::Budget};
 
-#[derive(Default)]
 pub(crate) struct Mqtt {
     pub(crate) connections: connections::Connections,
     pub(crate) hub: hub::Hub,
     pub(crate) retained: retained::Retained,
+    /// For the tasks of shared subscriptions. They last as long as their connections, so in the requests' budget they would make
+    /// deliveries wait for memory that is never released.
+    pub(crate) member_budget: Budget,
+}
+
+impl Mqtt {
+    pub(crate) fn new(member_bytes: usize) -> Self {
+        Self {
+            connections: Default::default(),
+            hub: Default::default(),
+            retained: Default::default(),
+            member_budget: Budget::new(member_bytes),
+        }
+    }
 }
 
 /// The share group of a shared subscription has its name, `$share/GROUP/FILTER`.

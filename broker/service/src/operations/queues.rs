@@ -17,6 +17,7 @@ pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_rang
 pub(crate) use receive::deliveries;
 pub use receive::{Delivery, ReceiveOptions, Received, receive};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
+pub(crate) use undelivered::{TASK_BYTES, acquire_within};
 pub use undelivered::{Undelivered, acquire, give_back};
 
 pub use crate::{

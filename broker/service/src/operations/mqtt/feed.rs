@@ -92,8 +92,7 @@ pub struct Feed {
     reading: Option<JoinSet<Result<Loaded, ServiceError>>>,
     /// The filters whose retained messages are being sent.
     retaining: Vec<String>,
-    /// A member runs from when the client takes messages until it is shed.
-    members: BTreeMap<String, Option<Member>>,
+    members: BTreeMap<String, Member>,
     /// Rotates among the log and the members.
     turn: usize,
     /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
@@ -150,7 +149,7 @@ impl Feed {
                         // The topic may have replaced the one on which the group began.
                         shared::begin(caller, &name, (topic, 0)).await?;
                     }
-                    feed.members.insert(name.clone(), None);
+                    feed.members.insert(name.clone(), Member::new(caller)?);
                 }
                 false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
             }
@@ -242,7 +241,7 @@ impl Feed {
         if self.budget.is_under_pressure() {
             self.is_shed = true;
             self.unload();
-            self.members.values_mut().for_each(|it| *it = None);
+            self.members.values_mut().for_each(Member::shed);
         }
     }
 
@@ -361,8 +360,9 @@ impl Feed {
 
     fn step_shared(&mut self, at: usize) -> Step {
         let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
-        let member = member.get_or_insert_with(|| Member::start(&self.caller, name, self.window));
-        let Some((entry, mut claim)) = member.pop() else { return Step::Nothing };
+        let Some((entry, mut claim)) = member.pop(&self.caller, name, self.window) else {
+            return Step::Nothing;
+        };
         let name = name.clone();
         if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
             self.unsubscribe(&name);
@@ -405,7 +405,7 @@ impl Feed {
             if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
                 return Poll::Ready(Some(read.and_then(Result::ok)));
             }
-            if self.members.values_mut().flatten().any(|it| it.poll_ready(context).is_ready()) {
+            if self.members.values_mut().any(|it| it.poll_ready(context).is_ready()) {
                 return Poll::Ready(None);
             }
             filled.as_mut().poll(context).map(|()| None)

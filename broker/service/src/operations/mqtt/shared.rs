@@ -19,11 +19,12 @@ use tokio::{
 use uuid::Uuid;
 
 use crate::{
+    budget::Share,
     caller::{Caller, RetryBackoff, RouteTarget},
     error::ServiceError,
     features, lock,
     mqtt::logs::{Entry, Log},
-    operations::queues::{Delivery, Receipt, ReceiveOptions, acknowledge, acquire},
+    operations::queues::{Delivery, Receipt, ReceiveOptions, TASK_BYTES, acknowledge, acquire_within},
     queues::calls::Call,
 };
 
@@ -72,13 +73,21 @@ impl Drop for Claim {
 
 struct Batch {
     messages: std::vec::IntoIter<(Arc<Entry>, Claim)>,
-    _memory: Vec<crate::budget::Share>,
+    _memory: Vec<Share>,
 }
 
-pub(super) struct Member {
+/// Acquires a member's batches. Dropping it gives back those that the client has not been sent.
+struct Acquirer {
     batches: mpsc::Receiver<Batch>,
     current: Option<Batch>,
     _task: JoinSet<()>,
+}
+
+pub(super) struct Member {
+    /// Covers the member's tasks.
+    memory: Arc<Share>,
+    /// Runs from when the client takes messages until they are shed.
+    acquirer: Option<Acquirer>,
 }
 
 /// Makes the group begin at `end`, unless it exists.
@@ -94,37 +103,61 @@ pub(super) async fn begin(
 }
 
 impl Member {
-    /// It takes no more messages at a time than the client's `window` holds.
-    pub(super) fn start(caller: &Caller, group: &str, window: usize) -> Self {
-        // The feed checks the ACLs and charges the quota, for each message.
-        let mut caller = caller.forwarded();
-        caller.context.is_broker_request = true;
-        let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
-        tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
-        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
-        Self { batches, current: None, _task: JoinSet::from_iter([task]) }
+    pub(super) fn new(caller: &Caller) -> Result<Self, ServiceError> {
+        let budget = caller.broker.mqtt.member_budget.of(&caller.context);
+        if !budget.has_capacity() {
+            return Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the shared subscriptions exceed queued.max.request.bytes, or this user's five eighths of it",
+            ));
+        }
+        Ok(Self { memory: Arc::new(budget.charge(TASK_BYTES)), acquirer: None })
     }
 
     /// The next message that has been acquired. A batch's memory is released with its last message.
-    pub(super) fn pop(&mut self) -> Option<(Arc<Entry>, Claim)> {
-        let mut batch = self.current.take().or_else(|| self.batches.try_recv().ok())?;
+    /// A batch has no more messages than the client's `window` holds.
+    pub(super) fn pop(&mut self, caller: &Caller, group: &str, window: usize) -> Option<(Arc<Entry>, Claim)> {
+        let acquirer = self
+            .acquirer
+            .get_or_insert_with(|| Acquirer::start(Arc::clone(&self.memory), caller, group, window));
+        let mut batch = acquirer.current.take().or_else(|| acquirer.batches.try_recv().ok())?;
         let message = batch.messages.next();
-        self.current = Some(batch).filter(|it| it.messages.len() > 0);
+        acquirer.current = Some(batch).filter(|it| it.messages.len() > 0);
         message
     }
 
     /// Is ready when `pop` may have a message.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.current.is_none()
-            && let Poll::Ready(batch) = self.batches.poll_recv(context)
+        let Some(Acquirer { batches, current, .. }) = &mut self.acquirer else { return Poll::Pending };
+        if current.is_none()
+            && let Poll::Ready(batch) = batches.poll_recv(context)
         {
-            self.current = batch;
+            *current = batch;
         }
-        if self.current.is_some() { Poll::Ready(()) } else { Poll::Pending }
+        if current.is_some() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Gives back the messages that wait for the client, and then acquires no more until `pop` is called.
+    pub(super) fn shed(&mut self) {
+        self.acquirer.take_if(|it| it.current.is_some() || !it.batches.is_empty());
+    }
+}
+
+impl Acquirer {
+    fn start(memory: Arc<Share>, caller: &Caller, group: &str, window: usize) -> Self {
+        // The feed checks the ACLs and charges the quota, for each message.
+        let mut caller = caller.forwarded();
+        caller.context.is_broker_request = true;
+        let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
+        tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
+        let task =
+            take(memory, caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
+        Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
 
 async fn take(
+    memory: Arc<Share>,
     caller: Caller,
     group: String,
     max_records: usize,
@@ -139,7 +172,9 @@ async fn take(
         lock_ms: Some(LOCK_MS),
     };
     while let Ok(room) = batches.reserve().await {
-        let acquired = acquire(caller.clone(), (group.clone(), topic.clone()), options).await;
+        let acquired =
+            acquire_within(Arc::clone(&memory), caller.clone(), (group.clone(), topic.clone()), options)
+                .await;
         let Some(mut acquired) = acquired.ok().filter(|it| !it.received.records.is_empty()) else {
             sleep(Duration::from_millis(100)).await;
             continue;

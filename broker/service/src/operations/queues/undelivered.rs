@@ -1,16 +1,16 @@
 //! Returns acquired records to their queue if their client goes away before it has them.
 
-use std::mem::take;
+use std::{mem::take, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::receipts::Settlement;
 use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{Receipt, ReceiveOptions, Received, acknowledge, receive};
-use crate::{caller::Caller, error::ServiceError};
+use crate::{budget::Share, caller::Caller, error::ServiceError};
 
 /// What the task of `acquire` takes besides the records.
-const TASK_BYTES: usize = 32 << 10;
+pub(crate) const TASK_BYTES: usize = 32 << 10;
 
 /// Records that are locked, but not yet on their way to the client. Dropping it gives back those that are left.
 pub struct Undelivered {
@@ -42,10 +42,21 @@ pub fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Re
 /// A cancel-safe `receive`: the records are acquired by a task, which outlives the call by a few seconds at most.
 pub async fn acquire(
     caller: Caller,
+    names: (String, String),
+    options: ReceiveOptions,
+) -> Result<Undelivered, ServiceError> {
+    let memory = Arc::new(caller.budget().charge(TASK_BYTES));
+    acquire_within(memory, caller, names, options).await
+}
+
+/// Like `acquire`, for a caller that has reserved `TASK_BYTES`. The task keeps that reservation until it ends.
+pub(crate) async fn acquire_within(
+    memory: Arc<Share>,
+    caller: Caller,
     (queue, topic): (String, String),
     options: ReceiveOptions,
 ) -> Result<Undelivered, ServiceError> {
-    let (memory, (sender, result)) = (caller.budget().charge(TASK_BYTES), oneshot::channel());
+    let (sender, result) = oneshot::channel();
     tokio::spawn(async move {
         let may_continue = || !sender.is_closed() && !caller.context.is_deleted(&caller.broker);
         let received = receive(&caller, queue.clone(), &topic, options, may_continue).await;

@@ -92,8 +92,9 @@ impl Feed {
         let since = match &known {
             Some(known) => known.since,
             None if is_shared => {
+                let member = shared::Member::new(&self.caller)?;
                 shared::begin(&self.caller, &name, log).await?;
-                self.members.insert(name.clone(), None);
+                self.members.insert(name.clone(), member);
                 end
             }
             None => {
