@@ -161,3 +161,21 @@ fn the_backlogs_of_a_clients_subscriptions_take_turns() {
     let mut worker = Client::with(&broker.mqtt, &connect);
     worker.assert_takes_turns(&["own", "a", "b"], 60, Duration::from_millis(20));
 }
+
+#[test]
+fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
+    let (broker, mut publisher) = start(&[]);
+    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    ["control", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
+    worker.disconnect();
+    (0..500).for_each(|_| publisher.publish(0, "control", "missed"));
+    (0..50).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
+    publisher.publish(QOS_1, "control", "stop");
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    let work = |_| {
+        std::thread::sleep(Duration::from_millis(50));
+        worker.take().payload
+    };
+    assert!((0..40).map(work).any(|it| it == "stop"));
+}

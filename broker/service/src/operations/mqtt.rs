@@ -5,6 +5,8 @@ mod publisher;
 mod session;
 mod shared;
 
+use std::time::Duration;
+
 pub use feed::{Delivery, Feed, RetainHandling};
 pub use publisher::{Publication, Publisher};
 use replication::metadata::access::acl::ResourceType;
@@ -16,6 +18,9 @@ pub use crate::mqtt::{
     sessions::{Exchanges, Incoming, Options, Outgoing, Source},
 };
 use crate::{access::AccessCheck, caller::Caller, error::ServiceError};
+
+/// How often a load that waits for memory tries again.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Calls `check` with the ACL resource of a subject, if ACLs apply.
 fn check_subject(

@@ -19,11 +19,11 @@ use replication::metadata::access::{Quota, acl::Operation};
 pub use subscriptions::RetainHandling;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
-    Claim, Options, Source, check_subject,
+    Claim, MEMORY_INTERVAL, Options, Source, check_subject,
     shared::{self, Member},
 };
 use crate::{
@@ -43,14 +43,12 @@ use crate::{
 };
 
 const CATCH_UP_BYTES: usize = 256 << 10;
-/// How often a feed that waits for memory tries again.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
-/// After a shed, one source loads alone for this long. Otherwise the fastest would get every turn of a slow client.
-const HEAD_START: Duration = Duration::from_millis(250);
-/// `pop` gives other tasks a turn after this many steps without a message.
-const STEPS_PER_TURN: usize = 256;
+/// `pop` yields to other tasks after this many steps without a message.
+const STEPS_PER_POP: usize = 256;
+/// A source loses its turn after skipping this many messages, which is more than one read of the log has.
+const SKIPS_PER_TURN: usize = 16_384;
 
 /// A message as one client is to get it.
 pub struct Delivery {
@@ -75,6 +73,8 @@ struct Loaded {
 enum Step {
     Deliver(Delivery),
     Skipped,
+    /// The source's messages were shed. It keeps its turn while it loads them, or the fastest source would get every turn of a slow client.
+    Reloading,
     Nothing,
 }
 
@@ -93,18 +93,16 @@ pub struct Feed {
     /// The filters whose retained messages are being sent.
     retaining: Vec<String>,
     members: BTreeMap<String, Member>,
-    /// Rotates among the log and the members.
+    /// Rotates among the sources: the retained messages or the log, and each member.
     turn: usize,
+    /// How many steps of this turn have skipped a message.
+    skips: usize,
     /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
     pause: Option<Duration>,
     /// Set while the client takes no messages.
     shed_at: Option<Instant>,
-    /// Set from a shed until the sources load again.
-    is_shed: bool,
-    /// Rotates like `turn`, but once per shed.
-    favored: usize,
-    /// Until then, or until it has a message, only the `favored` source is asked.
-    head_start: Option<Instant>,
+    /// Set from when the log's messages are shed until they have been read again.
+    is_log_shed: bool,
 }
 
 impl Drop for Feed {
@@ -138,9 +136,8 @@ impl Feed {
             turn: 0,
             pause: None,
             shed_at: None,
-            is_shed: false,
-            favored: 0,
-            head_start: None,
+            skips: 0,
+            is_log_shed: false,
         };
         for (name, subscription) in subscriptions {
             match name.starts_with(SHARED) {
@@ -178,7 +175,6 @@ impl Feed {
     /// The next message that is in memory. Counts it as delivered.
     pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
         self.shed_at = None;
-        self.head_start.take_if(|it| *it <= Instant::now());
         if self.position.subscriptions.is_empty() {
             return Ok(None);
         }
@@ -189,13 +185,9 @@ impl Feed {
         if self.pause != Some(Duration::ZERO) {
             return Ok(None);
         }
-        let (sources, mut idle) = (self.members.len() + 1, 0);
-        if std::mem::take(&mut self.is_shed) && sources > 1 {
-            (self.favored, self.head_start) =
-                ((self.favored + 1) % sources, Some(Instant::now() + HEAD_START));
-        }
-        for _ in 0..STEPS_PER_TURN {
-            self.turn = if self.head_start.is_some() { self.favored } else { self.turn + 1 } % sources;
+        let mut idle = 0;
+        for _ in 0..STEPS_PER_POP {
+            self.turn %= self.members.len() + 1;
             let step = match self.turn.checked_sub(1) {
                 Some(member) => self.step_shared(member),
                 None if self.retaining.is_empty() => self.step_log(),
@@ -205,22 +197,41 @@ impl Feed {
                 Step::Deliver(delivery) => {
                     quota::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
                     self.caller.broker.metrics.mqtt_delivered.inc();
-                    self.head_start = None;
+                    self.pass_turn();
                     return Ok(Some(delivery));
                 }
-                Step::Skipped => idle = 0,
-                Step::Nothing if idle < self.members.len() => idle += 1,
-                Step::Nothing => return Ok(self.pause.take().and(None)),
+                Step::Skipped => {
+                    (idle, self.skips) = (0, self.skips + 1);
+                    if self.skips == SKIPS_PER_TURN {
+                        self.pass_turn();
+                    }
+                }
+                // Without memory it could wait for ever, because the other sources' messages may be what holds that.
+                Step::Reloading if self.budget.has_room_for(Transfer::Delivery) => {
+                    self.pause = Some(MEMORY_INTERVAL);
+                    break;
+                }
+                Step::Reloading | Step::Nothing => {
+                    self.pass_turn();
+                    idle += 1;
+                    if idle > self.members.len() {
+                        self.pause = None;
+                        break;
+                    }
+                }
             }
         }
         Ok(None)
     }
 
+    fn pass_turn(&mut self) {
+        (self.turn, self.skips) = (self.turn + 1, 0);
+    }
+
     /// How long the client has to wait for its quota or for memory.
     fn required_pause(&mut self) -> Duration {
         // Retained messages are not charged to the client before they are sent.
-        let must_load = self.is_shed || !self.retaining.is_empty();
-        let lacks_memory = must_load && !self.budget.has_room_for(Transfer::Delivery);
+        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
         let throttle = quota::charge(&self.caller, Quota::Fetch, 0).min(SHED_INTERVAL);
         if lacks_memory || throttle == SHED_INTERVAL {
             self.shed();
@@ -239,7 +250,7 @@ impl Feed {
     /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
     fn shed(&mut self) {
         if self.budget.is_under_pressure() {
-            self.is_shed = true;
+            self.is_log_shed = true;
             self.unload();
             self.members.values_mut().for_each(Member::shed);
         }
@@ -334,13 +345,15 @@ impl Feed {
                 .filter(|it| it.qos > 0 || offset >= self.connected_at)
                 .map_or(Step::Skipped, Step::Deliver);
         }
-        if self.reading.is_some() || self.filters().next().is_none() {
+        if self.reading.is_some() {
+            return if self.is_log_shed { Step::Reloading } else { Step::Nothing };
+        }
+        if self.filters().next().is_none() {
             return Step::Nothing;
         }
         match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next) {
             Taken::Messages(messages, memory) => {
                 self.loaded = Some(Loaded { messages, end: 0, memory });
-                return Step::Skipped;
             }
             Taken::Behind => {
                 let filters = Some(self.filters().map(|(filter, _)| filter.clone()).collect());
@@ -353,15 +366,18 @@ impl Feed {
                 };
                 self.reading = Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query));
             }
-            Taken::Nothing => {}
+            Taken::Nothing => {
+                self.is_log_shed = false;
+                return Step::Nothing;
+            }
         }
-        Step::Nothing
+        Step::Skipped
     }
 
     fn step_shared(&mut self, at: usize) -> Step {
         let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
         let Some((entry, mut claim)) = member.pop(&self.caller, name, self.window) else {
-            return Step::Nothing;
+            return if member.is_shed { Step::Reloading } else { Step::Nothing };
         };
         let name = name.clone();
         if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
@@ -389,10 +405,7 @@ impl Feed {
         match self.pause {
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(pause) => sleep(pause).await,
-            None => match self.head_start {
-                Some(end) => timeout_at(end, self.wait_for_messages()).await.unwrap_or(Ok(()))?,
-                None => self.wait_for_messages().await?,
-            },
+            None => return self.wait_for_messages().await,
         }
         self.pause = None;
         Ok(())
@@ -415,7 +428,7 @@ impl Feed {
 
     /// `read` is `None` if its task has failed.
     fn finish_reading(&mut self, read: Option<Result<Loaded, ServiceError>>) -> Result<(), ServiceError> {
-        self.reading = None;
+        (self.reading, self.is_log_shed) = (None, false);
         self.loaded = Some(read.ok_or(ErrorCode::BrokerNotAvailable)??);
         Ok(())
     }

@@ -18,8 +18,9 @@ use tokio::{
 };
 use uuid::Uuid;
 
+use super::MEMORY_INTERVAL;
 use crate::{
-    budget::Share,
+    budget::{Share, Transfer},
     caller::{Caller, RetryBackoff, RouteTarget},
     error::ServiceError,
     features, lock,
@@ -71,6 +72,7 @@ impl Drop for Claim {
     }
 }
 
+#[derive(Default)]
 struct Batch {
     messages: std::vec::IntoIter<(Arc<Entry>, Claim)>,
     _memory: Vec<Share>,
@@ -88,6 +90,8 @@ pub(super) struct Member {
     memory: Arc<Share>,
     /// Runs from when the client takes messages until they are shed.
     acquirer: Option<Acquirer>,
+    /// Set from when its messages are shed until it has asked for them again.
+    pub(super) is_shed: bool,
 }
 
 /// Makes the group begin at `end`, unless it exists.
@@ -111,7 +115,7 @@ impl Member {
                 "the shared subscriptions exceed queued.max.request.bytes, or this user's five eighths of it",
             ));
         }
-        Ok(Self { memory: Arc::new(budget.charge(TASK_BYTES)), acquirer: None })
+        Ok(Self { memory: Arc::new(budget.charge(TASK_BYTES)), acquirer: None, is_shed: false })
     }
 
     /// The next message that has been acquired. A batch's memory is released with its last message.
@@ -121,6 +125,7 @@ impl Member {
             .acquirer
             .get_or_insert_with(|| Acquirer::start(Arc::clone(&self.memory), caller, group, window));
         let mut batch = acquirer.current.take().or_else(|| acquirer.batches.try_recv().ok())?;
+        self.is_shed = false;
         let message = batch.messages.next();
         acquirer.current = Some(batch).filter(|it| it.messages.len() > 0);
         message
@@ -139,7 +144,7 @@ impl Member {
 
     /// Gives back the messages that wait for the client, and then acquires no more until `pop` is called.
     pub(super) fn shed(&mut self) {
-        self.acquirer.take_if(|it| it.current.is_some() || !it.batches.is_empty());
+        self.is_shed |= self.acquirer.take_if(|it| it.current.is_some() || !it.batches.is_empty()).is_some();
     }
 }
 
@@ -156,6 +161,7 @@ impl Acquirer {
     }
 }
 
+/// The first batch comes without waiting for messages, and may be empty.
 async fn take(
     memory: Arc<Share>,
     caller: Caller,
@@ -164,19 +170,23 @@ async fn take(
     batches: mpsc::Sender<Batch>,
     holder: Holder,
 ) {
-    let topic = Log::Messages.name(&caller.broker).to_owned();
-    let options = ReceiveOptions {
-        max_records,
-        max_bytes: 2 << 20,
-        max_wait: Duration::from_secs(60),
-        lock_ms: Some(LOCK_MS),
-    };
+    let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
+    let mut options =
+        ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
     while let Ok(room) = batches.reserve().await {
+        while !budget.has_room_for(Transfer::Delivery) {
+            sleep(MEMORY_INTERVAL).await;
+        }
         let acquired =
             acquire_within(Arc::clone(&memory), caller.clone(), (group.clone(), topic.clone()), options)
                 .await;
+        let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
         let Some(mut acquired) = acquired.ok().filter(|it| !it.received.records.is_empty()) else {
-            sleep(Duration::from_millis(100)).await;
+            if is_first {
+                room.send(Batch::default());
+            } else {
+                sleep(Duration::from_millis(100)).await;
+            }
             continue;
         };
         let message = |Delivery { record, receipt, .. }| {
