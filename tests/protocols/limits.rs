@@ -22,7 +22,11 @@ const BUDGET: u64 = 32 << 20;
 const LARGE_PUBLISH: &[u8] = b"\x30\xf0\xff\x3f";
 
 fn start() -> Broker {
-    let budget = format!("--set=queued.max.request.bytes={BUDGET}");
+    start_with(BUDGET)
+}
+
+fn start_with(budget: u64) -> Broker {
+    let budget = format!("--set=queued.max.request.bytes={budget}");
     Broker::ephemeral_with(&[&SETTINGS[..], &[&budget, "--set=socket.request.max.bytes=8388608"]].concat())
 }
 
@@ -178,8 +182,36 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
     eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
     let _members = stall("$share/g/jobs", "jobs", 130);
-    assert_stays_below(&broker, BUDGET);
+    assert_stays_below(&broker, BUDGET / 8 * 6);
     eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
+}
+
+/// Returns the reason codes of as many shared subscriptions as a session may have.
+fn join_groups(client: &mut mqtt::Client, prefix: &str) -> Vec<u8> {
+    Vec::from_iter((0..32).map(|at| client.subscribe(&format!("$share/{prefix}{at}/t"), 1)))
+}
+
+#[test]
+fn waiting_members_of_shared_subscriptions_load_a_burst_within_the_limit_for_deliveries() {
+    let (broker, budget) = (start_with(2 * BUDGET), 2 * BUDGET);
+    let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
+    let mut publisher = mqtt::Client::open(&broker.mqtt, "");
+    let mut stalled = ["a", "b"].map(|prefix| {
+        let mut client = mqtt::Client::with(&broker.mqtt, &connect);
+        join_groups(&mut client, prefix);
+        client.subscribe("first", 1);
+        client
+    });
+    publisher.publish(QOS_1, "first", "fills the window");
+    let unacknowledged = stalled.each_mut().map(|it| it.peek().id);
+    publisher.publish(QOS_1, "t", &"x".repeat(900_000));
+    assert_stays_below(&broker, budget / 2 + (5 << 20));
+    thread::scope(|scope| {
+        for (client, id) in stalled.iter_mut().zip(unacknowledged) {
+            client.ack(mqtt::PUBACK, id).unwrap();
+            scope.spawn(|| (0..32).for_each(|_| assert_eq!(client.take().payload.len(), 900_000)));
+        }
+    });
 }
 
 #[test]
@@ -188,18 +220,15 @@ fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_del
     let mut subscriber = mqtt::Client::open(&broker.mqtt, "");
     subscriber.subscribe("own", 1);
     let mut members = [(); 21].map(|()| mqtt::Client::open(&broker.mqtt, ""));
-    let join = |client: &mut mqtt::Client| {
-        Vec::from_iter((0..32).map(|at| client.subscribe(&format!("$share/g/{at}"), 1)))
-    };
     // Five eighths of the budget, at 32 KiB each.
     assert_eq!(
-        members.iter_mut().flat_map(join).collect::<Vec<_>>(),
+        members.iter_mut().flat_map(|it| join_groups(it, "g")).collect::<Vec<_>>(),
         [vec![1; 640], vec![0x97; 32]].concat()
     );
     subscriber.publish(QOS_1, "own", "delivered");
     assert_eq!(subscriber.payloads(1), "delivered");
-    members[0].unsubscribe("$share/g/0");
-    eventually("its place is free", || subscriber.subscribe("$share/g/0", 1) == 1);
+    members[0].unsubscribe("$share/g0/t");
+    eventually("its place is free", || subscriber.subscribe("$share/g0/t", 1) == 1);
 }
 
 /// Uploads that keep their user under memory pressure for a minute.

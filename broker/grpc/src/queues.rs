@@ -42,7 +42,8 @@ pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<Rece
     let names = (queue.clone(), if topic.is_empty() { queue } else { topic });
     let received = &mut loop {
         let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
-        let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
+        let options =
+            ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms, transfer: None };
         let acquired = acquire(Caller::clone(user), names.clone(), options).await?;
         if !acquired.received.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
             break acquired;

@@ -171,8 +171,13 @@ async fn take(
     holder: Holder,
 ) {
     let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
-    let mut options =
-        ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
+    let mut options = ReceiveOptions {
+        max_records,
+        max_bytes: 2 << 20,
+        max_wait: Duration::ZERO,
+        lock_ms: Some(LOCK_MS),
+        transfer: Some(Transfer::Delivery),
+    };
     while let Ok(room) = batches.reserve().await {
         while !budget.has_room_for(Transfer::Delivery) {
             sleep(MEMORY_INTERVAL).await;

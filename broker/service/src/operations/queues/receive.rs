@@ -17,7 +17,7 @@ use super::{
     sessionless::{authorize, check_lock, report_consumer},
 };
 use crate::{
-    budget::{Share, exhausted},
+    budget::{Share, Transfer, exhausted},
     caller::{Caller, RetryBackoff, by_leader},
     error::ServiceError,
     groups::settings::{GroupSettings, QueueKind},
@@ -37,6 +37,8 @@ pub struct ReceiveOptions {
     pub max_wait: Duration,
     /// Overrides the group's lock duration.
     pub lock_ms: Option<i64>,
+    /// Applies the stricter memory limit for records that a slow client may hold.
+    pub transfer: Option<Transfer>,
 }
 
 pub struct Received {
@@ -91,7 +93,11 @@ pub async fn receive(
             let bytes = (options.max_bytes / 2)
                 .min(budget.for_records())
                 .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
-            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
+            let reserved = match options.transfer.is_none_or(|it| budget.has_room_for(it)) {
+                true => budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await,
+                false => Err(exhausted()),
+            };
+            let reserved = match reserved {
                 Ok(reserved) => reserved,
                 Err(_) if !records.is_empty() => break,
                 Err(error) => return Err(error),
