@@ -231,6 +231,21 @@ fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_del
     eventually("its place is free", || subscriber.subscribe("$share/g0/t", 1) == 1);
 }
 
+#[test]
+fn a_session_that_resumes_often_counts_its_shared_subscriptions_once() {
+    let broker = start();
+    let mut worker = mqtt::Client::persistent(&broker.mqtt, "w");
+    join_groups(&mut worker, "g");
+    worker.subscribe("own", 1);
+    // Twice as many members as its user may have.
+    for _ in 0..40 {
+        worker.publish(QOS_1, "own", "x");
+        worker.take();
+        worker.disconnect();
+        worker = mqtt::Client::persistent(&broker.mqtt, "w");
+    }
+}
+
 /// Uploads that keep their user under memory pressure for a minute.
 fn cause_pressure(broker: &Broker) -> Vec<mqtt::Client> {
     let uploads = Vec::from_iter((0..14).map(|_| mqtt::Client::open(&broker.mqtt, "")));

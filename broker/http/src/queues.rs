@@ -80,7 +80,9 @@ async fn receive(
         transfer: None,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
-    let mut received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
+    let mut received =
+        queues::receive(&user, group, &topic, options, || user.may_continue(), std::future::pending())
+            .await?;
     let decoded = received.records.iter_mut().filter(|_| query.decode).map(|it| &mut it.record);
     let notes = schemas::decode(&user, decoded.collect()).await;
     let records = with_notes(received.records, notes).map(|(it, notes)| Delivery {

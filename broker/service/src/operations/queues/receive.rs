@@ -1,6 +1,6 @@
 //! Acquires records from all partition leaders of a topic, without a share session.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, pin::pin};
 
 use alluvium_formats::records::{
     bounded::{MAX_RECORD_BYTES, pick},
@@ -58,14 +58,16 @@ pub struct Delivery {
 }
 
 /// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
-/// permissions and `may_continue` again.
+/// permissions and `may_continue` again. `abandoned` ends a wait early.
 pub async fn receive(
     caller: &Caller,
     group: String,
     topic: &str,
     options: ReceiveOptions,
     may_continue: impl Fn() -> bool,
+    abandoned: impl Future<Output = ()>,
 ) -> Result<Received, ServiceError> {
+    let mut abandoned = pin!(abandoned);
     let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
     let (consumer, mut retries) =
         (ShareConsumer { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
@@ -155,6 +157,7 @@ pub async fn receive(
             None if Instant::now() >= deadline => break,
             None => tokio::select! {
                 _ = select_all(waits) => retries = RetryBackoff::new(),
+                () = &mut abandoned => break,
                 () = caller.broker.stopping.wait() => break,
             },
         }

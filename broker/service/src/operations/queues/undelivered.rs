@@ -4,6 +4,7 @@ use std::{mem::take, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::receipts::Settlement;
+use futures_util::FutureExt;
 use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{Receipt, ReceiveOptions, Received, acknowledge, receive};
@@ -39,7 +40,7 @@ pub fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Re
     }
 }
 
-/// A cancel-safe `receive`: the records are acquired by a task, which outlives the call by a few seconds at most.
+/// A cancel-safe `receive`: the records are acquired by a task, which outlives the call only to finish an attempt.
 pub async fn acquire(
     caller: Caller,
     names: (String, String),
@@ -56,10 +57,10 @@ pub(crate) async fn acquire_within(
     (queue, topic): (String, String),
     options: ReceiveOptions,
 ) -> Result<Undelivered, ServiceError> {
-    let (sender, result) = oneshot::channel();
+    let ((sender, result), (_calling, ended)) = (oneshot::channel(), oneshot::channel::<()>());
     tokio::spawn(async move {
         let may_continue = || !sender.is_closed() && !caller.context.is_deleted(&caller.broker);
-        let received = receive(&caller, queue.clone(), &topic, options, may_continue).await;
+        let received = receive(&caller, queue.clone(), &topic, options, may_continue, ended.map(drop)).await;
         drop((sender.send(received.map(|received| Undelivered { received, caller, queue })), memory));
     });
     result.await.map_err(|_| ErrorCode::UnknownServerError)?
