@@ -171,8 +171,8 @@ impl Default for Hub {
 
 pub(crate) enum Taken {
     Messages(VecDeque<Arc<Entry>>, Share),
-    /// The client has to read the log.
-    Behind,
+    /// The client has to read the log up to this offset.
+    Behind(i64),
     Nothing,
 }
 
@@ -232,7 +232,7 @@ impl Hub {
         }
         *next = contents.behind.unwrap_or(state.next).max(*next);
         contents.behind = contents.behind.filter(|_| *next < state.next);
-        if contents.behind.is_some() { Taken::Behind } else { Taken::Nothing }
+        if contents.behind.is_some() { Taken::Behind(state.next) } else { Taken::Nothing }
     }
 
     /// Returns the number of inboxes.

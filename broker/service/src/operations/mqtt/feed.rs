@@ -43,6 +43,8 @@ use crate::{
 };
 
 const CATCH_UP_BYTES: usize = 256 << 10;
+/// A scan that finds no message returns after this long, so that the session's position advances.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// `pop` yields to other tasks after this many steps without a message.
@@ -355,7 +357,7 @@ impl Feed {
             Taken::Messages(messages, memory) => {
                 self.loaded = Some(Loaded { messages, end: 0, memory });
             }
-            Taken::Behind => {
+            Taken::Behind(end) => {
                 let filters = Some(self.filters().map(|(filter, _)| filter.clone()).collect());
                 let query = Query {
                     topic: self.position.topic,
@@ -364,7 +366,8 @@ impl Feed {
                     filters,
                     ..Query::default()
                 };
-                self.reading = Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query));
+                self.reading =
+                    Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query, end));
             }
             Taken::Nothing => {
                 self.is_log_shed = false;
@@ -464,19 +467,33 @@ impl Feed {
     }
 }
 
-/// Reads in a task, which a client that does not take its messages cannot hold up.
-fn catch_up(broker: Arc<Broker>, budget: Budget, query: Query) -> JoinSet<Result<Loaded, ServiceError>> {
+/// Reads until it has messages or has reached `end`, in a task, which a client that does not take its messages cannot hold up.
+fn catch_up(
+    broker: Arc<Broker>,
+    budget: Budget,
+    mut query: Query,
+    end: i64,
+) -> JoinSet<Result<Loaded, ServiceError>> {
     JoinSet::from_iter([async move {
-        let _turn = loop {
-            match broker.mqtt.hub.catch_ups.acquire().await {
-                turn if budget.has_room_for(Transfer::Delivery) => break turn,
-                turn => drop(turn),
+        let deadline = Instant::now() + SCAN_INTERVAL;
+        loop {
+            let permit = broker.mqtt.hub.catch_ups.acquire().await;
+            if !budget.has_room_for(Transfer::Delivery) {
+                drop(permit);
+                sleep(MEMORY_INTERVAL).await;
+                continue;
             }
-            sleep(MEMORY_INTERVAL).await;
-        };
-        let (from, Chunk { records, next, start, .. }) = (query.from, query.send(&broker).await?);
-        broker.metrics.mqtt_expired.inc_by((start - from).max(0).unsigned_abs());
-        let memory = budget.charge(records.iter().map(|it| it.size()).sum());
-        Ok(Loaded { messages: records.into_iter().filter_map(Entry::of).collect(), end: next, memory })
+            let Chunk { records, next, start, .. } = query.clone().send(&broker).await?;
+            broker.metrics.mqtt_expired.inc_by((start - query.from).max(0).unsigned_abs());
+            if !records.is_empty() || next >= end || next <= query.from || Instant::now() >= deadline {
+                let memory = budget.charge(records.iter().map(|it| it.size()).sum());
+                return Ok(Loaded {
+                    messages: records.into_iter().filter_map(Entry::of).collect(),
+                    end: next,
+                    memory,
+                });
+            }
+            query.from = next;
+        }
     }])
 }
