@@ -179,3 +179,22 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
     };
     assert!((0..40).map(work).any(|it| it == "stop"));
 }
+
+#[test]
+fn a_scan_of_the_log_goes_on_while_the_client_works() {
+    let (broker, mut publisher) = start(&[]);
+    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    ["control", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
+    worker.disconnect();
+    (0..8).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
+    // A read covers 8 MiB.
+    (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
+    publisher.publish(QOS_1, "control", "stop");
+    let mut worker = Client::with(&broker.mqtt, &connect);
+    let work = |_| {
+        std::thread::sleep(Duration::from_secs(1));
+        worker.take().payload
+    };
+    assert!((0..8).map(work).any(|it| it == "stop"));
+}
