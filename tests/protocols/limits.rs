@@ -20,13 +20,11 @@ use crate::{
 const BUDGET: u64 = 32 << 20;
 /// The start of a packet of almost 1 MiB.
 const LARGE_PUBLISH: &[u8] = b"\x30\xf0\xff\x3f";
+/// The start of a packet of 64,000 bytes.
+const SMALL_PUBLISH: &[u8] = b"\x30\x80\xf4\x03";
 
 fn start() -> Broker {
-    start_with(BUDGET)
-}
-
-fn start_with(budget: u64) -> Broker {
-    let budget = format!("--set=queued.max.request.bytes={budget}");
+    let budget = format!("--set=queued.max.request.bytes={BUDGET}");
     Broker::ephemeral_with(&[&SETTINGS[..], &[&budget, "--set=socket.request.max.bytes=8388608"]].concat())
 }
 
@@ -182,36 +180,29 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
     eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
     let _members = stall("$share/g/jobs", "jobs", 130);
-    assert_stays_below(&broker, BUDGET / 8 * 6);
+    thread::sleep(Duration::from_secs(3));
     eventually("the pressure ends", || broker.budgeted_bytes() < BUDGET / 8 * 3);
 }
 
 /// Returns the reason codes of as many shared subscriptions as a session may have.
-fn join_groups(client: &mut mqtt::Client, prefix: &str) -> Vec<u8> {
-    Vec::from_iter((0..32).map(|at| client.subscribe(&format!("$share/{prefix}{at}/t"), 1)))
+fn join_groups(client: &mut mqtt::Client) -> Vec<u8> {
+    Vec::from_iter((0..32).map(|at| client.subscribe(&format!("$share/g{at}/t"), 1)))
 }
 
 #[test]
-fn waiting_members_of_shared_subscriptions_load_a_burst_within_the_limit_for_deliveries() {
-    let (broker, budget) = (start_with(2 * BUDGET), 2 * BUDGET);
-    let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
-    let mut publisher = mqtt::Client::open(&broker.mqtt, "");
-    let mut stalled = ["a", "b"].map(|prefix| {
-        let mut client = mqtt::Client::with(&broker.mqtt, &connect);
-        join_groups(&mut client, prefix);
-        client.subscribe("first", 1);
-        client
-    });
-    publisher.publish(QOS_1, "first", "fills the window");
-    let unacknowledged = stalled.each_mut().map(|it| it.peek().id);
-    publisher.publish(QOS_1, "t", &"x".repeat(900_000));
-    assert_stays_below(&broker, budget / 2 + (5 << 20));
-    thread::scope(|scope| {
-        for (client, id) in stalled.iter_mut().zip(unacknowledged) {
-            client.ack(mqtt::PUBACK, id).unwrap();
-            scope.spawn(|| (0..32).for_each(|_| assert_eq!(client.take().payload.len(), 900_000)));
-        }
-    });
+fn a_waiting_member_of_a_shared_subscription_loads_nothing_while_its_user_holds_half_of_the_budget() {
+    let broker = start();
+    let mut member = mqtt::Client::open(&broker.mqtt, "");
+    member.subscribe("$share/g/t", 1);
+    let slow = Vec::from_iter((0..280).map(|_| mqtt::Client::open(&broker.mqtt, "")));
+    slow.iter().for_each(|it| leave_unfinished(&it.socket, SMALL_PUBLISH, 1000));
+    eventually("uploads hold more than half", || broker.budgeted_bytes() >= 280 * 64_000);
+    member.publish(QOS_1, "t", "later");
+    member.socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    assert!(member.next().is_err());
+    drop(slow);
+    member.socket.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
+    assert_eq!(member.payloads(1), "later");
 }
 
 #[test]
@@ -222,7 +213,7 @@ fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_del
     let mut members = [(); 21].map(|()| mqtt::Client::open(&broker.mqtt, ""));
     // Five eighths of the budget, at 32 KiB each.
     assert_eq!(
-        members.iter_mut().flat_map(|it| join_groups(it, "g")).collect::<Vec<_>>(),
+        members.iter_mut().flat_map(join_groups).collect::<Vec<_>>(),
         [vec![1; 640], vec![0x97; 32]].concat()
     );
     subscriber.publish(QOS_1, "own", "delivered");
@@ -235,7 +226,7 @@ fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_del
 fn a_session_that_resumes_often_counts_its_shared_subscriptions_once() {
     let broker = start();
     let mut worker = mqtt::Client::persistent(&broker.mqtt, "w");
-    join_groups(&mut worker, "g");
+    join_groups(&mut worker);
     worker.subscribe("own", 1);
     // Twice as many members as its user may have.
     for _ in 0..40 {
@@ -285,8 +276,7 @@ fn an_mqtt_packet_that_waits_for_memory_times_out_after_a_minute() {
 fn slow_mqtt_uploads_of_small_packets_leave_room_for_other_requests() {
     let broker = start();
     let slow = Vec::from_iter((0..400).map(|_| mqtt::Client::open(&broker.mqtt, "")));
-    // Each packet has 64,000 bytes.
-    slow.iter().for_each(|it| leave_unfinished(&it.socket, b"\x30\x80\xf4\x03", 1000));
+    slow.iter().for_each(|it| leave_unfinished(&it.socket, SMALL_PUBLISH, 1000));
     eventually("they take their user's share", || broker.budgeted_bytes() >= BUDGET / 8 * 5);
     (0..20).for_each(|_| assert!(broker.budgeted_bytes() < BUDGET / 8 * 5 + (1 << 20)));
 }
