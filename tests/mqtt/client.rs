@@ -246,6 +246,11 @@ impl Client {
         Publish { flags: first & 15, id, topic, properties, payload }
     }
 
+    /// Whether a message came while another packet was expected.
+    pub(crate) fn has_message(&self) -> bool {
+        self.skipped.iter().any(|it| it.0 >> 4 == 3)
+    }
+
     /// The next message, which is not acknowledged.
     #[track_caller]
     pub(crate) fn peek(&mut self) -> Publish {

@@ -198,3 +198,22 @@ fn a_scan_of_the_log_goes_on_while_the_client_works() {
     };
     assert!((0..8).map(work).any(|it| it == "stop"));
 }
+
+#[test]
+fn a_session_catches_up_while_it_adds_subscriptions_and_misses_none_of_their_messages() {
+    let (broker, mut publisher) = start(&[]);
+    let mut client = Client::persistent(&broker.mqtt, "c");
+    client.subscribe("own", 1);
+    client.disconnect();
+    (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
+    publisher.publish(QOS_1, "own", "old");
+    let (mut client, mut expected) = (Client::persistent(&broker.mqtt, "c"), vec!["old".to_owned()]);
+    while !client.has_message() {
+        let topic = format!("reply/{}", expected.len());
+        assert_eq!(client.subscribe(&topic, 1), 1);
+        publisher.publish(QOS_1, &topic, &topic);
+        expected.push(topic);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert_eq!(client.payloads(expected.len()), expected.join(" "));
+}

@@ -92,6 +92,8 @@ pub struct Feed {
     connected_at: i64,
     loaded: Option<Loaded>,
     reading: Option<JoinSet<Result<Loaded, ServiceError>>>,
+    /// From this offset on, `reading` may lack the messages of filters that were added after it began.
+    read_limit: i64,
     /// The filters whose retained messages are being sent.
     retaining: Vec<String>,
     members: BTreeMap<String, Member>,
@@ -133,12 +135,13 @@ impl Feed {
             connected_at: end,
             loaded: None,
             reading: None,
+            read_limit: i64::MAX,
             retaining: Vec::new(),
             members: BTreeMap::new(),
             turn: 0,
+            skips: 0,
             pause: None,
             shed_at: None,
-            skips: 0,
             is_log_shed: false,
         };
         for (name, subscription) in subscriptions {
@@ -366,6 +369,7 @@ impl Feed {
                     filters,
                     ..Query::default()
                 };
+                self.read_limit = i64::MAX;
                 self.reading =
                     Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query, end));
             }
@@ -432,7 +436,9 @@ impl Feed {
     /// `read` is `None` if its task has failed.
     fn finish_reading(&mut self, read: Option<Result<Loaded, ServiceError>>) -> Result<(), ServiceError> {
         (self.reading, self.is_log_shed) = (None, false);
-        self.loaded = Some(read.ok_or(ErrorCode::BrokerNotAvailable)??);
+        let loaded = self.loaded.insert(read.ok_or(ErrorCode::BrokerNotAvailable)??);
+        loaded.messages.retain(|it| it.offset < self.read_limit);
+        loaded.end = loaded.end.min(self.read_limit);
         Ok(())
     }
 

@@ -34,8 +34,7 @@ impl Feed {
         wanted: Vec<(String, Options, RetainHandling)>,
     ) -> Result<Vec<Result<u8, ServiceError>>, ServiceError> {
         let (end, mut results) = (logs::end(&self.caller.broker, self.position.topic).await?, Vec::new());
-        // What is being read may lack messages of the new filters.
-        self.reading = None;
+        self.read_limit = self.read_limit.min(end);
         for (name, options, handling) in wanted {
             match self.add(name, options, handling, end).await {
                 Err(error)
