@@ -11,18 +11,27 @@ pub(super) const TURN: Duration = Duration::from_millis(20);
 pub(super) struct Turns {
     /// The number of consumers that are on their way, and when the first of them was sent.
     promised: Option<(usize, Instant)>,
+    /// How many were sent in vain since the last one came. As many more are sent, because the waits of clients that have left
+    /// another node stay here for a few seconds, and each would delay a record by a turn.
+    missing: usize,
 }
 
 impl Turns {
     /// Whether another consumer should come for one of the `ready` records.
     pub(super) fn claim(&mut self, ready: usize) -> bool {
-        let current = self.promised.filter(|(count, since)| *count > 0 && since.elapsed() < TURN);
-        let (count, since) = current.unwrap_or((0, Instant::now()));
-        self.promised = Some((count + usize::from(count < ready), since));
-        count < ready
+        if let Some((late, _)) =
+            self.promised.take_if(|(count, since)| *count == 0 || since.elapsed() >= TURN)
+        {
+            self.missing += late;
+        }
+        let (count, _) = self.promised.get_or_insert((0, Instant::now()));
+        let is_needed = ready > 0 && *count < ready + self.missing;
+        *count += usize::from(is_needed);
+        is_needed
     }
 
     pub(super) fn arrive(&mut self) {
+        self.missing = 0;
         self.promised.iter_mut().for_each(|(count, _)| *count = count.saturating_sub(1));
     }
 }
@@ -38,6 +47,18 @@ mod tests {
         turns.arrive();
         assert!(!turns.claim(1));
         tokio::time::advance(TURN).await;
-        assert_eq!([1, 1].map(|ready| turns.claim(ready)), [true, false]);
+        assert_eq!([1, 1, 1].map(|ready| turns.claim(ready)), [true, true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn twice_as_many_are_woken_after_each_turn_in_which_none_came() {
+        let mut turns = Turns::default();
+        let woken = |turns: &mut Turns| (0..100).filter(|_| turns.claim(1)).count();
+        for expected in [1, 2, 4, 8] {
+            assert_eq!(woken(&mut turns), expected);
+            tokio::time::advance(TURN).await;
+        }
+        (0..8).for_each(|_| turns.arrive());
+        assert_eq!(woken(&mut turns), 1);
     }
 }
