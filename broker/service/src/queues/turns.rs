@@ -14,6 +14,8 @@ pub(super) struct Turns {
     /// How many were sent in vain since the last one came. As many more are sent, because the waits of clients that have left
     /// another node stay here for a few seconds, and each would delay a record by a turn.
     missing: usize,
+    /// Whether one has come in this turn. The others may then have found the records taken, and are not missing.
+    is_answered: bool,
 }
 
 impl Turns {
@@ -21,6 +23,7 @@ impl Turns {
     pub(super) fn claim(&mut self, ready: usize) -> bool {
         if let Some((late, _)) =
             self.promised.take_if(|(count, since)| *count == 0 || since.elapsed() >= TURN)
+            && !std::mem::take(&mut self.is_answered)
         {
             self.missing += late;
         }
@@ -31,7 +34,7 @@ impl Turns {
     }
 
     pub(super) fn arrive(&mut self) {
-        self.missing = 0;
+        (self.missing, self.is_answered) = (0, true);
         self.promised.iter_mut().for_each(|(count, _)| *count = count.saturating_sub(1));
     }
 }
@@ -47,7 +50,7 @@ mod tests {
         turns.arrive();
         assert!(!turns.claim(1));
         tokio::time::advance(TURN).await;
-        assert_eq!([1, 1, 1].map(|ready| turns.claim(ready)), [true, true, false]);
+        assert_eq!([1, 1].map(|ready| turns.claim(ready)), [true, false]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -58,7 +61,7 @@ mod tests {
             assert_eq!(woken(&mut turns), expected);
             tokio::time::advance(TURN).await;
         }
-        (0..8).for_each(|_| turns.arrive());
+        turns.arrive();
         assert_eq!(woken(&mut turns), 1);
     }
 }
