@@ -147,13 +147,19 @@ fn members_that_acknowledge_nothing_do_not_stop_the_others() {
     assert_eq!(publisher.payloads(1), "job");
 }
 
+/// Creates a persistent session with a receive maximum of 1, and returns what resumes it.
+fn offline_worker(url: &str, filters: &[&str]) -> Connect<'static> {
+    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
+    let mut worker = Client::with(url, &connect);
+    filters.iter().for_each(|it| _ = worker.subscribe(it, 1));
+    worker.disconnect();
+    connect
+}
+
 #[test]
 fn the_backlogs_of_a_clients_subscriptions_take_turns() {
     let (broker, mut publisher) = start(&[]);
-    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
-    let mut worker = Client::with(&broker.mqtt, &connect);
-    ["own", "$share/g/a", "$share/g/b"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
-    worker.disconnect();
+    let connect = offline_worker(&broker.mqtt, &["own", "$share/g/a", "$share/g/b"]);
     // The worker's own messages take several reads of the log.
     for topic in ["own", "a", "b"].repeat(40) {
         publisher.publish(QOS_1, topic, &"x".repeat(20_000));
@@ -165,10 +171,7 @@ fn the_backlogs_of_a_clients_subscriptions_take_turns() {
 #[test]
 fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
     let (broker, mut publisher) = start(&[]);
-    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
-    let mut worker = Client::with(&broker.mqtt, &connect);
-    ["control", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
-    worker.disconnect();
+    let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
     (0..500).for_each(|_| publisher.publish(0, "control", "missed"));
     (0..50).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
     publisher.publish(QOS_1, "control", "stop");
@@ -183,10 +186,7 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
 #[test]
 fn a_scan_of_the_log_goes_on_while_the_client_works() {
     let (broker, mut publisher) = start(&[]);
-    let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
-    let mut worker = Client::with(&broker.mqtt, &connect);
-    ["control", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
-    worker.disconnect();
+    let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
     (0..8).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
     // A read covers 8 MiB.
     (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
