@@ -183,7 +183,9 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
     assert!((0..40).map(work).any(|it| it == "stop"));
 }
 
+/// A scan goes on for a second, so this needs a machine that manages several reads in that time.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_scan_of_the_log_goes_on_while_the_client_works() {
     let (broker, mut publisher) = start(&[]);
     let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
