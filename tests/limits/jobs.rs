@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{memory_in_use, metric, open, run_ok, status};
+use super::{open, run_ok, status};
 use crate::support::{
     broker::Broker,
     http::{each, ok, send},
@@ -50,7 +50,7 @@ fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
     let served = statuses.iter().position(|it| it == "200").expect("a response with the job");
     assert!(waiting[served].read_to_end(&mut Vec::new()).expect("the response") > 1_100_000);
     drop(waiting);
-    eventually("the memory is released", || memory_in_use(&broker) < 100_000);
+    eventually("the memory is released", || broker.budgeted_bytes() < 100_000);
     assert_eq!(ok(base, "GET /v1/jobs/q/a", Value::Null)["state"], "completed");
 }
 
@@ -62,7 +62,7 @@ fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
     let deadline = Instant::now() + Duration::from_secs(120);
     let insist = |line: &str, body: &[u8]| loop {
         assert!(Instant::now() < deadline, "{line} in time");
-        assert!(memory_in_use(&broker) <= 2 * BUDGET);
+        assert!(broker.budgeted_bytes() <= 2 * BUDGET);
         match send(base, line, &[], body) {
             (200 | 201, response) => break response,
             // The broker may close the connection before it has read the body.
@@ -87,7 +87,7 @@ fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
             });
         }
     });
-    eventually("the memory is released", || memory_in_use(&broker) < 100_000);
+    eventually("the memory is released", || broker.budgeted_bytes() < 100_000);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn key_indexes_above_their_limit_move_into_files() {
         &String::from_iter((0..keys).map(|key| format!("{{\"key\":\"k{key}\",\"value\":\"\"}}\n"))),
     );
     // In memory, these keys take 12 MB. In files, their filters take 0.5 MB.
-    let bytes = || metric(&broker, "alluvium_key_index_bytes");
+    let bytes = || broker.metric("alluvium_key_index_bytes");
     eventually("the indexes shrink", || (400_000..BUDGET / 2).contains(&bytes()));
     for key in (0..keys).step_by(9973).chain([keys - 1]) {
         let line = format!("POST /v1/topics/t/records?key=k{key}");

@@ -49,15 +49,6 @@ fn status(stream: &mut TcpStream) -> String {
         .unwrap_or_default()
 }
 
-fn metric(broker: &Broker, name: &str) -> u64 {
-    let metrics = http_get(&broker.admin, "/metrics");
-    metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).expect("the metric")
-}
-
-fn memory_in_use(broker: &Broker) -> u64 {
-    metric(broker, "alluvium_request_memory_bytes")
-}
-
 #[test]
 fn json_bodies_are_parsed_in_bounded_memory() {
     let broker = Broker::ephemeral();
@@ -90,10 +81,10 @@ fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
     let uploads = [(); 12].map(|()| open(base, head.as_bytes()));
     let mut readers = [(); 20].map(|()| open(base, read));
     assert!(readers.iter_mut().map(status).all(|it| it == "200" || it == "503"));
-    assert!(memory_in_use(&broker) <= 96 << 20);
+    assert!(broker.budgeted_bytes() <= 96 << 20);
     ok(base, POST, json!({"records": [{"value": "x".repeat(300_000)}]}));
     drop(uploads);
-    eventually("the consumers are disconnected", || memory_in_use(&broker) < 1 << 20);
+    eventually("the consumers are disconnected", || broker.budgeted_bytes() < 1 << 20);
 }
 
 #[test]
@@ -109,9 +100,9 @@ fn fragments_of_a_websocket_message_count_although_pings_come_between() {
         let frames = [&[opcode, 0xfe, 0x10, 0, 0, 0, 0, 0][..], &[b' '; 4096], &[0x89, 0x80, 0, 0, 0, 0]];
         socket.write_all(&frames.concat()).expect("sending");
     }
-    eventually("the message counts toward the memory budget", || memory_in_use(&broker) > 1_000_000);
+    eventually("the message counts toward the memory budget", || broker.budgeted_bytes() > 1_000_000);
     drop(socket);
-    eventually("the memory is freed", || memory_in_use(&broker) < 100_000);
+    eventually("the memory is freed", || broker.budgeted_bytes() < 100_000);
 }
 
 /// Creating the first user must be cheap, because it runs on the thread that sends heartbeats.
@@ -254,7 +245,7 @@ fn a_stream_counts_its_records_as_they_are_encoded() {
     crate::support::peer::produce(&mut connection, "t", 0, batch.build().to_bytes()).expect("a response");
     let mut stalled =
         open(&broker.http, b"GET /v1/topics/t/tail?offset=start HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    eventually("the event counts toward the memory budget", || memory_in_use(&broker) > 18 << 20);
+    eventually("the event counts toward the memory budget", || broker.budgeted_bytes() > 18 << 20);
     let mut head = [0; 1000];
     stalled.read_exact(&mut head).expect("the response");
     assert!(
@@ -262,5 +253,5 @@ fn a_stream_counts_its_records_as_they_are_encoded() {
         "nginx would hold the events back"
     );
     drop(stalled);
-    eventually("the memory is freed", || memory_in_use(&broker) < 1 << 20);
+    eventually("the memory is freed", || broker.budgeted_bytes() < 1 << 20);
 }

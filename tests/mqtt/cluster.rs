@@ -17,7 +17,7 @@ use crate::support::{
     broker::{earlier, program},
     cluster::StopMode,
     http::{each, ok},
-    nodes::{Nodes, random},
+    nodes::{Nodes, leader_of, random},
     seed::seed,
     wait::{eventually, wait_for},
 };
@@ -116,9 +116,8 @@ fn a_shared_message_that_is_acknowledged_during_a_failover_stays_finished_and_an
     let (mut nodes, urls) = Nodes::start("mqtt");
     Client::open(&urls[0], "").disconnect();
     let http = |at: usize| nodes.cluster.nodes[at].as_ref().unwrap().http.clone();
-    let leader =
-        wait_for(|| ok(&http(0), "GET /v1/topics/mqtt", Value::Null)["partitions"][0]["leader"].as_u64());
-    let (leader, other) = (leader as usize - 1, leader as usize % 3);
+    let leader = leader_of(&http(0), "mqtt");
+    let other = (leader + 1) % 3;
     let (base, mut worker) = (http(other), Client::open(&urls[other], "worker"));
     worker.subscribe("$share/g/jobs", 1);
     Client::open(&urls[other], "").publish(QOS_1, "jobs", "once");

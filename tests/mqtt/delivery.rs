@@ -156,6 +156,17 @@ fn offline_worker(url: &str, filters: &[&str]) -> Connect<'static> {
     connect
 }
 
+/// Resumes an offline worker, and checks that "stop" is among its next `count` messages, with `work` before each.
+#[track_caller]
+fn assert_stops(url: &str, connect: &Connect<'_>, count: usize, work: Duration) {
+    let mut worker = Client::with(url, connect);
+    let take = |_| {
+        std::thread::sleep(work);
+        worker.take().payload
+    };
+    assert!((0..count).map(take).any(|it| it == "stop"));
+}
+
 #[test]
 fn the_backlogs_of_a_clients_subscriptions_take_turns() {
     let (broker, mut publisher) = start(&[]);
@@ -175,12 +186,7 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
     (0..500).for_each(|_| publisher.publish(0, "control", "missed"));
     (0..300).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
     publisher.publish(QOS_1, "control", "stop");
-    let mut worker = Client::with(&broker.mqtt, &connect);
-    let work = |_| {
-        std::thread::sleep(Duration::from_millis(100));
-        worker.take().payload
-    };
-    assert!((0..300).map(work).any(|it| it == "stop"));
+    assert_stops(&broker.mqtt, &connect, 300, Duration::from_millis(100));
 }
 
 /// A scan goes on for a second, so this needs a machine that manages several reads in that time.
@@ -193,12 +199,7 @@ fn a_scan_of_the_log_goes_on_while_the_client_works() {
     // A read covers 8 MiB.
     (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
     publisher.publish(QOS_1, "control", "stop");
-    let mut worker = Client::with(&broker.mqtt, &connect);
-    let work = |_| {
-        std::thread::sleep(Duration::from_secs(1));
-        worker.take().payload
-    };
-    assert!((0..8).map(work).any(|it| it == "stop"));
+    assert_stops(&broker.mqtt, &connect, 8, Duration::from_secs(1));
 }
 
 #[test]

@@ -17,16 +17,11 @@ use crate::support::{
     broker::{earlier, program},
     cluster::StopMode,
     http::{ok, send_within},
-    nodes::{Nodes, random},
+    nodes::{Nodes, leader_of, random},
     seed::seed,
     wait::{eventually, wait_for},
     wire::Wire,
 };
-
-/// The position of the node that leads a topic's first partition.
-fn leader_of(base: &str, topic: &str) -> usize {
-    wait_for(|| get(base, &format!("v1/topics/{topic}"))["partitions"][0]["leader"].as_u64()) as usize - 1
-}
 
 fn on_each<T: Send>(bases: &[String], work: impl Fn(usize, &str) -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {

@@ -285,9 +285,13 @@ impl Broker {
 
     /// The part of the memory budget that is in use.
     pub(crate) fn budgeted_bytes(&self) -> u64 {
+        self.metric("alluvium_request_memory_bytes")
+    }
+
+    /// The value of a metric without labels.
+    pub(crate) fn metric(&self, name: &str) -> u64 {
         let metrics = http_get(&self.admin, "/metrics");
-        let value =
-            metrics.lines().find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok());
+        let value = metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.expect("the metric")
     }
 

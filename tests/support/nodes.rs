@@ -7,10 +7,13 @@ use std::{
 };
 
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::{
     cluster::{Cluster, StopMode},
+    http::ok,
     ports::free_addresses,
+    wait::wait_for,
 };
 
 /// A cluster whose nodes keep the address of one protocol across restarts.
@@ -65,6 +68,12 @@ impl Nodes {
         self.cluster.gates.iter().for_each(|gate| gate.unblock());
         self.cluster.gates[at].shut(false);
     }
+}
+
+/// The position of the node that leads a topic's first partition. `base` is the HTTP URL of any node.
+pub(crate) fn leader_of(base: &str, topic: &str) -> usize {
+    let describe = || ok(base, &format!("GET /v1/topics/{topic}"), Value::Null);
+    wait_for(|| describe()["partitions"][0]["leader"].as_u64()) as usize - 1
 }
 
 pub(crate) fn random(parts: impl Hash) -> u64 {
