@@ -95,6 +95,7 @@ pub use partition::completion::{Acks, AppendResult, Appended, Completion, Comple
 pub use partition::key_files::SealedSegment;
 pub use partition::producers::VerificationGuard;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
+pub use peers::cancellation::Cancellation;
 pub use peers::net::{PeerEncryption, Stream};
 pub use storage::flusher::FlusherStats;
 pub use storage::space::DiskSpace;

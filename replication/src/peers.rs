@@ -13,8 +13,9 @@
 //!
 //! Submodules: `registry` tracks the peers and admits their connections. `lost_writes` detects peers that lost
 //! acknowledged writes, and `known_loss` records such a loss on this node. `net` and `resolver` open connections;
-//! `probe` identifies the node at an address.
+//! `probe` identifies the node at an address. `cancellation` ends forwarded client requests that nobody waits for.
 
+pub(crate) mod cancellation;
 mod codec;
 pub(crate) mod frame;
 pub(crate) mod fuzz;
@@ -52,6 +53,7 @@ use tokio::{runtime::Handle, sync::watch, task::AbortHandle};
 
 pub(crate) use self::registry::{PeerRegistry, cannot_return, id_in_use};
 use self::{
+    cancellation::Cancellation,
     codec::Chunks,
     frame::{APPEND, Hello},
     link::{Dialer, Link},
@@ -94,6 +96,8 @@ const VOTE: u8 = 2;
 const PRE_VOTE: u8 = 3;
 const SNAPSHOT: u8 = 4;
 const TRANSFER_LEADER: u8 = 5;
+/// Cancels the forwarded client request with the same correlation ID.
+const CANCEL: u8 = 15;
 
 /// A request addressed to a node rather than to one of its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -239,6 +243,10 @@ pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
 pub(crate) trait RequestHandler: Send + Sync {
     /// Handles a request that is not addressed to a Raft group.
     fn handle(&self, node_request: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
+
+    /// Handles a `NodeRequest::Client` that its sender can cancel. Thousands may wait at a time, so its future is small.
+    fn handle_client(&self, body: Bytes, cancellation: Cancellation)
+    -> BoxFuture<'_, Result<Bytes, Failure>>;
 
     fn is_alive(&self, node: i32) -> bool;
 

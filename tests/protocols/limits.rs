@@ -14,7 +14,13 @@ use crate::{
     grpc,
     mqtt::client::{self as mqtt, QOS_1},
     sqs,
-    support::{broker::Broker, cluster::StopMode, http::ok, nodes::Nodes, wait::eventually},
+    support::{
+        broker::Broker,
+        cluster::StopMode,
+        http::ok,
+        nodes::{Nodes, leader_of},
+        wait::eventually,
+    },
 };
 
 const BUDGET: u64 = 32 << 20;
@@ -342,6 +348,61 @@ fn without_a_majority_each_protocol_fails_in_time_with_its_own_error() {
     });
     // The retries last for 15 s, and the last attempt for up to 10 s.
     assert!(begun.elapsed() < Duration::from_secs(35), "{:?}", begun.elapsed());
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn long_polls_that_are_abandoned_on_a_follower_do_not_pile_up_on_the_leader() {
+    let (nodes, bases) = Nodes::start("http");
+    sqs::Queue::create(&bases[0], "q", json!({}));
+    ok(&bases[0], "POST /v1/jobs/j?id=1", json!("payload"));
+    let poll = json!({"QueueUrl": "q", "WaitTimeSeconds": 20}).to_string();
+    for (topic, line, headers, body) in [
+        ("q", "POST /", "x-amz-target: AmazonSQS.ReceiveMessage\r\n", &*poll),
+        ("q", "POST /v1/queues/q/receive?wait=20", "", ""),
+        ("q", "GET /v1/topics/q/records?wait=20", "", ""),
+        ("j", "GET /v1/jobs/j/1?wait=20", "", ""),
+    ] {
+        let at = leader_of(&bases[0], topic);
+        let (leader, follower) = (nodes.cluster.nodes[at].as_ref().unwrap(), &bases[(at + 1) % 3][7..]);
+        let request = format!(
+            "{line} HTTP/1.1\r\nhost: {follower}\r\n{headers}content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let abandon = |_| {
+            let mut polls = [(); 100].map(|()| TcpStream::connect(follower).unwrap());
+            polls.iter_mut().for_each(|it| it.write_all(request.as_bytes()).unwrap());
+            thread::sleep(Duration::from_millis(100));
+            assert!(
+                polls[0].set_nonblocking(true).is_ok() && polls[0].peek(&mut [0]).is_err(),
+                "{line} does not wait"
+            );
+            leader.anonymous_bytes()
+        };
+        let before = abandon(0);
+        let grown = (0..35).map(abandon).max().unwrap().saturating_sub(before);
+        assert!(grown < 8 << 20, "{line}: {grown}");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_mqtt_message_that_waits_until_its_session_is_stored_counts_against_the_budget() {
+    let (mut nodes, urls) = Nodes::start("mqtt");
+    let connect =
+        mqtt::Connect { id: "c", expiry: 3600, properties: vec![33, 0, 1], ..mqtt::Connect::default() };
+    let (mut device, mut publisher) =
+        (mqtt::Client::with(&urls[0], &connect), mqtt::Client::open(&urls[0], ""));
+    device.subscribe("t", 2);
+    publisher.subscribe("t", 0);
+    ["a".to_owned(), "b".repeat(900_000)].iter().for_each(|it| publisher.publish(mqtt::QOS_2, "t", it));
+    publisher.payloads(2);
+    let id = device.peek().id;
+    device.ack(mqtt::PUBREC, id).and_then(|()| device.expect(mqtt::PUBREL)).unwrap();
+    [1, 2].into_iter().for_each(|at| nodes.cluster.end(at, StopMode::Killed));
+    device.ack(mqtt::PUBCOMP, id).unwrap();
+    thread::sleep(Duration::from_secs(1));
+    assert!(nodes.cluster.nodes[0].as_ref().unwrap().budgeted_bytes() >= 900_000);
 }
 
 #[test]

@@ -17,12 +17,12 @@ use crate::{
     context::NodeContext,
     membership::Membership,
     metadata::{MetadataRecord, controller_client::ControllerClient},
-    peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, unreachable},
+    peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, cancellation::Cancellation, unreachable},
 };
 
 /// Handles client requests forwarded by another node. Returns `None`, without side effects, if the request needs the
 /// controller and this node is not the controller.
-pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+pub type ClientHandler = Arc<dyn Fn(Bytes, Cancellation) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Routes each request from a peer to the component that handles it.
 pub(crate) struct Dispatcher {
@@ -131,17 +131,7 @@ impl Dispatcher {
                     _ => Err(unreachable("the node is not the partition leader")),
                 }
             }
-            NodeRequest::Client => match self.clients.get() {
-                Some(handler) => {
-                    let reply =
-                        handler(body).await.ok_or_else(|| unreachable("the node is not the controller"))?;
-                    let mut out = BytesMut::with_capacity(8 + reply.len());
-                    out.put_i64(self.context.metadata().next_offset);
-                    out.put_slice(&reply);
-                    Ok(out.freeze())
-                }
-                None => Err(Failure::Unreachable("this node is starting".to_owned())),
-            },
+            NodeRequest::Client => self.handle_client(body, Cancellation::default()).await,
         }
     }
 
@@ -157,6 +147,23 @@ impl Dispatcher {
 impl RequestHandler for Dispatcher {
     fn handle(&self, node_request: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>> {
         self.respond(node_request, body).boxed()
+    }
+
+    fn handle_client(
+        &self,
+        body: Bytes,
+        cancellation: Cancellation,
+    ) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        Box::pin(async move {
+            let handler = self.clients.get().ok_or_else(|| unreachable("this node is starting"))?;
+            let reply = handler(body, cancellation)
+                .await
+                .ok_or_else(|| unreachable("the node is not the controller"))?;
+            let mut out = BytesMut::with_capacity(8 + reply.len());
+            out.put_i64(self.context.metadata().next_offset);
+            out.put_slice(&reply);
+            Ok(out.freeze())
+        })
     }
 
     fn is_alive(&self, node: i32) -> bool {

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{
-    Failure, NodeRequest, PeerRegistry, Status,
+    CANCEL, Failure, NodeRequest, PeerRegistry, Status,
     codec::Chunks,
     frame::{
         Hello, Messages, Outgoing, decode_response, read_hello, read_rejection, request_head, write_hello,
@@ -66,6 +66,8 @@ type LinkResult = Result<Bytes, Failure>;
 #[derive(Debug)]
 pub(super) struct Link {
     queue: mpsc::UnboundedSender<QueuedRequest>,
+    /// The next correlation ID. IDs are not reused after a reconnect, so a late `CANCEL` matches no other request.
+    next: Arc<AtomicU64>,
     permits: Arc<Semaphore>,
     /// Whether the last connection attempt failed.
     down: watch::Receiver<bool>,
@@ -75,15 +77,17 @@ pub(super) struct Link {
 #[derive(Debug)]
 struct QueuedRequest {
     kind: u8,
+    number: u64,
     replica: ReplicaId,
     body: Chunks,
-    waiting: PendingResponse,
+    /// `None` for a `CANCEL`.
+    waiting: Option<PendingResponse>,
 }
 
 impl QueuedRequest {
     /// Creates a keepalive ping: a heartbeat request whose response is discarded. `before` lists the in-flight requests
     /// ahead of it.
-    fn ping<'a>(before: impl Iterator<Item = &'a PendingResponse>) -> Self {
+    fn ping<'a>(number: u64, before: impl Iterator<Item = &'a PendingResponse>) -> Self {
         let kib: usize = before.flat_map(|it| &it.permits).map(OwnedSemaphorePermit::num_permits).sum();
         let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_READ_TIMEOUT } else { READ_TIMEOUT });
         let waiting = PendingResponse {
@@ -92,7 +96,29 @@ impl QueuedRequest {
             requested: Instant::now(),
             permits: None,
         };
-        Self { kind: NodeRequest::NodeHeartbeat.kind(), replica: ReplicaId(0), body: Vec::new(), waiting }
+        Self::empty(NodeRequest::NodeHeartbeat.kind(), number, Some(waiting))
+    }
+
+    fn empty(kind: u8, number: u64, waiting: Option<PendingResponse>) -> Self {
+        Self { kind, number, replica: ReplicaId(0), body: Vec::new(), waiting }
+    }
+
+    fn fail(self, failure: &Failure) {
+        self.waiting.into_iter().for_each(|it| it.fail(failure));
+    }
+}
+
+/// Cancels a forwarded client request if it is dropped before the response has arrived.
+struct CancelOnDrop<'a> {
+    link: &'a Link,
+    number: Option<u64>,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(number) = self.number {
+            let _ = self.link.queue.send(QueuedRequest::empty(CANCEL, number, None));
+        }
     }
 }
 
@@ -134,19 +160,19 @@ impl Link {
     ) -> Self {
         let (queue, requested) = mpsc::unbounded_channel();
         let (is_down, down) = watch::channel(false);
-        let last_response = Arc::default();
+        let (last_response, next) = (Arc::default(), Arc::default());
         let connection = Connection {
             last_response: Arc::clone(&last_response),
             dialer,
             relay,
             silenced,
             requested,
-            next: AtomicU64::new(0),
+            next: Arc::clone(&next),
             waiting: Mutex::default(),
             down: is_down,
         };
         runtime.spawn(connection.run());
-        Self { queue, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)), down, last_response }
+        Self { queue, next, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)), down, last_response }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -195,8 +221,15 @@ impl Link {
                 requested: Instant::now(),
                 permits: Some(permits),
             };
-            self.queue.send(QueuedRequest { kind, replica, body, waiting }).map_err(|_| ended())?;
-            receiver.await.unwrap_or_else(|_| Err(ended()))
+            let number = self.next.fetch_add(1, Ordering::Relaxed);
+            self.queue
+                .send(QueuedRequest { kind, number, replica, body, waiting: Some(waiting) })
+                .map_err(|_| ended())?;
+            let mut cancel =
+                CancelOnDrop { link: self, number: (kind == NodeRequest::Client.kind()).then_some(number) };
+            let response = receiver.await;
+            cancel.number = None;
+            response.unwrap_or_else(|_| Err(ended()))
         };
         timeout(max_wait, requested).await.unwrap_or_else(|_| {
             Err(Failure::Unreachable(format!("no response within {} ms", max_wait.as_millis())))
@@ -308,7 +341,7 @@ struct Connection {
     relay: watch::Receiver<Option<Arc<str>>>,
     silenced: Arc<Notify>,
     requested: mpsc::UnboundedReceiver<QueuedRequest>,
-    next: AtomicU64,
+    next: Arc<AtomicU64>,
     waiting: Mutex<HashMap<u64, PendingResponse>>,
     down: watch::Sender<bool>,
     last_response: Arc<Mutex<Option<Instant>>>,
@@ -336,7 +369,7 @@ impl Connection {
                     Ok(()) = route.changed() => rerouted(),
                 },
                 Err(failure) => {
-                    first.waiting.fail(&failure);
+                    first.fail(&failure);
                     failure
                 }
             };
@@ -346,7 +379,7 @@ impl Connection {
             let until = Instant::now() + RECONNECT_BACKOFF;
             while let Ok(requested) = timeout_at(until, self.requested.recv()).await {
                 let Some(requested) = requested else { return };
-                requested.waiting.fail(&failure);
+                requested.fail(&failure);
             }
         }
     }
@@ -360,9 +393,8 @@ impl Connection {
             let mut batch = vec![first];
             loop {
                 let mut outgoing = Outgoing::default();
-                for QueuedRequest { kind, replica, body, waiting: one } in batch.drain(..) {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    lock(waiting).insert(number, one);
+                for QueuedRequest { kind, number, replica, body, waiting: one } in batch.drain(..) {
+                    lock(waiting).extend(one.map(|it| (number, it)));
                     outgoing.push(request_head(kind, number, replica, &body)?);
                     outgoing.extend(body);
                 }
@@ -370,7 +402,10 @@ impl Connection {
                 to.flush().await?;
                 tokio::select! {
                     biased;
-                    () = is_quiet.notified() => batch.push(QueuedRequest::ping(lock(waiting).values())),
+                    () = is_quiet.notified() => {
+                        let number = next.fetch_add(1, Ordering::Relaxed);
+                        batch.push(QueuedRequest::ping(number, lock(waiting).values()));
+                    }
                     count = requested.recv_many(&mut batch, MAX_REQUESTS_PER_WRITE) => if count == 0 {
                         return Ok(());
                     },

@@ -11,13 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use log_store::ReplicaId;
 use openraft::{errors::Unreachable, type_config::alias::VoteOf};
 use tokio::{io::AsyncWriteExt, runtime::Handle, sync::mpsc, task::JoinSet, time::timeout};
 
 use super::{
-    Failure, HANDSHAKE_TIMEOUT, NodeRequest, PRE_VOTE, PeerTransport, SNAPSHOT, Status, TRANSFER_LEADER,
-    VOTE,
+    CANCEL, Failure, HANDSHAKE_TIMEOUT, NodeRequest, PRE_VOTE, PeerTransport, SNAPSHOT, Status,
+    TRANSFER_LEADER, VOTE,
+    cancellation::{Cancellation, Cancellations},
     codec::{self, Chunks},
     frame::{
         APPEND, Hello, Messages, Outgoing, Request, read_hello, response_head, write_hello, write_rejection,
@@ -34,6 +36,8 @@ const MAX_PENDING_HANDSHAKES: usize = 64;
 const DUPLICATE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of responses per write.
 const MAX_RESPONSES_PER_WRITE: usize = 1024;
+/// A smaller client request is copied, so that it does not keep the connection's read buffer alive while it waits.
+const COPIED_REQUEST_BYTES: usize = 32 << 10;
 
 impl PeerTransport {
     pub(super) async fn accept(self: Arc<Self>) {
@@ -117,7 +121,7 @@ impl PeerTransport {
     /// The runtime that must handle a request, or `None` for the current one.
     fn runtime_for(&self, request: &Request) -> Option<Handle> {
         match NodeRequest::of(request.kind) {
-            Some(NodeRequest::NodeHeartbeat | NodeRequest::Leaders | NodeRequest::Client) => None,
+            Some(NodeRequest::NodeHeartbeat | NodeRequest::Leaders) => None,
             Some(_) => Some(self.runtimes.control.clone()),
             None => {
                 Some(self.replicas.get()?.upgrade()?.by_replica(request.replica)?.lane().runtime().clone())
@@ -140,6 +144,7 @@ impl PeerTransport {
         };
         let (mut from, mut to) = tokio::io::split(stream);
         let (responded, mut responses) = mpsc::unbounded_channel::<(u64, Result<Chunks, Failure>)>();
+        let cancellations = Cancellations::default();
         let receive = async {
             let mut messages = Messages::default();
             while let Some(message) = messages.next(&mut from).await? {
@@ -151,18 +156,27 @@ impl PeerTransport {
                     )));
                 }
                 let request = Request::decode(message)?;
-                let (peer_transport, responded) = (Arc::clone(&self), responded.clone());
+                let (peer_transport, responded, number) =
+                    (Arc::clone(&self), responded.clone(), request.number);
+                let reply = move |response| _ = responded.send((number, response));
                 // Spawn, so that the request completes even if the connection closes.
-                self.runtime_for(&request).unwrap_or_else(Handle::current).spawn(async move {
-                    let number = request.number;
-                    let response = match is_allowed(request.kind) {
-                        true => peer_transport.respond(request).await,
-                        false => Err(Failure::Unreachable(
-                            "the controller has not admitted this node yet".to_owned(),
-                        )),
-                    };
-                    let _ = responded.send((number, response));
-                });
+                match request.kind {
+                    CANCEL => cancellations.remove(number),
+                    kind if !is_allowed(kind) => reply(Err(Failure::Unreachable(
+                        "the controller has not admitted this node yet".to_owned(),
+                    ))),
+                    kind if kind == NodeRequest::Client.kind() => {
+                        tokio::spawn(
+                            peer_transport
+                                .respond_to_client(request.body, cancellations.add(number))
+                                .map(reply),
+                        );
+                    }
+                    _ => {
+                        let runtime = self.runtime_for(&request).unwrap_or_else(Handle::current);
+                        runtime.spawn(async move { reply(peer_transport.respond(request).await) });
+                    }
+                }
             }
             Ok(())
         };
@@ -171,6 +185,7 @@ impl PeerTransport {
             while responses.recv_many(&mut batch, MAX_RESPONSES_PER_WRITE).await > 0 {
                 let mut outgoing = Outgoing::default();
                 for (number, response) in batch.drain(..) {
+                    cancellations.remove(number);
                     let (status, body) = match response {
                         Ok(body) => (Status::Done, body),
                         Err(Failure::Rejected(reason)) => (Status::Rejected, vec![reason.into()]),
@@ -206,6 +221,19 @@ impl PeerTransport {
         let is_duplicate =
             other.run.is_some() && !heartbeat.is_empty() && !self.registry.lost_writes.is_last_run(other);
         is_duplicate.then(|| id_in_use(other.node, &address))
+    }
+
+    async fn respond_to_client(
+        self: Arc<Self>,
+        mut body: Bytes,
+        cancellation: Cancellation,
+    ) -> Result<Chunks, Failure> {
+        if body.len() < COPIED_REQUEST_BYTES {
+            body = Bytes::copy_from_slice(&body);
+        }
+        let node = self.node.get().and_then(Weak::upgrade);
+        let node = node.ok_or_else(|| Failure::Unreachable("this node is starting".to_owned()))?;
+        Ok(vec![node.handle_client(body, cancellation).await?])
     }
 
     /// Handles a peer request. The futures for rare request types are boxed. Otherwise they would enlarge this

@@ -18,6 +18,7 @@
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
 mod faults;
+mod forwarding;
 mod lasting;
 mod liveness;
 mod network;

@@ -35,8 +35,12 @@ use crate::{
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_runtime},
     error::ServiceError,
     groups::settings::Reset,
-    jobs::{calls::JobCall, transitions::Report},
+    jobs::{
+        calls::{Action, JobCall},
+        transitions::Report,
+    },
     keys::calls::KeyCall,
+    mqtt::calls::MqttCall,
     schemas::calls::SchemaCall,
     sqs::SqsCall,
     topics::CONSUMER_OFFSETS,
@@ -210,7 +214,7 @@ pub(crate) enum Call {
         id: String,
         secret: Option<String>,
     },
-    Mqtt(crate::mqtt::calls::MqttCall),
+    Mqtt(MqttCall),
 }
 
 impl Call {
@@ -218,6 +222,19 @@ impl Call {
     pub(crate) fn in_frame(frame: &[u8]) -> Option<(Self, Principal)> {
         let (call, rest) = postcard::take_from_bytes(frame.strip_prefix(&KEY)?).ok()?;
         Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
+    }
+
+    /// Whether the call only reads, and may wait for long.
+    pub(crate) fn is_cancellable(&self) -> bool {
+        matches!(
+            self,
+            Self::Wait { .. }
+                | Self::Jobs {
+                    call: JobCall::Get { .. } | JobCall::Read { action: Action::Wait(_), .. },
+                    ..
+                }
+                | Self::Mqtt(MqttCall::Read(_))
+        )
     }
 
     /// Sends the call to `node`, which may be the local node.

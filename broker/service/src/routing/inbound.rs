@@ -11,12 +11,13 @@ use alluvium_protocol::{
         alter_user_scram_credentials::AlterUserScramCredentialsRequest, create_acls::CreateAclsRequest,
         create_partitions::CreatePartitionsRequest, create_topics::CreateTopicsRequest,
         delete_acls::DeleteAclsRequest, delete_topics::DeleteTopicsRequest,
-        describe_quorum::DescribeQuorumRequest, elect_leaders::ElectLeadersRequest,
+        describe_quorum::DescribeQuorumRequest, elect_leaders::ElectLeadersRequest, fetch::FetchRequest,
         incremental_alter_configs::IncrementalAlterConfigsRequest,
         unregister_broker::UnregisterBrokerRequest, update_features::UpdateFeaturesRequest,
     },
 };
 use bytes::Bytes;
+use replication::Cancellation;
 
 use super::context_of;
 use crate::{
@@ -36,12 +37,13 @@ impl Broker {
             return;
         }
         let broker = Arc::downgrade(self);
-        self.node.set_client_handler(Arc::new(move |frame| {
+        self.node.set_client_handler(Arc::new(move |frame, cancellation| {
             let (broker, handler) = (broker.upgrade(), handler.clone());
             Box::pin(async move {
                 let broker = broker?;
                 if let Some((call, user)) = Call::in_frame(&frame) {
-                    return Some(call.respond(broker, user).await);
+                    let cancellation = call.is_cancellable().then_some(cancellation);
+                    return Some(unless_cancelled(cancellation, call.respond(broker, user)).await);
                 }
                 if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
                     return Some(call.respond(broker).await);
@@ -50,15 +52,30 @@ impl Broker {
                 let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
                     return Some(Bytes::new());
                 };
+                let key = key_and_version(&frame).map(|(key, _)| key);
                 // ElectLeaders is forwarded only for unclean elections, which need the controller.
-                let needs_controller = |(key, _)| is_controller_api(key) || key == ElectLeadersRequest::KEY;
-                let _guard = match key_and_version(&frame).is_some_and(needs_controller) {
+                let needs_controller = |key| is_controller_api(key) || key == ElectLeadersRequest::KEY;
+                let _guard = match key.is_some_and(needs_controller) {
                     true => Some(broker.node.controller_guard().await?),
                     false => None,
                 };
-                Some(handler(context, frame)?.await)
+                let cancellation = (key == Some(FetchRequest::KEY)).then_some(cancellation);
+                Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
             })
         }));
+    }
+}
+
+/// Ends a read early, with an empty response. Otherwise the long polls that clients abandon on other nodes would pile up
+/// here. Writes get no `cancellation`, because they have to complete.
+async fn unless_cancelled(
+    cancellation: Option<Cancellation>,
+    response: impl Future<Output = Bytes>,
+) -> Bytes {
+    tokio::select! {
+        biased;
+        response = response => response,
+        () = cancellation.unwrap_or_default().wait() => Bytes::new(),
     }
 }
 

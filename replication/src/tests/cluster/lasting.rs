@@ -31,7 +31,7 @@ const SECOND: Duration = Duration::from_secs(1);
 impl Cluster {
     /// Starts three nodes, with the controller as preferred leader of every topic. Also returns the node indexes,
     /// controller first.
-    async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
+    pub(super) async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
         let mut cluster = Self::unstarted(seed, 3, Mutation::None);
         cluster.heal().await;
         // Until its first heartbeat, a node counts as down.
@@ -346,7 +346,7 @@ fn a_silent_connection_for_forwarded_requests_is_replaced() {
         let (cluster, [controller, other, _]) = Cluster::led_by_controller(92).await;
         cluster.network.corrupt_no_frames();
         let id = cluster.members[controller].id;
-        cluster.node(controller).set_client_handler(Arc::new(|request| async { Some(request) }.boxed()));
+        cluster.node(controller).set_client_handler(Arc::new(|request, _| async { Some(request) }.boxed()));
         let forward =
             async || cluster.node(other).forward_to_node(id, "request".into(), SECOND / 5).await.is_ok();
         // Forwarded requests take turns on the connections. There is one for each worker.
