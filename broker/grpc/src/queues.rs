@@ -42,8 +42,7 @@ pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<Rece
     let names = (queue.clone(), if topic.is_empty() { queue } else { topic });
     let received = &mut loop {
         let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
-        let options =
-            ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms, transfer: None };
+        let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
         let acquired = acquire(Caller::clone(user), names.clone(), options).await?;
         if !acquired.received.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
             break acquired;

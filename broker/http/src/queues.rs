@@ -77,7 +77,6 @@ async fn receive(
         max_bytes: BODY_BYTES / 2,
         max_wait: wait_of(query.wait.as_deref())?,
         lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
-        transfer: None,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
     let mut received =

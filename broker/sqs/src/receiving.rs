@@ -81,7 +81,6 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         max_bytes: MAX_BYTES,
         max_wait: Duration::from_secs(wait.into()),
         lock_ms: Some(i64::from(timeout.max(1)) * 1000),
-        transfer: None,
     };
     let mut acquired =
         acquire(Caller::clone(request), (queue.name().to_owned(), queue.name().to_owned()), options).await?;

@@ -171,20 +171,16 @@ async fn take(
     holder: Holder,
 ) {
     let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
-    let mut options = ReceiveOptions {
-        max_records,
-        max_bytes: 2 << 20,
-        max_wait: Duration::ZERO,
-        lock_ms: Some(LOCK_MS),
-        transfer: Some(Transfer::Delivery),
-    };
+    let mut options =
+        ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
+    let has_room = move || budget.has_room_for(Transfer::Delivery);
     while let Ok(room) = batches.reserve().await {
-        while !budget.has_room_for(Transfer::Delivery) {
+        while !has_room() {
             sleep(MEMORY_INTERVAL).await;
         }
+        let names = (group.clone(), topic.clone());
         let acquired =
-            acquire_within(Arc::clone(&memory), caller.clone(), (group.clone(), topic.clone()), options)
-                .await;
+            acquire_within(Arc::clone(&memory), caller.clone(), names, options, has_room.clone()).await;
         let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
         let Some(mut acquired) = acquired.ok().filter(|it| !it.received.records.is_empty()) else {
             if is_first {

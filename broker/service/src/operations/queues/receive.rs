@@ -17,7 +17,7 @@ use super::{
     sessionless::{authorize, check_lock, report_consumer},
 };
 use crate::{
-    budget::{Share, Transfer, exhausted},
+    budget::{Share, exhausted},
     caller::{Caller, RetryBackoff, by_leader},
     error::ServiceError,
     groups::settings::{GroupSettings, QueueKind},
@@ -37,8 +37,6 @@ pub struct ReceiveOptions {
     pub max_wait: Duration,
     /// Overrides the group's lock duration.
     pub lock_ms: Option<i64>,
-    /// Applies the stricter memory limit for records that a slow client may hold.
-    pub transfer: Option<Transfer>,
 }
 
 pub struct Received {
@@ -58,7 +56,7 @@ pub struct Delivery {
 }
 
 /// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
-/// permissions and `may_continue` again. `abandoned` ends a wait early.
+/// permissions and `may_continue` again. `abandoned` also interrupts a wait.
 pub async fn receive(
     caller: &Caller,
     group: String,
@@ -78,7 +76,7 @@ pub async fn receive(
         // For the results and progress of earlier jobs.
         quota::throttle(caller, Quota::Produce).await;
     }
-    while may_continue() {
+    while may_continue() && abandoned.as_mut().now_or_never().is_none() {
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
         check_lock(caller, options.lock_ms).await?;
@@ -95,11 +93,7 @@ pub async fn receive(
             let bytes = (options.max_bytes / 2)
                 .min(budget.for_records())
                 .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
-            let reserved = match options.transfer.is_none_or(|it| budget.has_room_for(it)) {
-                true => budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await,
-                false => Err(exhausted()),
-            };
-            let reserved = match reserved {
+            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
                 Ok(reserved) => reserved,
                 Err(_) if !records.is_empty() => break,
                 Err(error) => return Err(error),

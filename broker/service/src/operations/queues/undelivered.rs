@@ -4,7 +4,6 @@ use std::{mem::take, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::receipts::Settlement;
-use futures_util::FutureExt;
 use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{Receipt, ReceiveOptions, Received, acknowledge, receive};
@@ -47,20 +46,22 @@ pub async fn acquire(
     options: ReceiveOptions,
 ) -> Result<Undelivered, ServiceError> {
     let memory = Arc::new(caller.budget().charge(TASK_BYTES));
-    acquire_within(memory, caller, names, options).await
+    acquire_within(memory, caller, names, options, || true).await
 }
 
-/// Like `acquire`, for a caller that has reserved `TASK_BYTES`. The task keeps that reservation until it ends.
+/// Like `acquire`, for a caller that has reserved `TASK_BYTES`. The task keeps that reservation until it ends. If
+/// `may_load` does not hold before an attempt, the result is empty.
 pub(crate) async fn acquire_within(
     memory: Arc<Share>,
     caller: Caller,
     (queue, topic): (String, String),
     options: ReceiveOptions,
+    may_load: impl Fn() -> bool + Send + Sync + 'static,
 ) -> Result<Undelivered, ServiceError> {
-    let ((sender, result), (_calling, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+    let (mut sender, result) = oneshot::channel();
     tokio::spawn(async move {
-        let may_continue = || !sender.is_closed() && !caller.context.is_deleted(&caller.broker);
-        let received = receive(&caller, queue.clone(), &topic, options, may_continue, ended.map(drop)).await;
+        let may_continue = || may_load() && !caller.context.is_deleted(&caller.broker);
+        let received = receive(&caller, queue.clone(), &topic, options, may_continue, sender.closed()).await;
         drop((sender.send(received.map(|received| Undelivered { received, caller, queue })), memory));
     });
     result.await.map_err(|_| ErrorCode::UnknownServerError)?
