@@ -1,9 +1,12 @@
 //! Persistent sessions, takeovers and wills.
 
-use std::{thread, time::Duration};
+use std::{process::Command, thread, time::Duration};
 
 use super::{SETTINGS, client::*, start};
-use crate::support::broker::Broker;
+use crate::support::{
+    broker::{Broker, program},
+    toolchain::run_checked,
+};
 
 #[test]
 fn a_session_gets_what_it_has_missed_until_it_is_cleaned_or_expires() {
@@ -101,4 +104,19 @@ fn a_message_that_was_sent_no_longer_expires() {
     device.peek();
     thread::sleep(Duration::from_secs(2));
     assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(1), "brief");
+}
+
+#[test]
+fn messages_that_are_deleted_before_a_session_resumes_are_counted_once() {
+    let (broker, mut publisher) = start(&[]);
+    let mut device = Client::persistent(&broker.mqtt, "device");
+    device.subscribe("t", 1);
+    device.disconnect();
+    ["a", "b", "c", "d", "e"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    run_checked(
+        Command::new(program()).args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
+        "",
+    );
+    assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(2), "d e");
+    assert_eq!(broker.metric("alluvium_mqtt_expired_total"), 3);
 }

@@ -7,6 +7,7 @@ mod subscriptions;
 use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
+    ops::Range,
     pin::pin,
     sync::Arc,
     task::Poll,
@@ -72,6 +73,13 @@ struct Loaded {
     memory: Share,
 }
 
+/// The result of `catch_up`.
+struct Read {
+    loaded: Loaded,
+    /// The offsets that retention deleted before they were scanned.
+    expired: Range<i64>,
+}
+
 enum Step {
     Deliver(Delivery),
     Skipped,
@@ -91,7 +99,7 @@ pub struct Feed {
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
     connected_at: i64,
     loaded: Option<Loaded>,
-    reading: Option<JoinSet<Result<Loaded, ServiceError>>>,
+    reading: Option<JoinSet<Result<Read, ServiceError>>>,
     /// From this offset on, `reading` may lack the messages of filters that were added after it began.
     read_limit: i64,
     /// The filters whose retained messages are being sent.
@@ -434,9 +442,15 @@ impl Feed {
     }
 
     /// `read` is `None` if its task has failed.
-    fn finish_reading(&mut self, read: Option<Result<Loaded, ServiceError>>) -> Result<(), ServiceError> {
+    fn finish_reading(&mut self, read: Option<Result<Read, ServiceError>>) -> Result<(), ServiceError> {
         (self.reading, self.is_log_shed) = (None, false);
-        let loaded = self.loaded.insert(read.ok_or(ErrorCode::BrokerNotAvailable)??);
+        let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
+        if !expired.is_empty() {
+            // The position moves now, so that a read that is repeated does not count them again.
+            self.position.next = self.position.next.max(expired.end);
+            self.caller.broker.metrics.mqtt_expired.inc_by(expired.end.abs_diff(expired.start));
+        }
+        let loaded = self.loaded.insert(loaded);
         loaded.messages.retain(|it| it.offset < self.read_limit);
         loaded.end = loaded.end.min(self.read_limit);
         Ok(())
@@ -479,7 +493,7 @@ fn catch_up(
     budget: Budget,
     mut query: Query,
     end: i64,
-) -> JoinSet<Result<Loaded, ServiceError>> {
+) -> JoinSet<Result<Read, ServiceError>> {
     JoinSet::from_iter([async move {
         let deadline = Instant::now() + SCAN_INTERVAL;
         loop {
@@ -490,14 +504,12 @@ fn catch_up(
                 continue;
             }
             let Chunk { records, next, start, .. } = query.clone().send(&broker).await?;
-            broker.metrics.mqtt_expired.inc_by((start - query.from).max(0).unsigned_abs());
-            if !records.is_empty() || next >= end || next <= query.from || Instant::now() >= deadline {
+            let expired = query.from..start.min(next);
+            let is_over = next >= end || next <= query.from || Instant::now() >= deadline;
+            if is_over || !records.is_empty() || !expired.is_empty() {
                 let memory = budget.charge(records.iter().map(|it| it.size()).sum());
-                return Ok(Loaded {
-                    messages: records.into_iter().filter_map(Entry::of).collect(),
-                    end: next,
-                    memory,
-                });
+                let messages = records.into_iter().filter_map(Entry::of).collect();
+                return Ok(Read { loaded: Loaded { messages, end: next, memory }, expired });
             }
             query.from = next;
         }
