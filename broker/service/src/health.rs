@@ -6,6 +6,7 @@ use std::sync::Arc;
 use replication::{Assessment, PartitionName, cluster::placement::NodeState, metadata::MetadataImage};
 
 use crate::broker::Broker;
+use crate::workers::run_cancellable;
 
 /// Maximum number of failures that a check lists by name.
 pub const MAX_LISTED: usize = 5;
@@ -39,7 +40,7 @@ impl Check {
 pub(crate) async fn assess(broker: &Broker) -> Assessment {
     let node = Arc::clone(&broker.node);
     // If the task fails, use the default status. It has no controller, so the cluster is reported as unhealthy.
-    tokio::task::spawn_blocking(move || node.assess()).await.unwrap_or_default()
+    run_cancellable(move || node.assess()).await.unwrap_or_default()
 }
 
 pub const CONTROLLER_CHECK: &str = "active controller";

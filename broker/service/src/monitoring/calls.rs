@@ -14,7 +14,7 @@ use super::{
     history::{History, STEP_MS, Sample, SampleId},
     report,
 };
-use crate::{broker::Broker, lock};
+use crate::{broker::Broker, lock, workers::run_cancellable};
 
 const KEY: [u8; 2] = (-2_i16).to_be_bytes();
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl Call {
             }
             Self::History => {
                 let history = move || encode(&*lock(&broker.monitor.history));
-                tokio::task::spawn_blocking(history).await.unwrap_or_default()
+                run_cancellable(history).await.unwrap_or_default()
             }
             Self::Report => report::local(&broker).await.as_ref().map(encode).unwrap_or_default(),
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::history::Traffic;
-use crate::{broker::Broker, lock};
+use crate::{broker::Broker, lock, workers::run_cancellable};
 
 /// The approximate size up to which a report lists groups, those with the largest lag first.
 const MAX_GROUP_BYTES: usize = 2 << 20;
@@ -66,7 +66,7 @@ pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
         }
     }
     let broker = Arc::clone(broker);
-    tokio::task::spawn_blocking(move || collect(&broker, &listed, is_complete)).await.ok()
+    run_cancellable(move || collect(&broker, &listed, is_complete)).await
 }
 
 fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report {

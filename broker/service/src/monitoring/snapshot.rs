@@ -18,7 +18,7 @@ use super::{
     history::Traffic,
     report::{self, Report},
 };
-use crate::{broker::Broker, error::ServiceError, partitions::Topic};
+use crate::{broker::Broker, error::ServiceError, partitions::Topic, workers::run_cancellable};
 
 /// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -99,8 +99,8 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     let (local, remote) = join(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote)).await;
     let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
     let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
-    let snapshot = tokio::task::spawn_blocking(move || assemble(&shared, reports)).await;
-    Ok(Arc::clone(cached.insert(Arc::new(snapshot.map_err(|_| ErrorCode::BrokerNotAvailable)?))))
+    let snapshot = run_cancellable(move || assemble(&shared, reports)).await;
+    Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))
 }
 
 fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {

@@ -22,6 +22,7 @@ use crate::{
     error::ServiceError,
     jobs::event::{STATE, State, Status},
     keys::entry::Term,
+    workers::run_cancellable,
 };
 
 /// The record headers that control queue delivery.
@@ -39,13 +40,13 @@ const RECENT_OFFSETS: i64 = 4096;
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
-/// Runs `read` on the blocking thread pool.
+/// Runs `read` on the blocking thread pool, unless the future is dropped before a thread is free.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     partition: &Arc<Partition>,
     read: impl FnOnce(&Arc<Partition>) -> Result<T, ServiceError> + Send + 'static,
 ) -> Result<T, ServiceError> {
     let partition = Arc::clone(partition);
-    tokio::task::spawn_blocking(move || read(&partition)).await.map_err(|_| ReplicationError::Stopping)?
+    run_cancellable(move || read(&partition)).await.ok_or(ReplicationError::Stopping)?
 }
 
 /// Runs `read` on this thread if it starts at `offset` near the end of the log and need not wait, which saves two thread

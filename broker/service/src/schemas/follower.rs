@@ -26,6 +26,7 @@ use crate::{
     error::ServiceError,
     partitions::Topic,
     queues::{calls::Call, reading::corrupt},
+    workers::run_cancellable,
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -252,7 +253,7 @@ pub(super) async fn read(
                 records::joined(&partition.read_applied(start, CHUNK_BYTES, end)?)
                     .map_err(|it| corrupt(it.to_string()))
             };
-            tokio::task::spawn_blocking(read).await.map_err(|_| ReplicationError::Stopping)??
+            run_cancellable(read).await.ok_or(ReplicationError::Stopping)??
         }
         false => Bytes::new(),
     };

@@ -29,6 +29,7 @@ use crate::{
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::{Topic, TopicCounters, TopicKey},
+    workers::run_cancellable,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -258,11 +259,8 @@ impl Reads {
             return pass;
         }
         let reads = Arc::clone(self);
-        match tokio::task::spawn_blocking(move || reads.read_now(Waiting::ForDisk)).await {
-            Ok(pass) => pass,
-            // The thread panicked or the runtime is shutting down. Return the records that were in memory.
-            Err(_) => pass,
-        }
+        // If the thread panicked or the runtime is shutting down, return the records that were in memory.
+        run_cancellable(move || reads.read_now(Waiting::ForDisk)).await.unwrap_or(pass)
     }
 
     /// Reads the partitions in order. Each partition may use only the part of `max_bytes` that the earlier partitions

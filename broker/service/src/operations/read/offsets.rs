@@ -25,6 +25,7 @@ use crate::{
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Topic,
+    workers::run_cancellable,
 };
 
 /// Maximum number of concurrent partition lookups per topic.
@@ -204,8 +205,8 @@ async fn search_blocking(
     partition: Arc<Partition>,
     lookup: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
 ) -> Result<ListedOffset, ErrorCode> {
-    let result = tokio::task::spawn_blocking(move || lookup(&partition)).await;
-    let found = result.map_err(|_| ErrorCode::UnknownServerError)?.map_err(|error| error.code())?;
+    let result = run_cancellable(move || lookup(&partition)).await;
+    let found = result.ok_or(ErrorCode::UnknownServerError)?.map_err(|error| error.code())?;
     Ok(found.map_or(ListedOffset::NONE, |(offset, timestamp, leader_epoch)| ListedOffset {
         offset,
         timestamp,

@@ -16,6 +16,7 @@ use crate::{
     caller::{Caller, END, START, by_leader},
     error::ServiceError,
     partitions::Topic,
+    workers::run_cancellable,
 };
 
 impl Caller {
@@ -134,5 +135,5 @@ async fn load(caller: &Caller, results: &[FetchedPartition]) -> Option<Bytes> {
     }
     let memory = caller.broker.budget.reserve(bytes).await.ok()?;
     let slices: Vec<_> = results.iter().flat_map(|it| &it.records).cloned().collect();
-    tokio::task::spawn_blocking(move || Some(memory.attach(records::joined(&slices).ok()?))).await.ok()?
+    run_cancellable(move || Some(memory.attach(records::joined(&slices).ok()?))).await?
 }

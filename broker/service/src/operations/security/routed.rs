@@ -18,6 +18,7 @@ use crate::{
     caller::{Caller, only},
     error::ServiceError,
     operations::topics::batch::with_api,
+    workers::run_cancellable,
 };
 
 /// Creates a user or replaces its password, for all SCRAM mechanisms. Requires ALTER on the cluster.
@@ -38,8 +39,7 @@ pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result
                 salt: salt.into(),
             }
         };
-        let upsertion =
-            tokio::task::spawn_blocking(derive).await.map_err(|_| ErrorCode::BrokerNotAvailable)?;
+        let upsertion = run_cancellable(derive).await.ok_or(ErrorCode::BrokerNotAvailable)?;
         let operation = |Caller { broker, context }| async move {
             only(super::alter_credentials(&broker, &context, &[], &[upsertion]).await?)?.1
         };
