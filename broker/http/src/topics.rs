@@ -110,7 +110,7 @@ pub(super) struct Partition {
 
 pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
     let topic = find(caller, name, false).await?;
-    let all = topics::describe(caller, name, false).await?.partitions;
+    let all = topics::describe(caller, name).await?.partitions;
     let offsets = |end| caller.offsets(&topic, (0..all.len() as i32).collect(), end);
     let (starts, ends) = (offsets(START).await, offsets(END).await);
     let partitions = all.into_iter().map(|it| Partition {

@@ -140,6 +140,15 @@ impl Caller {
         caller
     }
 
+    /// Waits until this node knows every metadata change that has been answered on any node.
+    pub(crate) async fn confirm_metadata(&self) -> Result<(), ServiceError> {
+        let retries = RetryBackoff::new();
+        while let Err(error) = self.broker.node.confirmed_metadata().await {
+            retries.back_off(error.into()).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_local(&self, node: i32) -> bool {
         node == self.broker.config.node_id
     }

@@ -23,7 +23,7 @@ pub use crate::jobs::{
 use crate::{
     access::AccessCheck,
     budget::Share,
-    caller::{Caller, RouteTarget},
+    caller::{Caller, RetryBackoff, RouteTarget},
     error::ServiceError,
     jobs::{
         calls::{Action, JobCall},
@@ -56,13 +56,7 @@ const LISTED_JOB_BYTES: usize = 2560;
 
 /// Looks up the topic of a job queue, requiring DESCRIBE on it.
 pub async fn find(caller: &Caller, queue: &str) -> Result<Arc<Topic>, ServiceError> {
-    let mut found = topics::find(caller, queue, false).await;
-    if found.as_ref().is_err_and(|it| it.error == ErrorCode::UnknownTopicOrPartition) {
-        // The queue may have been created through another node a moment ago.
-        caller.broker.node.confirmed_metadata().await?;
-        found = topics::find(caller, queue, false).await;
-    }
-    match found {
+    match topics::find(caller, queue, false).await {
         Ok(topic) if topic.config.has_jobs => Ok(topic),
         Ok(_) => Err(ServiceError::invalid(format!(
             "topic '{queue}' is not a job queue: it lacks jobs.enable=true"
@@ -81,23 +75,23 @@ async fn find_or_create(caller: &Caller, queue: &str) -> Result<Arc<Topic>, Serv
             if it.error == ErrorCode::UnknownTopicOrPartition && caller.broker.config.auto_create_topics => {}
         found => return found,
     }
-    let configs = vec![("jobs.enable".into(), Some("true".into()))];
-    let topic = TopicSpec {
+    let spec = || TopicSpec {
         name: queue.into(),
         num_partitions: -1,
         replication_factor: -1,
         assignments: Vec::new(),
-        configs,
+        configs: vec![("jobs.enable".into(), Some("true".into()))],
     };
-    match topics::create(caller, topic).await {
-        Err(error) if error.error != ErrorCode::TopicAlreadyExists => Err(error),
-        _ => {
-            let topic = find(caller, queue).await?;
-            // If this fails, the partition leaders create the group when they load the queue.
-            let _ = named::reserve_group(&caller.broker, &topic).await;
-            Ok(topic)
-        }
+    let retries = RetryBackoff::new();
+    while let Err(error) = topics::create(caller, spec()).await
+        && error.error != ErrorCode::TopicAlreadyExists
+    {
+        retries.back_off(error).await?;
     }
+    let topic = find(caller, queue).await?;
+    // If this fails, the partition leaders create the group when they load the queue.
+    let _ = named::reserve_group(&caller.broker, &topic).await;
+    Ok(topic)
 }
 
 pub struct Submitted {

@@ -10,13 +10,7 @@ pub use manage::{alter, create, delete};
 pub use messages::{change_visibility, count, delete_messages, purge};
 
 pub use crate::sqs::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
-use crate::{
-    access::AccessCheck,
-    caller::{Caller, RetryBackoff},
-    error::ServiceError,
-    partitions::Topic,
-    sqs::ENTRY,
-};
+use crate::{access::AccessCheck, caller::Caller, error::ServiceError, partitions::Topic, sqs::ENTRY};
 
 pub struct Queue {
     pub topic: Arc<Topic>,
@@ -44,15 +38,6 @@ impl Queue {
     }
 }
 
-/// Waits until this node knows every change that has been answered on any node.
-async fn confirm_metadata(caller: &Caller) -> Result<(), ServiceError> {
-    let retries = RetryBackoff::new();
-    while let Err(error) = caller.broker.node.confirmed_metadata().await {
-        retries.back_off(error.into()).await?;
-    }
-    Ok(())
-}
-
 /// Requires DESCRIBE on the topic. The attributes may be out of date for a moment.
 pub async fn find(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
@@ -65,13 +50,13 @@ pub async fn find(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
 /// Like `find`, but asks the controller.
 pub async fn find_current(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
-    confirm_metadata(caller).await?;
+    caller.confirm_metadata().await?;
     Ok(Queue::lookup(caller, name).ok_or(ErrorCode::UnknownTopicOrPartition)?)
 }
 
 /// The sorted names of the queues that the caller may describe, or of those whose dead letters go to `target`.
 pub async fn list(caller: &Caller, target: Option<&str>) -> Result<Vec<Arc<str>>, ServiceError> {
-    confirm_metadata(caller).await?;
+    caller.confirm_metadata().await?;
     let (image, access) = (caller.broker.node.metadata(), AccessCheck::new(&caller.broker, &caller.context));
     let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
     let mut names =

@@ -50,16 +50,17 @@ impl TopicRef {
 }
 
 /// Looks up a topic, requiring DESCRIBE on it. With `auto_create`, a missing topic is created as it would be for a
-/// Kafka producer.
+/// Kafka producer. Reports a topic as missing only if the controller confirms that, because clients do not retry it.
 pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<Topic>, ServiceError> {
     let Caller { broker, context } = caller;
     let with_name = |error: ServiceError| error.of(format_args!("topic '{name:.250}'"));
     AccessCheck::new(broker, context).describes(name).map_err(|code| with_name(code.into()))?;
-    if auto_create
-        && broker.partitions.topic(name).is_none()
-        && let Some(code) = describe(caller, name, true).await?.error
-    {
-        return Err(with_name(code.into()));
+    if let Some(topic) = broker.partitions.topic(name) {
+        return Ok(topic);
+    }
+    match auto_create && broker.config.auto_create_topics {
+        true => Box::pin(metadata::auto_create(caller, name)).await.map_err(with_name)?,
+        false => Box::pin(caller.confirm_metadata()).await.map_err(with_name)?,
     }
     let unknown = || ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic");
     broker.partitions.topic(name).ok_or_else(|| with_name(unknown()))

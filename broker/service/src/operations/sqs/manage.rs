@@ -13,7 +13,7 @@ use replication::metadata::{
 };
 use uuid::Uuid;
 
-use super::{Attributes, Definition, Queue, confirm_metadata, find_current};
+use super::{Attributes, Definition, Queue, find_current};
 use crate::{
     access::AccessCheck,
     amqp::calls::AmqpCall,
@@ -102,7 +102,7 @@ pub async fn create(
 ) -> Result<Queue, ServiceError> {
     let Caller { broker, context } = caller;
     AccessCheck::new(broker, context).describes(name)?;
-    confirm_metadata(caller).await?;
+    caller.confirm_metadata().await?;
     if let Some(queue) = Queue::lookup(caller, name) {
         return Ok(queue);
     }
@@ -146,7 +146,7 @@ async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> R
     };
     match topics::create(caller, spec).await {
         Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
-            confirm_metadata(caller).await.map(|()| false)
+            caller.confirm_metadata().await.map(|()| false)
         }
         created => created.map(|_| true),
     }

@@ -11,7 +11,7 @@ use super::{TopicRef, batch::with_api, cluster, mutation};
 use crate::{
     access::AccessCheck,
     broker::{Broker, BrokerAddress, Context},
-    caller::{Caller, only},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
     topics,
 };
@@ -30,6 +30,8 @@ pub struct MetadataQuery {
     /// If set, a topic that is requested by ID or without a name fails with INVALID_REQUEST.
     pub names_only: bool,
     pub auto_create: bool,
+    /// Replaces the short wait for auto-created topics.
+    pub creation_timeout: Option<Duration>,
     pub include_topic_operations: bool,
     pub include_cluster_operations: bool,
     /// Also lists recently stopped brokers, if the cluster uses transactions.
@@ -121,9 +123,30 @@ pub async fn list(caller: &Caller) -> Result<Metadata, ServiceError> {
 }
 
 /// Describes one topic. A denied or unknown topic is reported in [`TopicMetadata::error`].
-pub async fn describe(caller: &Caller, name: &str, auto_create: bool) -> Result<TopicMetadata, ServiceError> {
+pub async fn describe(caller: &Caller, name: &str) -> Result<TopicMetadata, ServiceError> {
     let topics = Some(vec![TopicRef::named(name.into())]);
-    only(run(caller, MetadataQuery { topics, auto_create, ..Default::default() }).await?.topics)
+    only(run(caller, MetadataQuery { topics, ..Default::default() }).await?.topics)
+}
+
+/// Creates a topic unless it exists, and retries during a failover. `auto.create.topics.enable` must be set.
+pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    let retries = RetryBackoff::new();
+    loop {
+        let query = MetadataQuery {
+            topics: Some(vec![TopicRef::named(name.into())]),
+            auto_create: true,
+            creation_timeout: Some(REQUEST_TIMEOUT / 2),
+            ..Default::default()
+        };
+        let error = match only(run(caller, query).await?.topics)?.error {
+            None => return Ok(()),
+            Some(ErrorCode::UnknownTopicOrPartition) => {
+                ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet")
+            }
+            Some(code) => code.into(),
+        };
+        retries.back_off(error).await?;
+    }
 }
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
@@ -136,7 +159,7 @@ async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceE
 pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQuery) -> Metadata {
     let access = AccessCheck::new(broker, context);
     let (mut described, mut throttle_time_ms) = (0, 0);
-    let deadline = Instant::now() + CREATION_TIMEOUT;
+    let deadline = Instant::now() + query.creation_timeout.unwrap_or(CREATION_TIMEOUT);
     let mut results = Vec::new();
     if let Some(requested) = &query.topics {
         let mut seen = HashSet::new();
