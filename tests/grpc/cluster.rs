@@ -8,11 +8,14 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{bytes, client::Client, produce, text, verdict};
+use super::{
+    assert_fails, bytes, client::Client, produce, read, text, values, verdict,
+    work::assert_old_stream_is_fenced,
+};
 use crate::support::{
     cluster::StopMode,
     http::ok,
-    nodes::{Nodes, random},
+    nodes::{Nodes, leader_of, random},
     seed::seed,
     wait::wait_for,
 };
@@ -95,4 +98,36 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
         produce(&delivery["record"]["partition"], "late");
         assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "late");
     }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_old_stream_stays_fenced_after_a_failover() {
+    let (mut nodes, urls) = Nodes::start("http");
+    Client::open(&urls[0]).call("Topics/Produce", produce("q", "a b")).unwrap();
+    let leader = leader_of(&urls[0], "q");
+    let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
+    assert_old_stream_is_fenced(&old, &new, || {
+        nodes.cluster.end(leader, StopMode::Killed);
+        wait_for(|| (leader_of(&urls[(leader + 1) % 3], "q") != leader).then_some(()));
+        // A stream tells the leader of its records every three seconds.
+        thread::sleep(Duration::from_secs(9));
+    });
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_without_a_controller_waits_instead_of_reporting_a_topic_as_missing() {
+    let (nodes, urls) = Nodes::start("http");
+    let connect = |at: usize| Client::open(&urls[at]);
+    thread::scope(|scope| {
+        nodes.isolate(0, || {
+            wait_for(|| connect(1).call("Topics/Produce", produce("known", "a")).ok());
+            scope.spawn(|| assert_eq!(values(&read(&connect(0), json!({"topic": "known"})).unwrap()), "a"));
+            scope.spawn(|| connect(0).call("Topics/Produce", produce("new", "b")).unwrap());
+            scope.spawn(|| connect(0).call("Jobs/Submit", json!({"queue": "jobs"})).unwrap());
+            scope.spawn(|| assert_fails(read(&connect(0), json!({"topic": "missing"})), 5, "no such topic"));
+            thread::sleep(Duration::from_secs(3));
+        });
+    });
 }

@@ -111,6 +111,40 @@ fn a_running_job_survives_a_restart_and_a_new_stream_resumes_it() {
     assert_eq!(worker.until("failures")[0]["cancelled"], Value::Bool(true));
 }
 
+/// Resumes one of the two records of the queue `q` on a second stream. The first stream ends after `meanwhile`.
+pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile: impl FnOnce()) {
+    let (mut first, mut held) = (old.start("Queues/Work").expect("a call"), Vec::new());
+    first.send(json!({"queue": "q", "credit": 2}));
+    while held.len() < 2 {
+        held.extend(first.until("deliveries").as_array().expect("deliveries").iter().cloned());
+    }
+    let mut second = new.start("Queues/Work").expect("a call");
+    second.send(json!({"queue": "q", "verdicts": [verdict(&held[0], "RENEW")]}));
+    second.until("settled");
+    meanwhile();
+    // The wait is shorter than the locks.
+    let released = || {
+        let received = new.call("Queues/Receive", json!({"queue": "q", "limit": 2, "wait_ms": 20_000}));
+        each(&received.expect("a response")["deliveries"], "record")
+    };
+    drop(first);
+    assert_eq!(released(), json!([held[1]["record"]]));
+    second.send(json!({"verdicts": [verdict(&held[0], "RENEW")]}));
+    assert_eq!(second.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    drop(second);
+    assert_eq!(released(), json!([held[0]["record"]]));
+}
+
+#[test]
+fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a b")).unwrap();
+    assert_old_stream_is_fenced(&client, &client, || {});
+    let (_broker, client) = start();
+    ["a", "b"].into_iter().for_each(|id| submit(&client, id));
+    assert_old_stream_is_fenced(&client, &client, || {});
+}
+
 #[test]
 fn verdicts_that_arrive_together_share_a_response_and_a_late_renewal_undoes_none() {
     let (_broker, client) = start();

@@ -6,7 +6,7 @@
 //! renew     extends the locks of the records that the worker holds
 //! ```
 //! The locks are ordinary ones, so they expire if this node fails. When the stream ends, the held records are released,
-//! unless the node or the token has failed: the worker then resumes them on another stream.
+//! unless the node or the token has failed: the worker then resumes them on another stream, which fences this one.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,12 +20,12 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     lock,
-    operations::queues::{Receipt, give_back},
+    operations::queues::{Holder, Receipt, give_back},
 };
 use futures_util::FutureExt;
 use tokio::{
     sync::{Notify, mpsc},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -53,6 +53,7 @@ struct Worker<'a> {
     user: &'a User,
     outbox: &'a Outbox,
     queue: String,
+    holder: Holder,
     state: Mutex<State>,
     /// Signals new credit, or room for more records.
     may_deliver: Notify,
@@ -62,6 +63,8 @@ struct Worker<'a> {
 struct State {
     credit: usize,
     held: HashSet<String>,
+    /// Whether the stream has taken records over from another.
+    has_resumed: bool,
     /// The held records of a response that is not sent in full yet.
     unsent: Vec<String>,
 }
@@ -95,7 +98,14 @@ impl Requests {
 pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
     let (WorkRequest { queue, topic, credit, verdicts }, _, memory) = inbox.first().await?;
     validate(&verdicts)?;
-    let worker = Worker { user, outbox, queue, state: Mutex::default(), may_deliver: Notify::new() };
+    let worker = Worker {
+        user,
+        outbox,
+        queue,
+        holder: Holder::random(),
+        state: Mutex::default(),
+        may_deliver: Notify::new(),
+    };
     // A renewal can wait for a failover, and a report for the worker. Neither may hold up the other.
     let (lost, reports) = mpsc::unbounded_channel();
     let result = async {
@@ -166,7 +176,14 @@ impl Worker<'_> {
             Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
             None => **renews,
         });
-        lock(&self.state).held.extend(held.map(|it| (*it.0).to_owned()));
+        let resumed = {
+            let mut state = lock(&self.state);
+            let added = held.map(|it| (*it.0).to_owned()).filter(|it| state.held.insert(it.clone()));
+            let resumed = Vec::from_iter(added.filter(|it| !ending.contains(it)));
+            state.has_resumed |= !resumed.is_empty();
+            resumed
+        };
+        let _ = timeout(RENEW_INTERVAL, self.holder.take_over(self.user, &self.queue, resumed)).await;
         let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
         self.outbox
             .send(WorkResponse {
@@ -221,9 +238,17 @@ impl Worker<'_> {
         let mut deadline = Instant::now() + RENEW_TIMEOUT;
         loop {
             sleep(RENEW_INTERVAL).await;
-            let held = lock(&self.state).held.clone();
+            let (held, has_resumed) =
+                Some(lock(&self.state)).map(|it| (it.held.clone(), it.has_resumed)).unwrap_or_default();
+            let kept = self.holder.keep(
+                self.user,
+                &self.queue,
+                if has_resumed { held.clone() } else { HashSet::new() },
+            );
             let (count, renewals) = (held.len(), verdicts(held, Action::Renew, LOCK_MS));
-            let mut failures = apply(self.user, &self.queue, renewals).await?;
+            let (failures, _) =
+                tokio::join!(apply(self.user, &self.queue, renewals), timeout(RENEW_INTERVAL, kept));
+            let mut failures = failures?;
             if count == 0 || failures.iter().filter(|it| it.0.is_retriable()).count() < count {
                 deadline = Instant::now() + RENEW_TIMEOUT;
             } else if Instant::now() >= deadline {
@@ -257,11 +282,14 @@ impl Drop for Worker<'_> {
         let State { mut held, unsent, .. } = std::mem::take(&mut *lock(&self.state));
         unsent.iter().for_each(|it| _ = held.remove(it));
         give_back(self.user, &self.queue, unsent.iter().filter_map(|it| Receipt::parse(it)));
-        let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
+        let (caller, queue, holder) =
+            (Caller::clone(self.user), std::mem::take(&mut self.queue), self.holder);
         if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
             // If this fails, the locks expire.
-            runtime
-                .spawn(async move { drop(apply(&caller, &queue, verdicts(held, Action::Release, 0)).await) });
+            runtime.spawn(async move {
+                let kept = holder.keep(&caller, &queue, held).await;
+                drop(apply(&caller, &queue, verdicts(kept, Action::Release, 0)).await);
+            });
         }
     }
 }

@@ -27,6 +27,7 @@ pub mod traces;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
+    num::NonZeroU64,
     ops::{Range, RangeInclusive},
     sync::Arc,
 };
@@ -166,6 +167,8 @@ struct Lock {
     terms: LockTerms,
     /// Whether the record must be read from the log again before it is redelivered.
     is_stale: bool,
+    /// See `Queue::note_holder`. It is not stored.
+    holder: Option<NonZeroU64>,
 }
 
 /// The in-memory delivery state of one share partition. See the module documentation.
@@ -472,7 +475,10 @@ impl Queue {
                 throttle = self.throttle(record.offset, count);
             }
             self.ready.remove(&ready_key);
-            self.lock(Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false }, now_ms);
+            self.lock(
+                Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false, holder: None },
+                now_ms,
+            );
             taken.push((record, count.saturating_add(1)));
             followers.extend(self.offer_follower(&record));
             (fetch_limit.records, fetch_limit.bytes, fetch_limit.is_empty) =

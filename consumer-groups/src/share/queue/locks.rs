@@ -68,7 +68,10 @@ impl Queue {
                 if self.pages.is_open(offset) && !self.dead.contains(&offset) {
                     let (record, owner) =
                         (RecordMeta { offset, ..RecordMeta::default() }, Clone::clone(&owner));
-                    self.locked.insert(offset, Lock { record, owner, until_ms, terms, is_stale: true });
+                    self.locked.insert(
+                        offset,
+                        Lock { record, owner, until_ms, terms, is_stale: true, holder: None },
+                    );
                     self.expiry_ms = self.expiry_ms.min(until_ms);
                 }
             }

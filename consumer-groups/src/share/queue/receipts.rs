@@ -1,6 +1,6 @@
 //! Acknowledgement by per-record receipt. Unlike in ShareAcknowledge, each record succeeds or fails independently.
 
-use std::sync::Arc;
+use std::{num::NonZeroU64, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,20 @@ impl Queue {
             self.accepted.remove(&oldest);
         }
         ended
+    }
+
+    /// Notes which of a worker's streams holds the lock of `owner`, and returns whether that is `holder`. Only with
+    /// `takes_over` does it replace another stream.
+    pub fn note_holder(
+        &mut self,
+        (owner, offset): (&str, i64),
+        holder: NonZeroU64,
+        takes_over: bool,
+    ) -> bool {
+        self.locked.get_mut(&offset).filter(|lock| *lock.owner == *owner).is_some_and(|lock| {
+            lock.holder.take_if(|_| takes_over);
+            *lock.holder.get_or_insert(holder) == holder
+        })
     }
 
     /// Accepts records even if `owner`'s locks have ended. In a queue that orders by key, a record that another consumer
