@@ -1,12 +1,13 @@
 //! The memory budget and the deadlines of SQS and MQTT, and what a protocol costs that nobody uses.
 
 use std::{
-    io::Write,
-    net::TcpStream,
+    io::{Read, Write},
+    net::{Shutdown, TcpStream},
     thread,
     time::{Duration, Instant},
 };
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::SETTINGS;
@@ -383,6 +384,29 @@ fn long_polls_that_are_abandoned_on_a_follower_do_not_pile_up_on_the_leader() {
         let grown = (0..35).map(abandon).max().unwrap().saturating_sub(before);
         assert!(grown < 8 << 20, "{line}: {grown}");
     }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_receive_that_is_abandoned_while_the_leader_is_slow_uses_no_delivery_attempt() {
+    let (nodes, bases) = Nodes::start("http");
+    sqs::Queue::create(&bases[0], "q", json!({}));
+    let at = leader_of(&bases[0], "q");
+    let (leader, follower) = (nodes.cluster.nodes[at].as_ref().unwrap(), &bases[(at + 1) % 3]);
+    let receive =
+        |query| ok(follower, &format!("POST /v1/queues/q/receive?{query}"), Value::Null)["records"].take();
+    assert_eq!(receive("wait=0"), json!([]));
+    ok(follower, "POST /v1/topics/q/records", json!([{"value": "a"}]));
+    leader.signal(Signal::STOP);
+    let mut abandoned = TcpStream::connect(&follower[7..]).unwrap();
+    write!(abandoned, "POST /v1/queues/q/receive HTTP/1.1\r\nhost: {}\r\n\r\n", &follower[7..]).unwrap();
+    thread::sleep(Duration::from_millis(200));
+    // The node closes its side once it has dropped the request.
+    abandoned.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(abandoned.read(&mut [0]).unwrap(), 0);
+    leader.signal(Signal::CONT);
+    thread::sleep(Duration::from_millis(500));
+    assert_eq!(receive("wait=20")[0]["delivery_count"], 1);
 }
 
 #[test]

@@ -39,17 +39,16 @@ pub(crate) async fn receive(user: &User, request: ReceiveRequest) -> Result<Rece
     }
     let (max_records, deadline) =
         ((limit as usize).clamp(1, RESPONSE_RECORDS), Instant::now() + wait_of(wait_ms));
-    let names = (queue.clone(), if topic.is_empty() { queue } else { topic });
-    let received = &mut loop {
+    let topic = if topic.is_empty() { &queue } else { &topic };
+    let mut received = loop {
         let max_wait = POLL_INTERVAL.min(deadline - Instant::now());
         let options = ReceiveOptions { max_records, max_bytes: 2 * RESPONSE_BYTES, max_wait, lock_ms };
-        let acquired = acquire(Caller::clone(user), names.clone(), options).await?;
-        if !acquired.received.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
+        let acquired = acquire(user, queue.clone(), topic, options).await?;
+        if !acquired.records.is_empty() || Instant::now() >= deadline || user.check().is_err() {
             break acquired;
         }
-    }
-    .received;
-    let deliveries = take(&mut received.records).into_iter().map(|it| Delivery {
+    };
+    let deliveries = received.records.drain(..).map(|it| Delivery {
         record: Some(Record::new(it.record, Default::default())),
         receipt: it.receipt.to_string(),
         delivery_count: it.delivery_count.into(),

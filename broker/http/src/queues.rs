@@ -79,12 +79,10 @@ async fn receive(
         lock_ms: query.lock.map(|it| duration_ms("lock", &it)).transpose()?,
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
-    let mut received =
-        queues::receive(&user, group, &topic, options, || user.may_continue(), std::future::pending())
-            .await?;
+    let mut received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
     let decoded = received.records.iter_mut().filter(|_| query.decode).map(|it| &mut it.record);
     let notes = schemas::decode(&user, decoded.collect()).await;
-    let records = with_notes(received.records, notes).map(|(it, notes)| Delivery {
+    let records = with_notes(std::mem::take(&mut *received.records), notes).map(|(it, notes)| Delivery {
         job: it
             .record
             .key

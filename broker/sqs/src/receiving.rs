@@ -1,6 +1,6 @@
 //! `ReceiveMessage`, and the actions that take its receipt handles.
 
-use std::{mem::take, time::Duration};
+use std::time::Duration;
 
 use alluvium_formats::{
     records::json::encode_base64,
@@ -8,7 +8,6 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    caller::Caller,
     error::ServiceError,
     operations::{
         queues::{Delivery, Receipt, ReceiveOptions, acquire},
@@ -82,10 +81,10 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         max_wait: Duration::from_secs(wait.into()),
         lock_ms: Some(i64::from(timeout.max(1)) * 1000),
     };
-    let mut acquired =
-        acquire(Caller::clone(request), (queue.name().to_owned(), queue.name().to_owned()), options).await?;
-    let (messages, receipts): (Vec<_>, Vec<_>) = take(&mut acquired.received.records)
-        .into_iter()
+    let mut acquired = acquire(request, queue.name().to_owned(), queue.name(), options).await?;
+    let (messages, receipts): (Vec<_>, Vec<_>) = acquired
+        .records
+        .drain(..)
         .map(|it| to_json(request, &queue, &wanted, it))
         .map(|(json, it)| (json, (it, 0)))
         .unzip();

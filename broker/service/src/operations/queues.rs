@@ -16,11 +16,10 @@ pub use acknowledge::{AckFailure, Receipt, acknowledge};
 pub use holder::Holder;
 pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
 pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
-pub(crate) use receive::deliveries;
-pub use receive::{Delivery, ReceiveOptions, Received, receive};
+pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
+pub(crate) use receive::{WAIT_BYTES, deliveries};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
-pub(crate) use undelivered::{TASK_BYTES, acquire_within};
-pub use undelivered::{Undelivered, acquire, give_back};
+pub use undelivered::{Undelivered, give_back};
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},

@@ -25,7 +25,7 @@ use crate::{
     error::ServiceError,
     features, lock,
     mqtt::logs::{Entry, Log},
-    operations::queues::{Delivery, Receipt, ReceiveOptions, TASK_BYTES, acknowledge, acquire_within},
+    operations::queues::{Delivery, Receipt, ReceiveOptions, WAIT_BYTES, acknowledge, receive},
     queues::calls::Call,
 };
 
@@ -87,7 +87,7 @@ struct Acquirer {
 
 pub(super) struct Member {
     /// Covers the member's tasks.
-    memory: Arc<Share>,
+    _memory: Share,
     /// Runs from when the client takes messages until they are shed.
     acquirer: Option<Acquirer>,
     /// Set from when its messages are shed until it has asked for them again.
@@ -115,15 +115,13 @@ impl Member {
                 "the shared subscriptions exceed queued.max.request.bytes, or this user's five eighths of it",
             ));
         }
-        Ok(Self { memory: Arc::new(budget.charge(TASK_BYTES)), acquirer: None, is_shed: false })
+        Ok(Self { _memory: budget.charge(WAIT_BYTES), acquirer: None, is_shed: false })
     }
 
     /// The next message that has been acquired. A batch's memory is released with its last message.
     /// A batch has no more messages than the client's `window` holds.
     pub(super) fn pop(&mut self, caller: &Caller, group: &str, window: usize) -> Option<(Arc<Entry>, Claim)> {
-        let acquirer = self
-            .acquirer
-            .get_or_insert_with(|| Acquirer::start(Arc::clone(&self.memory), caller, group, window));
+        let acquirer = self.acquirer.get_or_insert_with(|| Acquirer::start(caller, group, window));
         let mut batch = acquirer.current.take().or_else(|| acquirer.batches.try_recv().ok())?;
         self.is_shed = false;
         let message = batch.messages.next();
@@ -149,21 +147,19 @@ impl Member {
 }
 
 impl Acquirer {
-    fn start(memory: Arc<Share>, caller: &Caller, group: &str, window: usize) -> Self {
+    fn start(caller: &Caller, group: &str, window: usize) -> Self {
         // The feed checks the ACLs and charges the quota, for each message.
         let mut caller = caller.forwarded();
         caller.context.is_broker_request = true;
         let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
         tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
-        let task =
-            take(memory, caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
+        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
 
 /// The first batch comes without waiting for messages, and may be empty.
 async fn take(
-    memory: Arc<Share>,
     caller: Caller,
     group: String,
     max_records: usize,
@@ -173,16 +169,14 @@ async fn take(
     let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
     let mut options =
         ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
-    let has_room = move || budget.has_room_for(Transfer::Delivery);
+    let has_room = || budget.has_room_for(Transfer::Delivery);
     while let Ok(room) = batches.reserve().await {
         while !has_room() {
             sleep(MEMORY_INTERVAL).await;
         }
-        let names = (group.clone(), topic.clone());
-        let acquired =
-            acquire_within(Arc::clone(&memory), caller.clone(), names, options, has_room.clone()).await;
+        let acquired = receive(&caller, group.clone(), &topic, options, has_room).await;
         let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
-        let Some(mut acquired) = acquired.ok().filter(|it| !it.received.records.is_empty()) else {
+        let Some(mut acquired) = acquired.ok().filter(|it| !it.records.is_empty()) else {
             if is_first {
                 room.send(Batch::default());
             } else {
@@ -203,8 +197,8 @@ async fn take(
                 claim,
             ))
         };
-        let messages = Vec::from_iter(acquired.received.records.drain(..).filter_map(message)).into_iter();
-        room.send(Batch { messages, _memory: std::mem::take(&mut acquired.received.memory) });
+        let messages = Vec::from_iter(acquired.records.drain(..).filter_map(message)).into_iter();
+        room.send(Batch { messages, _memory: std::mem::take(&mut acquired.memory) });
     }
 }
 

@@ -1,11 +1,12 @@
 //! Acquires records from all partition leaders of a topic, without a share session.
 
-use std::{collections::BTreeMap, pin::pin};
+use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_formats::records::{
     bounded::{MAX_RECORD_BYTES, pick},
     json::ConsumedRecord,
 };
+use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
 use futures_util::{FutureExt, future::select_all};
 use replication::metadata::access::Quota;
@@ -13,6 +14,7 @@ use tokio::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::{
+    Undelivered,
     acknowledge::{Receipt, acknowledge_partition},
     sessionless::{authorize, check_lock, report_consumer},
 };
@@ -27,6 +29,9 @@ use crate::{
     queues::{AcquiredBatches, ShareConsumer, calls::Call, reading::corrupt},
 };
 
+/// The memory of a call to `receive` besides its records.
+pub(crate) const WAIT_BYTES: usize = 32 << 10;
+
 #[derive(Clone, Copy)]
 pub struct ReceiveOptions {
     /// At least 1.
@@ -40,7 +45,7 @@ pub struct ReceiveOptions {
 }
 
 pub struct Received {
-    pub records: Vec<Delivery>,
+    pub records: Undelivered,
     /// The records' reservations in the memory budget, released on drop.
     pub memory: Vec<Share>,
     /// How long the records are locked.
@@ -55,28 +60,37 @@ pub struct Delivery {
     pub receipt: Receipt,
 }
 
+/// Like `receive`, and counts the wait against the memory budget.
+pub async fn acquire(
+    caller: &Caller,
+    group: String,
+    topic: &str,
+    options: ReceiveOptions,
+) -> Result<Received, ServiceError> {
+    let _memory = caller.budget().charge(WAIT_BYTES);
+    Box::pin(receive(caller, group, topic, options, || true)).await
+}
+
 /// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
-/// permissions and `may_continue` again. `abandoned` also interrupts a wait.
+/// permissions and `may_continue` again. Cancel-safe: the records go back without a delivery attempt.
 pub async fn receive(
     caller: &Caller,
     group: String,
     topic: &str,
     options: ReceiveOptions,
     may_continue: impl Fn() -> bool,
-    abandoned: impl Future<Output = ()>,
 ) -> Result<Received, ServiceError> {
-    let mut abandoned = pin!(abandoned);
     let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
     let (consumer, mut retries) =
         (ShareConsumer { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
-    let (mut records, mut bytes_left) = (Vec::new(), options.max_bytes);
+    let (mut records, mut bytes_left) = (Undelivered::new(caller, &consumer.group), options.max_bytes);
     let (budget, mut memory) = (caller.budget(), Vec::new());
     quota::throttle(caller, Quota::Fetch).await;
     if caller.broker.partitions.topic(topic).is_some_and(|it| it.config.has_jobs) {
         // For the results and progress of earlier jobs.
         quota::throttle(caller, Quota::Produce).await;
     }
-    while may_continue() && abandoned.as_mut().now_or_never().is_none() {
+    while may_continue() && !caller.context.is_deleted(&caller.broker) {
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
         check_lock(caller, options.lock_ms).await?;
@@ -110,25 +124,24 @@ pub async fn receive(
                     Call::TakeFor { consumer, partitions, limit: fetch_limit, lock_ms }
                 }
             };
-            match take.send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal).await {
-                Ok(all) => {
-                    for (index, taken) in all {
-                        bytes_left = bytes_left.min(budget.for_records());
-                        records.extend(
-                            deliveries(
-                                caller,
-                                &consumer,
-                                (&topic, index),
-                                taken,
-                                (&mut bytes_left, &mut memory),
-                            )
-                            .await?,
-                        );
-                    }
-                }
-                Err(error) => failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group))),
-            }
-            drop(reserved);
+            let attempt = Attempt {
+                records: Undelivered::new(caller, &consumer.group),
+                memory: Vec::new(),
+                bytes_left,
+                failed: None,
+            };
+            // A task, because only the response says which records to give back if the client leaves meanwhile.
+            let attempt = tokio::spawn(attempt.run(
+                caller.clone(),
+                consumer.clone(),
+                Arc::clone(&topic),
+                (node, take),
+                reserved,
+            ));
+            let mut attempt = attempt.await.map_err(|_| ErrorCode::UnknownServerError)??;
+            records.append(&mut attempt.records);
+            memory.append(&mut attempt.memory);
+            (bytes_left, failed) = (attempt.bytes_left, attempt.failed.or(failed));
             // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
             // together with others.
             if records.len() == limit
@@ -151,7 +164,6 @@ pub async fn receive(
             None if Instant::now() >= deadline => break,
             None => tokio::select! {
                 _ = select_all(waits) => retries = RetryBackoff::new(),
-                () = &mut abandoned => break,
                 () = caller.broker.stopping.wait() => break,
             },
         }
@@ -165,6 +177,39 @@ pub async fn receive(
         lock_ms,
         are_jobs: settings.kind == QueueKind::Jobs && consumer.group == topic,
     })
+}
+
+/// One request for records to a leader.
+struct Attempt {
+    records: Undelivered,
+    memory: Vec<Share>,
+    bytes_left: usize,
+    /// The leader's error. Another leader may still have records.
+    failed: Option<ServiceError>,
+}
+
+impl Attempt {
+    async fn run(
+        mut self,
+        caller: Caller,
+        consumer: ShareConsumer,
+        topic: Arc<Topic>,
+        (node, take): (i32, Call),
+        _reserved: Share,
+    ) -> Result<Self, ServiceError> {
+        match take.send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal).await {
+            Ok(all) => {
+                for (index, taken) in all {
+                    self.bytes_left = self.bytes_left.min(caller.budget().for_records());
+                    let memory = (&mut self.bytes_left, &mut self.memory);
+                    self.records
+                        .extend(deliveries(&caller, &consumer, (&topic, index), taken, memory).await?);
+                }
+            }
+            Err(error) => self.failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group))),
+        }
+        Ok(self)
+    }
 }
 
 /// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
