@@ -12,7 +12,7 @@ use tokio::{runtime::Handle, task::JoinSet, time::Instant};
 use crate::{
     broker::{Broker, Context},
     budget::Budget,
-    error::ServiceError,
+    error::{HasErrorCode, ServiceError},
     routing::{client_id_for, decode},
     topics::CONSUMER_OFFSETS,
 };
@@ -23,12 +23,15 @@ pub const START: i64 = -2;
 /// Timeout for a request to another node. Long polls wait for at most half of this.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Retries after retriable errors, until a deadline long enough to outlast a failover.
+/// Long enough to outlast a failover.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Retries after retriable errors, for `RETRY_TIMEOUT`.
 pub(crate) struct RetryBackoff(Instant);
 
 impl RetryBackoff {
     pub(crate) fn new() -> Self {
-        Self(Instant::now() + Duration::from_secs(15))
+        Self(Instant::now() + RETRY_TIMEOUT)
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
@@ -144,7 +147,7 @@ impl Caller {
     pub(crate) async fn confirm_metadata(&self) -> Result<(), ServiceError> {
         let retries = RetryBackoff::new();
         while let Err(error) = self.broker.node.confirmed_metadata().await {
-            retries.back_off(error.into()).await?;
+            retries.back_off(ServiceError::new(error.code(), "the controller cannot be reached")).await?;
         }
         Ok(())
     }

@@ -55,7 +55,6 @@ pub(crate) async fn handle(
             .map(|topics| topics.into_iter().map(|it| TopicRef { name: it.name, id: it.topic_id }).collect()),
         names_only: context.version < 12,
         auto_create: request.allow_auto_topic_creation,
-        creation_timeout: None,
         include_topic_operations: request.include_topic_authorized_operations,
         include_cluster_operations: request.include_cluster_authorized_operations,
         include_recently_stopped: names_topics && needs_stopped_brokers(context),

@@ -60,6 +60,7 @@ pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<
     }
     match auto_create && broker.config.auto_create_topics {
         true => Box::pin(metadata::auto_create(caller, name)).await.map_err(with_name)?,
+        false if name_error(name).is_some() => {}
         false => Box::pin(caller.confirm_metadata()).await.map_err(with_name)?,
     }
     let unknown = || ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic");

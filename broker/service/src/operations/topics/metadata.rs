@@ -4,14 +4,14 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::metadata::{MetadataImage, TopicInfo, access::acl::ResourceType};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{TopicRef, batch::with_api, cluster, mutation};
 use crate::{
     access::AccessCheck,
     broker::{Broker, BrokerAddress, Context},
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
+    caller::{Caller, RETRY_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
     topics,
 };
@@ -30,8 +30,6 @@ pub struct MetadataQuery {
     /// If set, a topic that is requested by ID or without a name fails with INVALID_REQUEST.
     pub names_only: bool,
     pub auto_create: bool,
-    /// Replaces the short wait for auto-created topics.
-    pub creation_timeout: Option<Duration>,
     pub include_topic_operations: bool,
     pub include_cluster_operations: bool,
     /// Also lists recently stopped brokers, if the cluster uses transactions.
@@ -128,25 +126,30 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<TopicMetadata, Serv
     only(run(caller, MetadataQuery { topics, ..Default::default() }).await?.topics)
 }
 
-/// Creates a topic unless it exists, and retries during a failover. `auto.create.topics.enable` must be set.
+/// Creates a missing topic, and retries during a failover. `auto.create.topics.enable` must be set.
 pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), ServiceError> {
-    let retries = RetryBackoff::new();
-    loop {
-        let query = MetadataQuery {
-            topics: Some(vec![TopicRef::named(name.into())]),
-            auto_create: true,
-            creation_timeout: Some(REQUEST_TIMEOUT / 2),
-            ..Default::default()
-        };
-        let error = match only(run(caller, query).await?.topics)?.error {
-            None => return Ok(()),
-            Some(ErrorCode::UnknownTopicOrPartition) => {
-                ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet")
-            }
-            Some(code) => code.into(),
-        };
-        retries.back_off(error).await?;
+    if topics::creation_error(name).is_some() {
+        return Err(ErrorCode::InvalidTopicException.into());
     }
+    let (Caller { broker, context }, name) = (with_api(caller, "Metadata", 12), name.to_owned());
+    admit_creation(&AccessCheck::new(&broker, &context), &name)?;
+    // A task, so that the topic is not left half-created if the client disconnects or the wait times out.
+    let creation = caller.broker.worker().spawn(async move {
+        let retries = RetryBackoff::new();
+        while let Err(error) = topics::create_with_defaults(&broker, &name).await {
+            retries.back_off(error.code().into()).await?;
+        }
+        Ok(())
+    });
+    let timed_out =
+        |_| ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet");
+    timeout(RETRY_TIMEOUT, creation).await.map_err(timed_out)?.map_err(|_| ErrorCode::UnknownServerError)?
+}
+
+/// Checks that a client may auto-create a topic. Exceeding the mutation quota throttles it but does not fail the request.
+fn admit_creation(access: &AccessCheck<'_>, name: &str) -> Result<(), ErrorCode> {
+    access.creates(name)?;
+    mutation::charge(access, Some(access.broker.config.num_partitions.into()), false)
 }
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
@@ -159,7 +162,7 @@ async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceE
 pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQuery) -> Metadata {
     let access = AccessCheck::new(broker, context);
     let (mut described, mut throttle_time_ms) = (0, 0);
-    let deadline = Instant::now() + query.creation_timeout.unwrap_or(CREATION_TIMEOUT);
+    let deadline = Instant::now() + CREATION_TIMEOUT;
     let mut results = Vec::new();
     if let Some(requested) = &query.topics {
         let mut seen = HashSet::new();
@@ -248,11 +251,7 @@ async fn by_name(
     if Instant::now() >= deadline {
         return failed(ErrorCode::UnknownTopicOrPartition, name);
     }
-    // Exceeding the mutation quota throttles the client but does not fail the request.
-    if let Err(code) = access
-        .creates(&name)
-        .and_then(|()| mutation::charge(access, Some(broker.config.num_partitions.into()), false))
-    {
+    if let Err(code) = admit_creation(access, &name) {
         return denied(code, name);
     }
     *throttle_time_ms = access.mutation_throttle_ms();
