@@ -9,8 +9,10 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    assert_fails, bytes, client::Client, produce, read, text, values, verdict,
-    work::assert_old_stream_is_fenced,
+    assert_fails, bytes,
+    client::Client,
+    produce, read, text, values, verdict,
+    work::{assert_old_stream_is_fenced, submit},
 };
 use crate::support::{
     cluster::StopMode,
@@ -103,16 +105,16 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn an_old_stream_stays_fenced_after_a_failover() {
-    let (mut nodes, urls) = Nodes::start("http");
-    Client::open(&urls[0]).call("Topics/Produce", produce("q", "a b")).unwrap();
-    let leader = leader_of(&urls[0], "q");
-    let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
-    assert_old_stream_is_fenced(&old, &new, || {
-        nodes.cluster.end(leader, StopMode::Killed);
-        wait_for(|| (leader_of(&urls[(leader + 1) % 3], "q") != leader).then_some(()));
-        // A stream tells the leader of its records every three seconds.
-        thread::sleep(Duration::from_secs(9));
-    });
+    for are_jobs in [false, true] {
+        let (mut nodes, urls) = Nodes::start("http");
+        match Client::open(&urls[0]) {
+            client if are_jobs => ["a", "b"].into_iter().for_each(|id| submit(&client, id)),
+            client => _ = client.call("Topics/Produce", produce("q", "a b")).unwrap(),
+        }
+        let leader = leader_of(&urls[0], "q");
+        let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
+        assert_old_stream_is_fenced(&old, &new, || nodes.cluster.end(leader, StopMode::Killed));
+    }
 }
 
 #[test]

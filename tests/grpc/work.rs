@@ -65,7 +65,7 @@ fn a_record_that_an_ending_stream_did_not_deliver_returns_at_once_and_loses_no_a
     }
 }
 
-fn submit(client: &Client, id: &str) {
+pub(super) fn submit(client: &Client, id: &str) {
     client.call("Jobs/Submit", json!({"queue": "q", "id": id})).expect("a job");
 }
 
@@ -111,27 +111,32 @@ fn a_running_job_survives_a_restart_and_a_new_stream_resumes_it() {
     assert_eq!(worker.until("failures")[0]["cancelled"], Value::Bool(true));
 }
 
-/// Resumes one of the two records of the queue `q` on a second stream. The first stream ends after `meanwhile`.
+/// Resumes one of the two records of the queue `q` twice, on `old` and on `new`. The earlier streams end after `meanwhile`.
 pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile: impl FnOnce()) {
     let (mut first, mut held) = (old.start("Queues/Work").expect("a call"), Vec::new());
     first.send(json!({"queue": "q", "credit": 2}));
     while held.len() < 2 {
         held.extend(first.until("deliveries").as_array().expect("deliveries").iter().cloned());
     }
-    let mut second = new.start("Queues/Work").expect("a call");
-    second.send(json!({"queue": "q", "verdicts": [verdict(&held[0], "RENEW")]}));
-    second.until("settled");
+    let [between, mut last] = [old, new].map(|client| {
+        let mut stream = client.start("Queues/Work").expect("a call");
+        stream.send(json!({"queue": "q", "verdicts": [verdict(&held[0], "RENEW")]}));
+        stream.until("settled");
+        // Streams are ordered by the millisecond.
+        thread::sleep(Duration::from_millis(50));
+        stream
+    });
     meanwhile();
     // The wait is shorter than the locks.
     let released = || {
         let received = new.call("Queues/Receive", json!({"queue": "q", "limit": 2, "wait_ms": 20_000}));
         each(&received.expect("a response")["deliveries"], "record")
     };
-    drop(first);
+    drop((between, first));
     assert_eq!(released(), json!([held[1]["record"]]));
-    second.send(json!({"verdicts": [verdict(&held[0], "RENEW")]}));
-    assert_eq!(second.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
-    drop(second);
+    last.send(json!({"verdicts": [verdict(&held[0], "RENEW")]}));
+    assert_eq!(last.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    drop(last);
     assert_eq!(released(), json!([held[0]["record"]]));
 }
 

@@ -4,6 +4,7 @@
 //! listen    credit and verdicts from the worker
 //! deliver   receives as many records as there is credit for
 //! renew     extends the locks of the records that the worker holds
+//! fence     reminds the leaders that this stream has resumed them
 //! ```
 //! The locks are ordinary ones, so they expire if this node fails. When the stream ends, the held records are released,
 //! unless the node or the token has failed: the worker then resumes them on another stream, which fences this one.
@@ -20,7 +21,7 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     lock,
-    operations::queues::{Holder, Receipt, give_back},
+    operations::queues::{Held, NOTE_INTERVAL, Receipt, give_back},
 };
 use futures_util::FutureExt;
 use tokio::{
@@ -53,7 +54,6 @@ struct Worker<'a> {
     user: &'a User,
     outbox: &'a Outbox,
     queue: String,
-    holder: Holder,
     state: Mutex<State>,
     /// Signals new credit, or room for more records.
     may_deliver: Notify,
@@ -63,8 +63,8 @@ struct Worker<'a> {
 struct State {
     credit: usize,
     held: HashSet<String>,
-    /// Whether the stream has taken records over from another.
-    has_resumed: bool,
+    /// When the stream last took records over from another, or 0.
+    resumed_ms: i64,
     /// The held records of a response that is not sent in full yet.
     unsent: Vec<String>,
 }
@@ -98,14 +98,7 @@ impl Requests {
 pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
     let (WorkRequest { queue, topic, credit, verdicts }, _, memory) = inbox.first().await?;
     validate(&verdicts)?;
-    let worker = Worker {
-        user,
-        outbox,
-        queue,
-        holder: Holder::random(),
-        state: Mutex::default(),
-        may_deliver: Notify::new(),
-    };
+    let worker = Worker { user, outbox, queue, state: Mutex::default(), may_deliver: Notify::new() };
     // A renewal can wait for a failover, and a report for the worker. Neither may hold up the other.
     let (lost, reports) = mpsc::unbounded_channel();
     let result = async {
@@ -114,6 +107,7 @@ pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
             result = worker.listen(inbox) => result,
             result = worker.deliver(topic) => result,
             result = worker.renew(lost) => result,
+            result = worker.fence() => result,
             result = worker.report(reports) => result,
         }
     };
@@ -176,14 +170,15 @@ impl Worker<'_> {
             Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
             None => **renews,
         });
-        let resumed = {
+        let has_resumed = {
             let mut state = lock(&self.state);
-            let added = held.map(|it| (*it.0).to_owned()).filter(|it| state.held.insert(it.clone()));
-            let resumed = Vec::from_iter(added.filter(|it| !ending.contains(it)));
-            state.has_resumed |= !resumed.is_empty();
-            resumed
+            let added = held.filter(|it| state.held.insert((*it.0).to_owned()));
+            added.filter(|it| !ending.contains(*it.0)).count() > 0
         };
-        let _ = timeout(RENEW_INTERVAL, self.holder.take_over(self.user, &self.queue, resumed)).await;
+        if has_resumed {
+            lock(&self.state).resumed_ms = self.user.broker.clock.now_ms();
+            self.note_held().await;
+        }
         let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
         self.outbox
             .send(WorkResponse {
@@ -238,17 +233,9 @@ impl Worker<'_> {
         let mut deadline = Instant::now() + RENEW_TIMEOUT;
         loop {
             sleep(RENEW_INTERVAL).await;
-            let (held, has_resumed) =
-                Some(lock(&self.state)).map(|it| (it.held.clone(), it.has_resumed)).unwrap_or_default();
-            let kept = self.holder.keep(
-                self.user,
-                &self.queue,
-                if has_resumed { held.clone() } else { HashSet::new() },
-            );
+            let held = lock(&self.state).held.clone();
             let (count, renewals) = (held.len(), verdicts(held, Action::Renew, LOCK_MS));
-            let (failures, _) =
-                tokio::join!(apply(self.user, &self.queue, renewals), timeout(RENEW_INTERVAL, kept));
-            let mut failures = failures?;
+            let mut failures = apply(self.user, &self.queue, renewals).await?;
             if count == 0 || failures.iter().filter(|it| it.0.is_retriable()).count() < count {
                 deadline = Instant::now() + RENEW_TIMEOUT;
             } else if Instant::now() >= deadline {
@@ -268,6 +255,22 @@ impl Worker<'_> {
         }
     }
 
+    async fn note_held(&self) {
+        let held = {
+            let state = lock(&self.state);
+            let receipts = state.held.iter().cloned().collect();
+            Held { caller: self.user, queue: &self.queue, receipts, resumed_ms: state.resumed_ms }
+        };
+        // A leader that takes longer has probably been replaced.
+        let _ = timeout(NOTE_INTERVAL, held.note()).await;
+    }
+
+    async fn fence(&self) -> Result<(), Status> {
+        loop {
+            tokio::join!(sleep(NOTE_INTERVAL), self.note_held());
+        }
+    }
+
     async fn report(&self, mut reports: mpsc::UnboundedReceiver<WorkResponse>) -> Result<(), Status> {
         while let Some(report) = reports.recv().await {
             self.outbox.send(report).await?;
@@ -279,16 +282,16 @@ impl Worker<'_> {
 impl Drop for Worker<'_> {
     /// Each release counts as a delivery attempt, because the record may be what ended the worker.
     fn drop(&mut self) {
-        let State { mut held, unsent, .. } = std::mem::take(&mut *lock(&self.state));
+        let State { mut held, unsent, resumed_ms, .. } = std::mem::take(&mut *lock(&self.state));
         unsent.iter().for_each(|it| _ = held.remove(it));
         give_back(self.user, &self.queue, unsent.iter().filter_map(|it| Receipt::parse(it)));
-        let (caller, queue, holder) =
-            (Caller::clone(self.user), std::mem::take(&mut self.queue), self.holder);
+        let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
         if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
             // If this fails, the locks expire.
             runtime.spawn(async move {
-                let kept = holder.keep(&caller, &queue, held).await;
-                drop(apply(&caller, &queue, verdicts(kept, Action::Release, 0)).await);
+                let held =
+                    Held { caller: &caller, queue: &queue, receipts: Vec::from_iter(held), resumed_ms };
+                drop(apply(&caller, &queue, verdicts(held.releasable().await, Action::Release, 0)).await);
             });
         }
     }

@@ -17,6 +17,7 @@ pub(crate) mod attempts;
 pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
+pub(crate) mod fence;
 mod hosted;
 pub(crate) mod length;
 mod memory;

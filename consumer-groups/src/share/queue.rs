@@ -27,7 +27,6 @@ pub mod traces;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
-    num::NonZeroU64,
     ops::{Range, RangeInclusive},
     sync::Arc,
 };
@@ -167,8 +166,10 @@ struct Lock {
     terms: LockTerms,
     /// Whether the record must be read from the log again before it is redelivered.
     is_stale: bool,
-    /// See `Queue::note_holder`. It is not stored.
-    holder: Option<NonZeroU64>,
+    /// Whether an earlier leader granted the lock.
+    is_restored: bool,
+    /// See `Queue::note_resume`. It is not stored.
+    resumed_ms: i64,
 }
 
 /// The in-memory delivery state of one share partition. See the module documentation.
@@ -476,7 +477,15 @@ impl Queue {
             }
             self.ready.remove(&ready_key);
             self.lock(
-                Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false, holder: None },
+                Lock {
+                    record,
+                    owner: Arc::clone(owner),
+                    until_ms: 0,
+                    terms,
+                    is_stale: false,
+                    is_restored: false,
+                    resumed_ms: 0,
+                },
                 now_ms,
             );
             taken.push((record, count.saturating_add(1)));

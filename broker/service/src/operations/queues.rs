@@ -4,25 +4,25 @@
 //! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
-mod holder;
 mod manage;
 mod receive;
 pub mod redrive;
+mod resume;
 mod session;
 pub(super) mod sessionless;
 mod undelivered;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
-pub use holder::Holder;
 pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
 pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
 pub(crate) use receive::{WAIT_BYTES, deliveries};
+pub use resume::Held;
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 pub use undelivered::{Undelivered, give_back};
 
 pub use crate::{
     groups::settings::{DEAD_LETTERS, RESET},
     jobs::transitions::Report,
-    queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
+    queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer, fence::NOTE_INTERVAL},
 };

@@ -6,7 +6,7 @@
 //! response to a variant it does not know. The call may be followed by a user name for per-user limits, which older
 //! versions ignore.
 
-use std::{collections::BTreeMap, num::NonZeroU64, ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -17,7 +17,7 @@ use consumer_groups::{
     share::{
         Progress, ProgressWithLocks,
         ledger::Lease,
-        queue::{FetchLimit, Queue, locks::LockTerms, receipts::Settlement},
+        queue::{FetchLimit, locks::LockTerms, receipts::Settlement},
     },
 };
 use futures_util::{
@@ -28,7 +28,7 @@ use replication::{Partition, metadata::features::QUEUES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{AckRanges, Consumer, ShareConsumer, counts};
+use super::{AckRanges, Consumer, ShareConsumer, counts, fence::Fence};
 use crate::{
     amqp::calls::AmqpCall,
     broker::Broker,
@@ -215,14 +215,8 @@ pub(crate) enum Call {
         secret: Option<String>,
     },
     Mqtt(MqttCall),
-    /// Calls `Queue::note_holder` at the partition leader for each (member, offset), and returns the results.
-    Hold {
-        group: String,
-        partition: PartitionId,
-        locks: Vec<(String, i64)>,
-        holder: NonZeroU64,
-        takes_over: bool,
-    },
+    /// To the partition leader. Returns a `bool` for each lock.
+    Fence(Fence),
 }
 
 impl Call {
@@ -482,15 +476,7 @@ impl Call {
             Self::Settle { consumer: member, partition, offsets, settlement } => {
                 return queues.settle(broker, &member, partition, offsets, &settlement).await.map(done);
             }
-            Self::Hold { group, partition, locks, holder, takes_over } => {
-                let queue = queues.load(broker, &group, partition).await?;
-                let hold = |queue: &mut Queue, _: &_, _| {
-                    Vec::from_iter(
-                        locks.iter().map(|(member, at)| queue.note_holder((member, *at), holder, takes_over)),
-                    )
-                };
-                return Ok(done(queue.map_or(Ok(None), |it| it.with(broker, hold))?.unwrap_or_default()));
-            }
+            Self::Fence(fence) => return Box::pin(fence.run(broker)).await.map(done),
             Self::Count { group, partitions } => {
                 return Ok(done(counts::local(broker, &group, partitions).await));
             }

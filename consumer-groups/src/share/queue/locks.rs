@@ -70,7 +70,15 @@ impl Queue {
                         (RecordMeta { offset, ..RecordMeta::default() }, Clone::clone(&owner));
                     self.locked.insert(
                         offset,
-                        Lock { record, owner, until_ms, terms, is_stale: true, holder: None },
+                        Lock {
+                            record,
+                            owner,
+                            until_ms,
+                            terms,
+                            is_stale: true,
+                            is_restored: true,
+                            resumed_ms: 0,
+                        },
                     );
                     self.expiry_ms = self.expiry_ms.min(until_ms);
                 }

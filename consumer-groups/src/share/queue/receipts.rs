@@ -1,6 +1,6 @@
 //! Acknowledgement by per-record receipt. Unlike in ShareAcknowledge, each record succeeds or fails independently.
 
-use std::{num::NonZeroU64, sync::Arc};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -53,18 +53,19 @@ impl Queue {
         ended
     }
 
-    /// Notes which of a worker's streams holds the lock of `owner`, and returns whether that is `holder`. Only with
-    /// `takes_over` does it replace another stream.
-    pub fn note_holder(
-        &mut self,
-        (owner, offset): (&str, i64),
-        holder: NonZeroU64,
-        takes_over: bool,
-    ) -> bool {
-        self.locked.get_mut(&offset).filter(|lock| *lock.owner == *owner).is_some_and(|lock| {
-            lock.holder.take_if(|_| takes_over);
-            *lock.holder.get_or_insert(holder) == holder
+    /// Notes when a worker's stream resumed a record, or 0 if it did not. Returns false if another stream did so later.
+    pub fn note_resume(&mut self, owner: &str, offset: i64, resumed_ms: i64) -> bool {
+        // The lock of a job that was running at a failover has no owner.
+        let lock = self.locked.get_mut(&offset).filter(|it| *it.owner == *owner || it.owner.is_empty());
+        lock.is_none_or(|lock| {
+            lock.resumed_ms = lock.resumed_ms.max(resumed_ms);
+            lock.resumed_ms == resumed_ms
         })
+    }
+
+    /// Whether this leader granted the record's lock, and so has seen every `note_resume` for it.
+    pub fn has_granted(&self, offset: i64) -> bool {
+        self.locked.get(&offset).is_some_and(|it| !it.is_restored)
     }
 
     /// Accepts records even if `owner`'s locks have ended. In a queue that orders by key, a record that another consumer
