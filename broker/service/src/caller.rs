@@ -23,15 +23,12 @@ pub const START: i64 = -2;
 /// Timeout for a request to another node. Long polls wait for at most half of this.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Long enough to outlast a failover.
-pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Retries after retriable errors, for `RETRY_TIMEOUT`.
+/// Retries after retriable errors, until a deadline long enough to outlast a failover.
 pub(crate) struct RetryBackoff(Instant);
 
 impl RetryBackoff {
     pub(crate) fn new() -> Self {
-        Self(Instant::now() + RETRY_TIMEOUT)
+        Self(Instant::now() + Duration::from_secs(15))
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.

@@ -3,15 +3,18 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Str};
-use replication::metadata::{MetadataImage, TopicInfo, access::acl::ResourceType};
-use tokio::time::{Instant, timeout};
+use replication::metadata::{MetadataError, MetadataImage, TopicInfo, access::acl::ResourceType};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 use uuid::Uuid;
 
 use super::{TopicRef, batch::with_api, cluster, mutation};
 use crate::{
     access::AccessCheck,
     broker::{Broker, BrokerAddress, Context},
-    caller::{Caller, RETRY_TIMEOUT, RetryBackoff, only},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
     topics,
 };
@@ -131,19 +134,23 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
     if topics::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
-    let (Caller { broker, context }, name) = (with_api(caller, "Metadata", 12), name.to_owned());
-    admit_creation(&AccessCheck::new(&broker, &context), &name)?;
-    // A task, so that the topic is not left half-created if the client disconnects or the wait times out.
-    let creation = caller.broker.worker().spawn(async move {
-        let retries = RetryBackoff::new();
-        while let Err(error) = topics::create_with_defaults(&broker, &name).await {
-            retries.back_off(error.code().into()).await?;
-        }
-        Ok(())
-    });
-    let timed_out =
-        |_| ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet");
-    timeout(RETRY_TIMEOUT, creation).await.map_err(timed_out)?.map_err(|_| ErrorCode::UnknownServerError)?
+    admit_creation(&AccessCheck::new(&caller.broker, &with_api(caller, "Metadata", 12).context), name)?;
+    let retries = RetryBackoff::new();
+    loop {
+        let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name)).await;
+        let error = match created.ok().and_then(Result::ok) {
+            Some(Ok(_)) => return Ok(()),
+            Some(Err(error)) => error.code().into(),
+            None => ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet"),
+        };
+        retries.back_off(error).await?;
+    }
+}
+
+/// Spawns a task so that the topic is not left half-created if the client disconnects or the wait times out.
+fn start_creation(broker: &Arc<Broker>, name: &str) -> JoinHandle<Result<Arc<TopicInfo>, MetadataError>> {
+    let (own, name) = (Arc::clone(broker), name.to_owned());
+    broker.worker().spawn(async move { topics::create_with_defaults(&own, &name).await })
 }
 
 /// Checks that a client may auto-create a topic. Exceeding the mutation quota throttles it but does not fail the request.
@@ -255,12 +262,7 @@ async fn by_name(
         return denied(code, name);
     }
     *throttle_time_ms = access.mutation_throttle_ms();
-    // Spawn a task so that the topic is not left half-created if the client disconnects or the wait times out.
-    let creation = tokio::spawn({
-        let (broker, name) = (Arc::clone(broker), name.clone());
-        async move { topics::create_with_defaults(&broker, &name).await }
-    });
-    match tokio::time::timeout_at(deadline, creation).await {
+    match tokio::time::timeout_at(deadline, start_creation(broker, &name)).await {
         Ok(Ok(Ok(info))) => TopicMetadata::of(access, &info, include),
         Ok(Ok(Err(error))) => failed(error.code(), name),
         Ok(Err(_)) | Err(_) => failed(ErrorCode::UnknownTopicOrPartition, name),
