@@ -1,6 +1,9 @@
 //! The stream `Queues/Work`, and what becomes of its records when it ends.
 
-use std::{iter, thread, time::Duration};
+use std::{
+    iter, thread,
+    time::{Duration, Instant},
+};
 
 use serde_json::{Value, json};
 
@@ -111,19 +114,18 @@ fn a_running_job_survives_a_restart_and_a_new_stream_resumes_it() {
     assert_eq!(worker.until("failures")[0]["cancelled"], Value::Bool(true));
 }
 
-/// Resumes one of the two records of the queue `q` twice, on `old` and on `new`. The earlier streams end after `meanwhile`.
+/// Resumes one of the two records of the queue `q` twice, on `new` and on `old`. The streams of `old` end after `meanwhile`.
 pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile: impl FnOnce()) {
     let (mut first, mut held) = (old.start("Queues/Work").expect("a call"), Vec::new());
     first.send(json!({"queue": "q", "credit": 2}));
     while held.len() < 2 {
         held.extend(first.until("deliveries").as_array().expect("deliveries").iter().cloned());
     }
-    let [between, mut last] = [old, new].map(|client| {
+    // The node of an abandoned stream may handle its request last.
+    let [mut last, between] = [new, old].map(|client| {
         let mut stream = client.start("Queues/Work").expect("a call");
         stream.send(json!({"queue": "q", "verdicts": [verdict(&held[0], "RENEW")]}));
         stream.until("settled");
-        // Streams are ordered by the millisecond.
-        thread::sleep(Duration::from_millis(50));
         stream
     });
     meanwhile();
@@ -133,7 +135,10 @@ pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile:
         each(&received.expect("a response")["deliveries"], "record")
     };
     drop((between, first));
+    let ended = Instant::now();
     assert_eq!(released(), json!([held[1]["record"]]));
+    // A release that waits for notes would have happened by then.
+    thread::sleep(Duration::from_secs(9).saturating_sub(ended.elapsed()));
     last.send(json!({"verdicts": [verdict(&held[0], "RENEW")]}));
     assert_eq!(last.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
     drop(last);
@@ -142,9 +147,6 @@ pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile:
 
 #[test]
 fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
-    let (_broker, client) = start();
-    client.call("Topics/Produce", produce("q", "a b")).unwrap();
-    assert_old_stream_is_fenced(&client, &client, || {});
     let (_broker, client) = start();
     ["a", "b"].into_iter().for_each(|id| submit(&client, id));
     assert_old_stream_is_fenced(&client, &client, || {});

@@ -4,7 +4,7 @@
 //! listen    credit and verdicts from the worker
 //! deliver   receives as many records as there is credit for
 //! renew     extends the locks of the records that the worker holds
-//! fence     reminds the leaders that this stream has resumed them
+//! fence     reminds the leaders of the records that this stream has resumed
 //! ```
 //! The locks are ordinary ones, so they expire if this node fails. When the stream ends, the held records are released,
 //! unless the node or the token has failed: the worker then resumes them on another stream, which fences this one.
@@ -21,12 +21,12 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     lock,
-    operations::queues::{Held, NOTE_INTERVAL, Receipt, give_back},
+    operations::queues::{NOTE_INTERVAL, Receipt, give_back, note_resumed, release_unless_resumed},
 };
 use futures_util::FutureExt;
 use tokio::{
     sync::{Notify, mpsc},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -63,8 +63,8 @@ struct Worker<'a> {
 struct State {
     credit: usize,
     held: HashSet<String>,
-    /// When the stream last took records over from another, or 0.
-    resumed_ms: i64,
+    /// The held records that another stream has delivered.
+    resumed: HashSet<String>,
     /// The held records of a response that is not sent in full yet.
     unsent: Vec<String>,
 }
@@ -118,16 +118,12 @@ pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
     })
 }
 
-fn verdicts(receipts: impl IntoIterator<Item = String>, action: Action, duration_ms: i64) -> Vec<Verdict> {
-    let reason = (action == Action::Release).then(|| "the worker's stream ended".to_owned());
-    let verdict = |receipt| Verdict {
-        receipt,
-        action: action.into(),
-        reason: reason.clone(),
-        duration_ms: Some(duration_ms),
-        ..Verdict::default()
-    };
-    receipts.into_iter().map(verdict).collect()
+fn parsed<'a>(receipts: impl IntoIterator<Item = &'a String>) -> Vec<Receipt> {
+    receipts.into_iter().filter_map(|it| Receipt::parse(it)).collect()
+}
+
+fn renewal(receipt: String) -> Verdict {
+    Verdict { receipt, action: Action::Renew.into(), duration_ms: Some(LOCK_MS), ..Verdict::default() }
 }
 
 impl Worker<'_> {
@@ -170,15 +166,14 @@ impl Worker<'_> {
             Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
             None => **renews,
         });
-        let has_resumed = {
-            let mut state = lock(&self.state);
-            let added = held.filter(|it| state.held.insert((*it.0).to_owned()));
-            added.filter(|it| !ending.contains(*it.0)).count() > 0
+        let resumed = {
+            let State { held: all, resumed, .. } = &mut *lock(&self.state);
+            let added = held.map(|it| *it.0).filter(|it| all.insert((*it).to_owned()));
+            let added = Vec::from_iter(added.filter(|it| !ending.contains(*it)).map(str::to_owned));
+            resumed.extend(added.iter().cloned());
+            parsed(&added)
         };
-        if has_resumed {
-            lock(&self.state).resumed_ms = self.user.broker.clock.now_ms();
-            self.note_held().await;
-        }
+        note_resumed(self.user, &self.queue, resumed).await;
         let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
         self.outbox
             .send(WorkResponse {
@@ -234,7 +229,7 @@ impl Worker<'_> {
         loop {
             sleep(RENEW_INTERVAL).await;
             let held = lock(&self.state).held.clone();
-            let (count, renewals) = (held.len(), verdicts(held, Action::Renew, LOCK_MS));
+            let (count, renewals) = (held.len(), held.into_iter().map(renewal).collect());
             let mut failures = apply(self.user, &self.queue, renewals).await?;
             if count == 0 || failures.iter().filter(|it| it.0.is_retriable()).count() < count {
                 deadline = Instant::now() + RENEW_TIMEOUT;
@@ -255,19 +250,14 @@ impl Worker<'_> {
         }
     }
 
-    async fn note_held(&self) {
-        let held = {
-            let state = lock(&self.state);
-            let receipts = state.held.iter().cloned().collect();
-            Held { caller: self.user, queue: &self.queue, receipts, resumed_ms: state.resumed_ms }
-        };
-        // A leader that takes longer has probably been replaced.
-        let _ = timeout(NOTE_INTERVAL, held.note()).await;
-    }
-
     async fn fence(&self) -> Result<(), Status> {
         loop {
-            tokio::join!(sleep(NOTE_INTERVAL), self.note_held());
+            let resumed = {
+                let State { held, resumed, .. } = &mut *lock(&self.state);
+                resumed.retain(|it| held.contains(it));
+                parsed(&*resumed)
+            };
+            tokio::join!(sleep(NOTE_INTERVAL), note_resumed(self.user, &self.queue, resumed));
         }
     }
 
@@ -282,17 +272,12 @@ impl Worker<'_> {
 impl Drop for Worker<'_> {
     /// Each release counts as a delivery attempt, because the record may be what ended the worker.
     fn drop(&mut self) {
-        let State { mut held, unsent, resumed_ms, .. } = std::mem::take(&mut *lock(&self.state));
+        let State { mut held, unsent, .. } = std::mem::take(&mut *lock(&self.state));
         unsent.iter().for_each(|it| _ = held.remove(it));
-        give_back(self.user, &self.queue, unsent.iter().filter_map(|it| Receipt::parse(it)));
+        give_back(self.user, &self.queue, parsed(&unsent).into_iter());
         let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
         if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
-            // If this fails, the locks expire.
-            runtime.spawn(async move {
-                let held =
-                    Held { caller: &caller, queue: &queue, receipts: Vec::from_iter(held), resumed_ms };
-                drop(apply(&caller, &queue, verdicts(held.releasable().await, Action::Release, 0)).await);
-            });
+            runtime.spawn(release_unless_resumed(caller, queue, parsed(&held), "the worker's stream ended"));
         }
     }
 }

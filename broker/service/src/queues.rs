@@ -17,7 +17,6 @@ pub(crate) mod attempts;
 pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
-pub(crate) mod fence;
 mod hosted;
 pub(crate) mod length;
 mod memory;
@@ -309,6 +308,21 @@ impl Queues {
             .filter(|it| it.config.has_jobs)
             .ok_or(ErrorCode::UnknownTopicId)?;
         named::open(broker, &topic, id.1)?.settle_jobs(broker, member, reports, settlement).await
+    }
+
+    /// Calls `Queue::count_notes` for each (member, offset). Also returns the leader epoch, in which they were counted.
+    async fn count_notes(
+        &self,
+        broker: &Arc<Broker>,
+        (group, id): (&str, PartitionId),
+        locks: &[(String, i64)],
+        is_note: bool,
+    ) -> Result<(i32, Vec<u32>), ServiceError> {
+        let hosted = self.load(broker, group, id).await?.ok_or(GroupError::NotLocked)?;
+        let counts = hosted.with(broker, |queue, _, _| {
+            Vec::from_iter(locks.iter().map(|(member, offset)| queue.count_notes(member, *offset, is_note)))
+        });
+        Ok((hosted.epoch, counts?.ok_or(GroupError::NotLocked)?))
     }
 
     /// Purges the first part of `offsets`, and returns the number of records and the rest. `None` means all offsets.

@@ -158,6 +158,9 @@ pub struct FetchLimit {
     pub is_empty: bool,
 }
 
+/// The notes of a lock that an earlier leader granted. It may have had some.
+const UNKNOWN_NOTES: u32 = 1;
+
 #[derive(Debug)]
 struct Lock {
     record: RecordMeta,
@@ -166,10 +169,8 @@ struct Lock {
     terms: LockTerms,
     /// Whether the record must be read from the log again before it is redelivered.
     is_stale: bool,
-    /// Whether an earlier leader granted the lock.
-    is_restored: bool,
-    /// See `Queue::note_resume`. It is not stored.
-    resumed_ms: i64,
+    /// See `Queue::count_notes`. It is not stored.
+    notes: u32,
 }
 
 /// The in-memory delivery state of one share partition. See the module documentation.
@@ -477,15 +478,7 @@ impl Queue {
             }
             self.ready.remove(&ready_key);
             self.lock(
-                Lock {
-                    record,
-                    owner: Arc::clone(owner),
-                    until_ms: 0,
-                    terms,
-                    is_stale: false,
-                    is_restored: false,
-                    resumed_ms: 0,
-                },
+                Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false, notes: 0 },
                 now_ms,
             );
             taken.push((record, count.saturating_add(1)));

@@ -28,7 +28,7 @@ use replication::{Partition, metadata::features::QUEUES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{AckRanges, Consumer, ShareConsumer, counts, fence::Fence};
+use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
     amqp::calls::AmqpCall,
     broker::Broker,
@@ -215,8 +215,13 @@ pub(crate) enum Call {
         secret: Option<String>,
     },
     Mqtt(MqttCall),
-    /// To the partition leader. Returns a `bool` for each lock.
-    Fence(Fence),
+    /// See `Queues::count_notes`.
+    CountNotes {
+        group: String,
+        partition: PartitionId,
+        locks: Vec<(String, i64)>,
+        is_note: bool,
+    },
 }
 
 impl Call {
@@ -476,7 +481,9 @@ impl Call {
             Self::Settle { consumer: member, partition, offsets, settlement } => {
                 return queues.settle(broker, &member, partition, offsets, &settlement).await.map(done);
             }
-            Self::Fence(fence) => return Box::pin(fence.run(broker)).await.map(done),
+            Self::CountNotes { group, partition, locks, is_note } => {
+                return queues.count_notes(broker, (&group, partition), &locks, is_note).await.map(done);
+            }
             Self::Count { group, partitions } => {
                 return Ok(done(counts::local(broker, &group, partitions).await));
             }

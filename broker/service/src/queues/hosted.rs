@@ -91,7 +91,6 @@ pub(super) struct HostedQueue {
     pub(super) group: String,
     pub(super) partition: Arc<Partition>,
     pub(super) epoch: i32,
-    pub(super) started: Instant,
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
@@ -132,7 +131,6 @@ impl HostedQueue {
             group: group.to_owned(),
             partition,
             epoch,
-            started: Instant::now(),
             state: Mutex::new(state),
             held: Mutex::new(0),
             attempts: Mutex::default(),

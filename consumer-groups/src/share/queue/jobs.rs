@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Lock, Queue, RecordMeta, locks::LockTerms};
+use super::{Lock, Queue, RecordMeta, UNKNOWN_NOTES, locks::LockTerms};
 use crate::share::{Cause, FailedDeliveries};
 
 /// What a job's last event says about its delivery.
@@ -80,10 +80,7 @@ impl Queue {
     /// Locks a job for the consumer with the empty name. The caller adds it to one of the lists.
     pub(super) fn hold(&mut self, record: RecordMeta, now_ms: i64) -> &mut HeldJobs {
         let (owner, terms) = ("".into(), LockTerms::default());
-        self.lock(
-            Lock { record, owner, until_ms: 0, terms, is_stale: false, is_restored: true, resumed_ms: 0 },
-            now_ms,
-        );
+        self.lock(Lock { record, owner, until_ms: 0, terms, is_stale: false, notes: UNKNOWN_NOTES }, now_ms);
         &mut self.held_jobs
     }
 

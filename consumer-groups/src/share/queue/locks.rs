@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Lock, Queue, RecordMeta};
+use super::{Lock, Queue, RecordMeta, UNKNOWN_NOTES};
 use crate::share::{PAGE, Page, StoredLocks};
 
 /// The longest lock that a consumer or a group may ask for.
@@ -70,15 +70,7 @@ impl Queue {
                         (RecordMeta { offset, ..RecordMeta::default() }, Clone::clone(&owner));
                     self.locked.insert(
                         offset,
-                        Lock {
-                            record,
-                            owner,
-                            until_ms,
-                            terms,
-                            is_stale: true,
-                            is_restored: true,
-                            resumed_ms: 0,
-                        },
+                        Lock { record, owner, until_ms, terms, is_stale: true, notes: UNKNOWN_NOTES },
                     );
                     self.expiry_ms = self.expiry_ms.min(until_ms);
                 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AckType, Queue, jobs::Outcome, traces::Ending};
+use super::{AckType, Queue, UNKNOWN_NOTES, jobs::Outcome, traces::Ending};
 
 /// How many accepted records a queue remembers, so that a retried acknowledgement succeeds.
 const MAX_ACCEPTED_RECEIPTS: usize = 10_000;
@@ -53,19 +53,15 @@ impl Queue {
         ended
     }
 
-    /// Notes when a worker's stream resumed a record, or 0 if it did not. Returns false if another stream did so later.
-    pub fn note_resume(&mut self, owner: &str, offset: i64, resumed_ms: i64) -> bool {
-        // The lock of a job that was running at a failover has no owner.
+    /// Counts how often streams that have resumed a record have noted that they hold it, including this call if it
+    /// `is_note`. The result is 0 only if none has.
+    pub fn count_notes(&mut self, owner: &str, offset: i64, is_note: bool) -> u32 {
+        // The lock of a job that was running at a failover has no owner, or is not restored yet.
         let lock = self.locked.get_mut(&offset).filter(|it| *it.owner == *owner || it.owner.is_empty());
-        lock.is_none_or(|lock| {
-            lock.resumed_ms = lock.resumed_ms.max(resumed_ms);
-            lock.resumed_ms == resumed_ms
+        lock.map_or(UNKNOWN_NOTES, |lock| {
+            lock.notes = lock.notes.saturating_add(is_note.into());
+            lock.notes
         })
-    }
-
-    /// Whether this leader granted the record's lock, and so has seen every `note_resume` for it.
-    pub fn has_granted(&self, offset: i64) -> bool {
-        self.locked.get(&offset).is_some_and(|it| !it.is_restored)
     }
 
     /// Accepts records even if `owner`'s locks have ended. In a queue that orders by key, a record that another consumer
