@@ -27,8 +27,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2 * NOTE_INTERVAL.as_secs()
 /// After this many counts, a record is left to the stream that holds it.
 const MAX_COUNTS: usize = 4;
 /// The memory that the release of a partition's records takes, and that of each record.
-const PARTITION_BYTES: usize = 16 << 10;
-const RECORD_BYTES: usize = 1 << 10;
+const PARTITION_BYTES: usize = 8 << 10;
+const RECORD_BYTES: usize = 256;
 
 /// Notes that a stream holds these records. A leader that takes longer than `NOTE_INTERVAL` has probably been replaced.
 pub async fn note_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) {
@@ -45,7 +45,7 @@ pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec
         let _memory = caller.budget().charge(PARTITION_BYTES + held.len() * RECORD_BYTES);
         // The epoch and the count of each record in `held`.
         let mut last = Vec::new();
-        for _ in 0..MAX_COUNTS {
+        for round in 1..=MAX_COUNTS {
             let (epoch, counts) = match count_notes(caller, queue, partition, &held, false).await {
                 Ok(counted) => counted,
                 // An older leader counts no notes.
@@ -67,7 +67,7 @@ pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec
                 reason: Some(reason.to_owned()),
             };
             drop(acknowledge(caller, queue, free, release).await);
-            if held.is_empty() {
+            if held.is_empty() || round == MAX_COUNTS {
                 return;
             }
             sleep(COUNT_INTERVAL).await;
