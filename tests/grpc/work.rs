@@ -153,6 +153,31 @@ fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
 }
 
 #[test]
+#[ignore = ".ci/run system"]
+fn a_resumed_record_stays_fenced_while_its_verdicts_fail() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a b")).unwrap();
+    let [mut old, mut new] = [(); 2].map(|()| client.start("Queues/Work").unwrap());
+    old.send(json!({"queue": "q", "credit": 1}));
+    let held = old.until("deliveries")[0].take();
+    new.send(json!({"queue": "q", "verdicts": [verdict(&held, "RENEW")]}));
+    new.until("settled");
+    drop(old);
+    // Only a job takes a result. The old stream would release the record after seven seconds without a note.
+    let (begun, invalid) =
+        (Instant::now(), json!({"receipt": held["receipt"], "action": "ACK", "result": bytes("r")}));
+    // The verdict is in flight for as long as the renewal of another record takes.
+    let other = client.call("Queues/Receive", json!({"queue": "q"})).unwrap()["deliveries"][0].take();
+    let renewal = json!({"receipt": other["receipt"], "action": "RENEW", "duration_ms": 600_000});
+    while begun.elapsed() < Duration::from_secs(20) {
+        new.send(json!({"verdicts": [invalid, renewal]}));
+        assert_eq!(each(&new.until("failures"), "receipt"), json!([held["receipt"]]));
+    }
+    new.send(json!({"verdicts": [verdict(&held, "ACK")]}));
+    assert_eq!(new.next(), Ok(Some(json!({"settled": [held["receipt"]]}))));
+}
+
+#[test]
 fn verdicts_that_arrive_together_share_a_response_and_a_late_renewal_undoes_none() {
     let (_broker, client) = start();
     client.call("Topics/Produce", produce("q", &["a"; 200].join(" "))).unwrap();

@@ -63,7 +63,7 @@ struct Worker<'a> {
 struct State {
     credit: usize,
     held: HashSet<String>,
-    /// The held records that another stream has delivered.
+    /// The records that another stream has delivered, until their verdicts succeed or their locks are lost.
     resumed: HashSet<String>,
     /// The held records of a response that is not sent in full yet.
     unsent: Vec<String>,
@@ -170,6 +170,7 @@ impl Worker<'_> {
             let State { held: all, resumed, .. } = &mut *lock(&self.state);
             let added = held.map(|it| *it.0).filter(|it| all.insert((*it).to_owned()));
             let added = Vec::from_iter(added.filter(|it| !ending.contains(*it)).map(str::to_owned));
+            resumed.retain(|it| all.contains(it));
             resumed.extend(added.iter().cloned());
             parsed(&added)
         };
@@ -240,6 +241,7 @@ impl Worker<'_> {
             }
             let mut state = lock(&self.state);
             failures.retain(|(error, it)| !error.is_retriable() && state.held.remove(&it.receipt));
+            failures.iter().for_each(|(_, it)| _ = state.resumed.remove(&it.receipt));
             if !failures.is_empty() {
                 self.may_deliver.notify_one();
                 let _ = lost.send(WorkResponse {
@@ -252,11 +254,7 @@ impl Worker<'_> {
 
     async fn fence(&self) -> Result<(), Status> {
         loop {
-            let resumed = {
-                let State { held, resumed, .. } = &mut *lock(&self.state);
-                resumed.retain(|it| held.contains(it));
-                parsed(&*resumed)
-            };
+            let resumed = parsed(&lock(&self.state).resumed);
             tokio::join!(sleep(NOTE_INTERVAL), note_resumed(self.user, &self.queue, resumed));
         }
     }
