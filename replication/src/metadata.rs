@@ -305,6 +305,9 @@ pub enum MetadataError {
     /// The partition has no reassignment in progress.
     #[error("no replica of the partition is being moved")]
     NotReassigning,
+    /// The controller, which is another node, rejected the change with this Kafka error code.
+    #[error("{reason}")]
+    Rejected { code: i16, reason: String },
     /// An error from the metadata Raft group.
     #[error(transparent)]
     Replication(#[from] crate::ReplicationError),

@@ -133,3 +133,13 @@ fn a_node_without_a_controller_waits_instead_of_reporting_a_topic_as_missing() {
         });
     });
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn every_node_reports_why_the_controller_rejects_an_auto_creation() {
+    let (_nodes, urls) = Nodes::start("http");
+    Client::open(&urls[0]).call("Topics/Produce", produce("a.b", "a")).unwrap();
+    for url in &urls {
+        assert_fails(Client::open(url).call("Topics/Produce", produce("a_b", "a")), 3, "collides with 'a.b'");
+    }
+}

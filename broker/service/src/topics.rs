@@ -292,7 +292,7 @@ async fn create_via_controller(
         let reason = result.error_message.unwrap_or_default();
         return match ErrorCode::from_number(result.error_code) {
             Some(code) if code.is_retriable() => Err(unavailable()),
-            _ => Err(MetadataError::Limit(reason.to_string())),
+            _ => Err(MetadataError::Rejected { code: result.error_code, reason: reason.to_string() }),
         };
     }
     let known = async {

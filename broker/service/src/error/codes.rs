@@ -128,6 +128,9 @@ impl HasErrorCode for MetadataError {
             Self::Limit(_) => ErrorCode::PolicyViolation,
             Self::Assignment(_) => ErrorCode::InvalidReplicaAssignment,
             Self::NotReassigning => ErrorCode::NoReassignmentInProgress,
+            Self::Rejected { code, .. } => {
+                ErrorCode::from_number(*code).unwrap_or(ErrorCode::UnknownServerError)
+            }
             Self::Replication(error) => error.code(),
         }
     }

@@ -140,7 +140,7 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
         let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name)).await;
         let error = match created.ok().and_then(Result::ok) {
             Some(Ok(_)) => return Ok(()),
-            Some(Err(error)) => error.code().into(),
+            Some(Err(error)) => error.into(),
             None => ServiceError::new(ErrorCode::RequestTimedOut, "the controller has not created it yet"),
         };
         retries.back_off(error).await?;
