@@ -72,6 +72,16 @@ fn quotas_slow_producers_and_readers_down() {
 }
 
 #[test]
+fn the_mutation_quota_limits_auto_creation() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    run_ok(&endpoints.open, "quota set --for-user u0 controller_mutation_rate=0.001");
+    let client = open_as(&broker.http, "u0", PASSWORD);
+    client.call("Topics/Produce", produce("first", "a")).unwrap();
+    assert_fails(client.call("Topics/Produce", produce("second", "a")), 8, "quota exceeded");
+    client.call("Topics/Produce", produce("first", "b")).unwrap();
+}
+
+#[test]
 fn tls_serves_grpc_to_clients_that_offer_only_http2() {
     let (_folder, certs) = tls::certificates();
     let broker = tls::start(&certs, &["http.listen=127.0.0.1:0"]);

@@ -134,7 +134,7 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
     if topics::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
-    admit_creation(&AccessCheck::new(&caller.broker, &with_api(caller, "Metadata", 12).context), name)?;
+    admit_creation(&AccessCheck::new(&caller.broker, &with_api(caller, "Metadata", 12).context), name, true)?;
     let retries = RetryBackoff::new();
     loop {
         let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name)).await;
@@ -153,10 +153,11 @@ fn start_creation(broker: &Arc<Broker>, name: &str) -> JoinHandle<Result<Arc<Top
     broker.worker().spawn(async move { topics::create_with_defaults(&own, &name).await })
 }
 
-/// Checks that a client may auto-create a topic. Exceeding the mutation quota throttles it but does not fail the request.
-fn admit_creation(access: &AccessCheck<'_>, name: &str) -> Result<(), ErrorCode> {
+/// Checks that a client may auto-create a topic. With `strict_quota`, a client that has exceeded its mutation quota is
+/// rejected. Otherwise the caller must throttle it.
+fn admit_creation(access: &AccessCheck<'_>, name: &str, strict_quota: bool) -> Result<(), ErrorCode> {
     access.creates(name)?;
-    mutation::charge(access, Some(access.broker.config.num_partitions.into()), false)
+    mutation::charge(access, Some(access.broker.config.num_partitions.into()), strict_quota)
 }
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
@@ -258,7 +259,7 @@ async fn by_name(
     if Instant::now() >= deadline {
         return failed(ErrorCode::UnknownTopicOrPartition, name);
     }
-    if let Err(code) = admit_creation(access, &name) {
+    if let Err(code) = admit_creation(access, &name, false) {
         return denied(code, name);
     }
     *throttle_time_ms = access.mutation_throttle_ms();
