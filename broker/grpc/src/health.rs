@@ -32,6 +32,8 @@ pub(crate) async fn report(user: &User, inbox: Inbox, outbox: &Outbox, watches: 
     let (Request { service }, _) = inbox.limited_to(1024).only().await?;
     let mut reported = None;
     loop {
+        // Checked before the status is read, so that a call that ends because the broker stops has reported that.
+        let may_continue = user.check();
         let status = match SERVICES.contains(&&*service) {
             true if !user.broker.stopping.is_set() => SERVING,
             true => NOT_SERVING,
@@ -44,7 +46,7 @@ pub(crate) async fn report(user: &User, inbox: Inbox, outbox: &Outbox, watches: 
         if !watches {
             return Ok(());
         }
-        user.check()?;
+        may_continue?;
         let _ = tokio::time::timeout(WATCH_INTERVAL, user.broker.stopping.wait()).await;
     }
 }
