@@ -162,7 +162,7 @@ fn invalid_handle() -> Error {
 impl Entry {
     fn receipt(&self) -> Result<Receipt> {
         let handle = self.receipt_handle.as_deref().ok_or_else(|| missing("ReceiptHandle"))?;
-        Receipt::parse(handle).filter(|_| handle.len() <= 1024).ok_or_else(invalid_handle)
+        Receipt::parse(handle).ok_or_else(invalid_handle)
     }
 }
 

@@ -21,6 +21,7 @@ use crate::{
 
 /// Maximum length of the reason given for a reject or release.
 const REASON_BYTES: usize = 1024;
+const MAX_RECEIPT_BYTES: usize = 1024;
 const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_PROGRESS_BYTES: usize = 1024;
 const MAX_CONCURRENT_CALLS: usize = 64;
@@ -35,15 +36,20 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// Accepts only the spelling that the broker writes, because a worker's stream tells its records apart by the text.
     pub fn parse(text: &str) -> Option<Self> {
+        if text.len() > MAX_RECEIPT_BYTES {
+            return None;
+        }
         let [member, topic, index, offset] = text.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
         let partition = (topic.parse().ok()?, index.parse().ok()?);
-        Some(Self {
+        let receipt = Self {
             member: member.to_owned(),
             partition,
             offset: offset.parse().ok()?,
             report: Report::default(),
-        })
+        };
+        (receipt.to_string() == text).then_some(receipt)
     }
 }
 
