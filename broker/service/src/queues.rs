@@ -322,6 +322,8 @@ impl Queues {
         let counts = hosted.with(broker, |queue, _, _| {
             Vec::from_iter(locks.iter().map(|(member, offset)| queue.count_notes(member, *offset, is_note)))
         });
+        // A deposed leader misses the notes that its successor has counted.
+        hosted.confirm_leadership().await?;
         Ok((hosted.epoch, counts?.ok_or(GroupError::NotLocked)?))
     }
 
