@@ -153,6 +153,47 @@ fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
 }
 
 #[test]
+fn a_worker_resumes_a_record_on_its_first_stream_or_together_with_a_failing_verdict() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a b")).unwrap();
+    let [mut first, mut second, mut third] = [(); 3].map(|()| client.start("Queues/Work").unwrap());
+    first.send(json!({"queue": "q", "credit": 1}));
+    second.send(json!({"queue": "q", "credit": 1}));
+    let [back, moved] = [&mut first, &mut second].map(|it| it.until("deliveries")[0].take());
+    for stream in [&mut second, &mut first] {
+        stream.send(json!({"verdicts": [verdict(&back, "RENEW")]}));
+        stream.until("settled");
+    }
+    // Only a job takes a result.
+    let invalid = json!({"receipt": moved["receipt"], "action": "ACK", "result": bytes("r")});
+    third.send(json!({"queue": "q", "verdicts": [verdict(&moved, "RENEW"), invalid]}));
+    assert_eq!(third.next(), Ok(Some(json!({"settled": [moved["receipt"]]}))));
+    third.until("failures");
+    drop(second);
+    // A release that waits for notes happens after seven seconds.
+    let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 9000})).unwrap();
+    assert_eq!(received["deliveries"], Value::Null);
+    for (stream, held) in [(&mut first, back), (&mut third, moved)] {
+        stream.send(json!({"verdicts": [verdict(&held, "ACK")]}));
+        assert_eq!(stream.next(), Ok(Some(json!({"settled": [held["receipt"]]}))));
+    }
+}
+
+#[test]
+fn a_stream_rejects_another_spelling_of_a_receipt() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a")).unwrap();
+    let held = client.call("Queues/Receive", json!({"queue": "q"})).unwrap()["deliveries"][0].take();
+    let receipt = held["receipt"].as_str().unwrap();
+    let (rest, offset) = receipt.rsplit_once('.').unwrap();
+    for other in [format!("{rest}.0{offset}"), format!("{rest}.+{offset}"), "m".repeat(1024) + receipt] {
+        let mut worker = client.start("Queues/Work").unwrap();
+        worker.send(json!({"queue": "q", "verdicts": [{"receipt": other, "action": "RENEW"}]}));
+        assert_fails(worker.next(), 3, "its receipt is not valid");
+    }
+}
+
+#[test]
 #[ignore = ".ci/run system"]
 fn a_resumed_record_stays_fenced_while_its_verdicts_fail() {
     let (_broker, client) = start();

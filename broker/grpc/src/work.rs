@@ -21,7 +21,9 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     lock,
-    operations::queues::{NOTE_INTERVAL, Receipt, give_back, note_resumed, release_unless_resumed},
+    operations::queues::{
+        NOTE_INTERVAL, Receipt, find_resumed, give_back, note_resumed, release_unless_resumed,
+    },
 };
 use futures_util::FutureExt;
 use tokio::{
@@ -55,7 +57,7 @@ struct Worker<'a> {
     outbox: &'a Outbox,
     queue: String,
     state: Mutex<State>,
-    /// Signals new credit, or room for more records.
+    /// Signals new credit, or a change in the number of held records.
     may_deliver: Notify,
 }
 
@@ -63,7 +65,7 @@ struct Worker<'a> {
 struct State {
     credit: usize,
     held: HashSet<String>,
-    /// The records that another stream has delivered, until their verdicts succeed or their locks are lost.
+    /// The records that this stream has taken over from another, until their verdicts succeed or their locks are lost.
     resumed: HashSet<String>,
     /// The held records of a response that is not sent in full yet.
     unsent: Vec<String>,
@@ -137,7 +139,22 @@ impl Worker<'_> {
         Ok(())
     }
 
-    async fn handle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
+    async fn handle(&self, mut requests: Requests) -> Result<(), Status> {
+        // Another verdict for the same record would replace the RENEW that resumes it, and may fail.
+        let resuming = {
+            let (held, verdicts) = (&lock(&self.state).held, &mut requests.verdicts);
+            let ending =
+                verdicts.iter().filter(|it| it.action() != Action::Renew && !held.contains(&it.receipt));
+            let ending = HashSet::<String>::from_iter(ending.map(|it| it.receipt.clone()));
+            Vec::from_iter(
+                verdicts.extract_if(.., |it| it.action() == Action::Renew && ending.contains(&it.receipt)),
+            )
+        };
+        self.settle(Requests { verdicts: resuming, ..Requests::default() }).await?;
+        self.settle(requests).await
+    }
+
+    async fn settle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
         let receipts =
             Vec::from_iter(verdicts.iter().map(|it| (it.receipt.clone(), it.action() == Action::Renew)));
         // Whether a receipt is only renewed.
@@ -166,15 +183,10 @@ impl Worker<'_> {
             Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
             None => **renews,
         });
-        let resumed = {
-            let State { held: all, resumed, .. } = &mut *lock(&self.state);
-            let added = held.map(|it| *it.0).filter(|it| all.insert((*it).to_owned()));
-            let added = Vec::from_iter(added.filter(|it| !ending.contains(*it)).map(str::to_owned));
-            resumed.retain(|it| all.contains(it));
-            resumed.extend(added.iter().cloned());
-            parsed(&added)
-        };
-        note_resumed(self.user, &self.queue, resumed).await;
+        let (kept, renewed): (Vec<_>, Vec<_>) =
+            held.map(|it| (*it.0).to_owned()).partition(|it| ending.contains(it));
+        lock(&self.state).held.extend(kept);
+        self.resume(renewed).await;
         let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
         self.outbox
             .send(WorkResponse {
@@ -185,13 +197,30 @@ impl Worker<'_> {
             .await
     }
 
+    /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
+    async fn resume(&self, renewed: Vec<String>) {
+        let (mut taken, own): (Vec<_>, Vec<_>) = {
+            let State { held, resumed, .. } = &mut *lock(&self.state);
+            resumed.retain(|it| held.contains(it));
+            renewed.into_iter().filter(|it| !resumed.contains(it)).partition(|it| held.insert(it.clone()))
+        };
+        taken.extend(find_resumed(self.user, &self.queue, parsed(&own)).await.iter().map(Receipt::to_string));
+        if !taken.is_empty() {
+            let receipts = parsed(&taken);
+            lock(&self.state).resumed.extend(taken);
+            self.may_deliver.notify_one();
+            note_resumed(self.user, &self.queue, receipts).await;
+        }
+    }
+
     async fn deliver(&self, topic: String) -> Result<(), Status> {
         let mut _memory;
         loop {
             self.user.check()?;
-            let (credit, held) =
-                Some(lock(&self.state)).map(|it| (it.credit, it.held.len())).unwrap_or_default();
-            _memory = self.user.budget().charge(held * RECEIPT_BYTES);
+            let (credit, held, resumed) = Some(lock(&self.state))
+                .map(|it| (it.credit, it.held.len(), it.resumed.len()))
+                .unwrap_or_default();
+            _memory = self.user.budget().charge((held + resumed) * RECEIPT_BYTES);
             let limit = credit.min(RESPONSE_RECORDS.saturating_sub(held)) as u32;
             if limit == 0 {
                 self.may_deliver.notified().await;

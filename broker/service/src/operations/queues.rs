@@ -17,7 +17,7 @@ pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
 pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
 pub(crate) use receive::{WAIT_BYTES, deliveries};
-pub use resume::{NOTE_INTERVAL, note_resumed, release_unless_resumed};
+pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};
 pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
 pub use undelivered::{Undelivered, give_back};
 

@@ -38,6 +38,19 @@ pub async fn note_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) 
     join_all(Vec::from_iter(notes)).await;
 }
 
+/// Returns the records that a stream has resumed, and those of a leader that does not say so in time.
+pub async fn find_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) -> Vec<Receipt> {
+    let found = by_partition(receipts).into_iter().map(|(partition, receipts)| async move {
+        match timeout(NOTE_INTERVAL, count_notes(caller, queue, partition, &receipts, false)).await {
+            Ok(Ok((_, counts))) => {
+                receipts.into_iter().zip(counts).filter(|it| it.1 > 0).map(|it| it.0).collect()
+            }
+            _ => receipts,
+        }
+    });
+    join_all(Vec::from_iter(found)).await.into_iter().flatten().collect()
+}
+
 /// Releases the records of a stream that has ended, unless another holds them. If that fails, their locks expire.
 pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec<Receipt>, reason: &str) {
     let (caller, queue) = (&caller, &queue);
