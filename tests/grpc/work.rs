@@ -155,27 +155,32 @@ fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
 #[test]
 fn a_worker_resumes_a_record_on_its_first_stream_or_together_with_a_failing_verdict() {
     let (_broker, client) = start();
-    client.call("Topics/Produce", produce("q", "a b")).unwrap();
-    let [mut first, mut second, mut third] = [(); 3].map(|()| client.start("Queues/Work").unwrap());
-    first.send(json!({"queue": "q", "credit": 1}));
-    second.send(json!({"queue": "q", "credit": 1}));
-    let [back, moved] = [&mut first, &mut second].map(|it| it.until("deliveries")[0].take());
-    for stream in [&mut second, &mut first] {
-        stream.send(json!({"verdicts": [verdict(&back, "RENEW")]}));
-        stream.until("settled");
+    client.call("Topics/Produce", produce("q", "a b c")).unwrap();
+    let [mut kept, mut closed] = [(); 2].map(|()| client.start("Queues/Work").unwrap());
+    kept.send(json!({"queue": "q", "credit": 2}));
+    let mut held = kept.until("deliveries").as_array().unwrap().clone();
+    closed.send(json!({"queue": "q", "credit": 1}));
+    held.push(closed.until("deliveries")[0].take());
+    closed.send(json!({"verdicts": [verdict(&held[0], "RENEW"), verdict(&held[1], "RENEW")]}));
+    closed.until("settled");
+    kept.send(json!({"verdicts": [verdict(&held[0], "RENEW")]}));
+    kept.until("settled");
+    for delivery in &held[1..] {
+        // Only a job takes a result.
+        let invalid = json!({"receipt": delivery["receipt"], "action": "ACK", "result": bytes("r")});
+        kept.send(json!({"verdicts": [verdict(delivery, "RENEW"), invalid]}));
+        let response = kept.next().unwrap().unwrap();
+        assert_eq!(each(&response["failures"], "error"), json!(["INVALID_REQUEST"]));
+        assert_eq!(response["settled"], Value::Null);
     }
-    // Only a job takes a result.
-    let invalid = json!({"receipt": moved["receipt"], "action": "ACK", "result": bytes("r")});
-    third.send(json!({"queue": "q", "verdicts": [verdict(&moved, "RENEW"), invalid]}));
-    assert_eq!(third.next(), Ok(Some(json!({"settled": [moved["receipt"]]}))));
-    third.until("failures");
-    drop(second);
+    drop(closed);
     // A release that waits for notes happens after seven seconds.
     let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 9000})).unwrap();
     assert_eq!(received["deliveries"], Value::Null);
-    for (stream, held) in [(&mut first, back), (&mut third, moved)] {
-        stream.send(json!({"verdicts": [verdict(&held, "ACK")]}));
-        assert_eq!(stream.next(), Ok(Some(json!({"settled": [held["receipt"]]}))));
+    // The second round repeats an acknowledgement, as a worker does that has lost the response.
+    for delivery in held.iter().chain(&held) {
+        kept.send(json!({"verdicts": [verdict(delivery, "RENEW"), verdict(delivery, "ACK")]}));
+        assert_eq!(kept.next(), Ok(Some(json!({"settled": [delivery["receipt"], delivery["receipt"]]}))));
     }
 }
 

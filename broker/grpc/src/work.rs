@@ -139,22 +139,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    async fn handle(&self, mut requests: Requests) -> Result<(), Status> {
-        // Another verdict for the same record would replace the RENEW that resumes it, and may fail.
-        let resuming = {
-            let (held, verdicts) = (&lock(&self.state).held, &mut requests.verdicts);
-            let ending =
-                verdicts.iter().filter(|it| it.action() != Action::Renew && !held.contains(&it.receipt));
-            let ending = HashSet::<String>::from_iter(ending.map(|it| it.receipt.clone()));
-            Vec::from_iter(
-                verdicts.extract_if(.., |it| it.action() == Action::Renew && ending.contains(&it.receipt)),
-            )
-        };
-        self.settle(Requests { verdicts: resuming, ..Requests::default() }).await?;
-        self.settle(requests).await
-    }
-
-    async fn settle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
+    async fn handle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
         let receipts =
             Vec::from_iter(verdicts.iter().map(|it| (it.receipt.clone(), it.action() == Action::Renew)));
         // Whether a receipt is only renewed.
@@ -183,9 +168,22 @@ impl Worker<'_> {
             Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
             None => **renews,
         });
-        let (kept, renewed): (Vec<_>, Vec<_>) =
+        let (kept, mut renewed): (Vec<_>, Vec<_>) =
             held.map(|it| (*it.0).to_owned()).partition(|it| ending.contains(it));
         lock(&self.state).held.extend(kept);
+        // A RENEW that a failed verdict has replaced must still resume its record. The response names only the failure.
+        let replaced = receipts.iter().filter(|(receipt, is_renewal)| {
+            *is_renewal
+                && !renews[&**receipt]
+                && failed.get(&**receipt).is_some_and(|it| *it != ErrorCode::InvalidRecordState)
+        });
+        let mut replaced = HashSet::<String>::from_iter(replaced.map(|it| it.0.clone()));
+        for (_, failure) in
+            apply(self.user, &self.queue, replaced.iter().cloned().map(renewal).collect()).await?
+        {
+            replaced.remove(&failure.receipt);
+        }
+        renewed.extend(replaced);
         self.resume(renewed).await;
         let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
         self.outbox
