@@ -16,7 +16,7 @@ use crate::{
     broker::{Broker, BrokerAddress, Context},
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
-    topics,
+    lock, topics,
 };
 
 /// Total time a request waits for auto-created topics. Any remaining topics are created when the client retries.
@@ -134,7 +134,7 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
     if topics::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
-    admit_creation(&AccessCheck::new(&caller.broker, &with_api(caller, "Metadata", 12).context), name, true)?;
+    let _paid = PaidCreation::admit(caller, name)?;
     let retries = RetryBackoff::new();
     loop {
         let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name)).await;
@@ -153,11 +153,33 @@ fn start_creation(broker: &Arc<Broker>, name: &str) -> JoinHandle<Result<Arc<Top
     broker.worker().spawn(async move { topics::create_with_defaults(&own, &name).await })
 }
 
-/// Checks that a client may auto-create a topic. With `strict_quota`, a client that has exceeded its mutation quota is
-/// rejected. Otherwise the caller must throttle it.
-fn admit_creation(access: &AccessCheck<'_>, name: &str, strict_quota: bool) -> Result<(), ErrorCode> {
-    access.creates(name)?;
-    mutation::charge(access, Some(access.broker.config.num_partitions.into()), strict_quota)
+/// An entry in `Broker::auto_creations`, so that concurrent first writes to a topic are charged once.
+struct PaidCreation<'a>(&'a Broker, &'a str);
+
+impl<'a> PaidCreation<'a> {
+    /// Requires CREATE. Unless another request has paid, rejects a caller that has exceeded its mutation quota.
+    fn admit(caller: &'a Caller, name: &'a str) -> Result<Option<Self>, ErrorCode> {
+        let (broker, context) = (&*caller.broker, with_api(caller, "Metadata", 12).context);
+        let access = AccessCheck::new(broker, &context);
+        access.creates(name)?;
+        let mut paid = lock(&broker.auto_creations);
+        if paid.contains(name) || broker.node.metadata().topics.contains_key(name) {
+            return Ok(None);
+        }
+        charge_creation(&access, true)?;
+        paid.insert(name.to_owned());
+        Ok(Some(Self(broker, name)))
+    }
+}
+
+impl Drop for PaidCreation<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.auto_creations).remove(self.1);
+    }
+}
+
+fn charge_creation(access: &AccessCheck<'_>, strict: bool) -> Result<(), ErrorCode> {
+    mutation::charge(access, Some(access.broker.config.num_partitions.into()), strict)
 }
 
 async fn run(caller: &Caller, query: MetadataQuery) -> Result<Metadata, ServiceError> {
@@ -259,7 +281,8 @@ async fn by_name(
     if Instant::now() >= deadline {
         return failed(ErrorCode::UnknownTopicOrPartition, name);
     }
-    if let Err(code) = admit_creation(access, &name, false) {
+    // Exceeding the mutation quota throttles a Kafka client, but does not fail its request.
+    if let Err(code) = access.creates(&name).and_then(|()| charge_creation(access, false)) {
         return denied(code, name);
     }
     *throttle_time_ms = access.mutation_throttle_ms();
