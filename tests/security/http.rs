@@ -111,6 +111,17 @@ fn dead_letters_respect_acls() {
 }
 
 #[test]
+fn the_mutation_quota_limits_auto_creation() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    run_ok(&endpoints.open, "quota set --for-user u0 controller_mutation_rate=0.001");
+    let user = format!("Basic {}", BASE64_STANDARD.encode(format!("u0:{PASSWORD}")));
+    let headers = [("Authorization", &*user), ("Content-Type", "text/plain")];
+    let produce = |topic| send(&broker.http, &format!("POST /v1/topics/{topic}/records"), &headers, b"a").0;
+    assert_eq!(["first", "second", "first"].map(produce), [200, 429, 200]);
+    assert!(!run_ok(&endpoints.open, "topic list").contains("second"));
+}
+
+#[test]
 fn a_client_certificate_sets_the_principal() {
     let (_folder, certs) = certificates();
     let line = format!(
