@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     SETTINGS, assert_fails,
     client::{Client, framed},
-    produce, read, start,
+    produce, read, start, verdict,
 };
 use crate::support::{broker::Broker, wait::eventually};
 
@@ -96,6 +96,29 @@ fn a_burst_beyond_the_budget_fails_calls_but_no_connection() {
     }
     assert!(stored > 0);
     clients.iter().for_each(|it| drop(it.call("Topics/Produce", produce("t", "last")).unwrap()));
+}
+
+#[test]
+fn resumed_records_are_charged_to_the_budget_until_they_are_settled() {
+    const RECORDS: usize = 1000;
+    let (broker, client) = start();
+    client.call("Topics/Produce", produce("q", &["a"; RECORDS].join(" "))).unwrap();
+    let request = json!({"queue": "q", "limit": RECORDS, "lock_ms": 60_000, "wait_ms": 20_000});
+    let held = client.call("Queues/Receive", request).unwrap()["deliveries"].as_array().unwrap().clone();
+    assert_eq!(held.len(), RECORDS);
+    let mut worker = client.start("Queues/Work").unwrap();
+    let mut send = |deliveries: &[_], action| {
+        let verdicts = Vec::from_iter(deliveries.iter().map(|it| verdict(it, action)));
+        worker.send(json!({"queue": "q", "verdicts": verdicts}));
+        assert_eq!(worker.until("settled").as_array().unwrap().len(), deliveries.len());
+    };
+    send(&held, "RENEW");
+    // The memory of the first request is released before the second is read.
+    send(&held[..1], "RENEW");
+    let used = broker.budgeted_bytes();
+    assert!(used >= 200 * RECORDS as u64, "{used}");
+    send(&held, "ACK");
+    eventually("their memory is released", || broker.budgeted_bytes() + 250 * RECORDS as u64 <= used);
 }
 
 #[test]

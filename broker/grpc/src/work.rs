@@ -57,7 +57,7 @@ struct Worker<'a> {
     outbox: &'a Outbox,
     queue: String,
     state: Mutex<State>,
-    /// Signals new credit, or a change in the number of held records.
+    /// Signals new credit, or a change in the number of held or resumed records.
     may_deliver: Notify,
 }
 
@@ -140,20 +140,12 @@ impl Worker<'_> {
     }
 
     async fn handle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
-        let receipts =
-            Vec::from_iter(verdicts.iter().map(|it| (it.receipt.clone(), it.action() == Action::Renew)));
-        // Whether a receipt is only renewed.
-        let mut renews = HashMap::<&str, bool>::new();
-        receipts.iter().for_each(|it| *renews.entry(&it.0).or_insert(true) &= it.1);
-        let ending: HashSet<String> = {
-            let mut state = lock(&self.state);
-            state.credit = state.credit.saturating_add(credit as usize);
-            // A renewal that fails because of the verdict must not be reported as a loss.
-            renews.iter().filter(|it| !it.1).filter_map(|it| state.held.take(*it.0)).collect()
-        };
-        if credit > 0 || !ending.is_empty() {
-            self.may_deliver.notify_one();
+        let receipts = Vec::from_iter(verdicts.iter().map(|it| it.receipt.clone()));
+        let (mut renewing, mut ending) = (HashSet::new(), HashSet::new());
+        for (receipt, verdict) in receipts.iter().zip(&verdicts) {
+            if verdict.action() == Action::Renew { &mut renewing } else { &mut ending }.insert(&**receipt);
         }
+        let was_held = self.add_credit_and_stop_renewing(credit, &ending);
         if receipts.is_empty() {
             return Ok(());
         }
@@ -163,52 +155,50 @@ impl Worker<'_> {
         let (failures, _memory) = applied.map_err(|_| ServiceError::from(ErrorCode::UnknownServerError))?;
         let failures = failures?;
         let failed = HashMap::<&str, ErrorCode>::from_iter(failures.iter().map(|it| (&*it.1.receipt, it.0)));
-        // The worker still holds a record whose verdict was not applied, and now holds one that it has renewed.
-        let held = renews.iter().filter(|(receipt, renews)| match failed.get(*receipt) {
-            Some(error) => *error != ErrorCode::InvalidRecordState && ending.contains(**receipt),
-            None => **renews,
-        });
-        let (kept, mut renewed): (Vec<_>, Vec<_>) =
-            held.map(|it| (*it.0).to_owned()).partition(|it| ending.contains(it));
-        lock(&self.state).held.extend(kept);
+        // The worker still holds a record whose verdict has failed, unless the lock is lost.
+        let is_unsettled = |it: &str| failed.get(it).is_some_and(|it| *it != ErrorCode::InvalidRecordState);
+        lock(&self.state).held.extend(was_held.into_iter().filter(|it| is_unsettled(it)));
         // A RENEW that a failed verdict has replaced must still resume its record. The response names only the failure.
-        let replaced = receipts.iter().filter(|(receipt, is_renewal)| {
-            *is_renewal
-                && !renews[&**receipt]
-                && failed.get(&**receipt).is_some_and(|it| *it != ErrorCode::InvalidRecordState)
-        });
-        let mut replaced = HashSet::<String>::from_iter(replaced.map(|it| it.0.clone()));
-        for (_, failure) in
-            apply(self.user, &self.queue, replaced.iter().cloned().map(renewal).collect()).await?
-        {
-            replaced.remove(&failure.receipt);
-        }
-        renewed.extend(replaced);
+        let replaced = renewing.intersection(&ending).filter(|it| is_unsettled(it));
+        let mut renewed = self.renew_once(replaced.map(|it| (*it).to_owned()).collect()).await?;
+        let applied = renewing.difference(&ending).filter(|it| !failed.contains_key(*it));
+        renewed.extend(applied.map(|it| (*it).to_owned()));
         self.resume(renewed).await;
-        let settled = receipts.into_iter().map(|it| it.0).filter(|it| !failed.contains_key(&**it)).collect();
-        self.outbox
-            .send(WorkResponse {
-                settled,
-                failures: failures.into_iter().map(|it| it.1).collect(),
-                deliveries: Vec::new(),
-            })
-            .await
+        let settled = receipts.into_iter().filter(|it| !failed.contains_key(&**it)).collect();
+        let failures = failures.into_iter().map(|it| it.1).collect();
+        self.outbox.send(WorkResponse { settled, failures, deliveries: Vec::new() }).await
+    }
+
+    /// Returns those of `ending` that were held. A renewal that fails because of their verdicts must not be reported as a loss.
+    fn add_credit_and_stop_renewing(&self, credit: u32, ending: &HashSet<&str>) -> Vec<String> {
+        let mut state = lock(&self.state);
+        state.credit = state.credit.saturating_add(credit as usize);
+        let was_held = Vec::from_iter(ending.iter().filter_map(|it| state.held.take(*it)));
+        if credit > 0 || !was_held.is_empty() {
+            self.may_deliver.notify_one();
+        }
+        was_held
+    }
+
+    /// Returns the receipts whose locks were renewed.
+    async fn renew_once(&self, mut receipts: HashSet<String>) -> Result<HashSet<String>, Status> {
+        let failures = apply(self.user, &self.queue, receipts.iter().cloned().map(renewal).collect()).await?;
+        failures.iter().for_each(|(_, it)| _ = receipts.remove(&it.receipt));
+        Ok(receipts)
     }
 
     /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
-    async fn resume(&self, renewed: Vec<String>) {
+    async fn resume(&self, renewed: HashSet<String>) {
         let (mut taken, own): (Vec<_>, Vec<_>) = {
             let State { held, resumed, .. } = &mut *lock(&self.state);
             resumed.retain(|it| held.contains(it));
             renewed.into_iter().filter(|it| !resumed.contains(it)).partition(|it| held.insert(it.clone()))
         };
         taken.extend(find_resumed(self.user, &self.queue, parsed(&own)).await.iter().map(Receipt::to_string));
-        if !taken.is_empty() {
-            let receipts = parsed(&taken);
-            lock(&self.state).resumed.extend(taken);
-            self.may_deliver.notify_one();
-            note_resumed(self.user, &self.queue, receipts).await;
-        }
+        let receipts = parsed(&taken);
+        lock(&self.state).resumed.extend(taken);
+        self.may_deliver.notify_one();
+        note_resumed(self.user, &self.queue, receipts).await;
     }
 
     async fn deliver(&self, topic: String) -> Result<(), Status> {
