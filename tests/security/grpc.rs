@@ -73,15 +73,18 @@ fn quotas_slow_producers_and_readers_down() {
 
 #[test]
 fn the_mutation_quota_limits_auto_creation() {
-    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
-    run_ok(&endpoints.open, "quota set --for-user u0 controller_mutation_rate=0.001");
-    let client = open_as(&broker.http, "u0", PASSWORD);
-    // Concurrent first writes create one topic.
-    let mut calls =
-        Vec::from_iter((0..30).map(|_| client.stream("Topics/Produce", produce("first", "a")).unwrap()));
-    calls.iter_mut().for_each(|it| _ = it.next().unwrap().expect("a response"));
-    assert_fails(client.call("Topics/Produce", produce("second", "a")), 8, "quota exceeded");
-    client.call("Topics/Produce", produce("first", "b")).unwrap();
+    let submit = |queue: &str| json!({"queue": queue});
+    let produce = |topic: &str| produce(topic, "a");
+    for (method, request) in [("Topics/Produce", produce as fn(&str) -> _), ("Jobs/Submit", submit)] {
+        let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+        run_ok(&endpoints.open, "quota set --for-user u0 controller_mutation_rate=0.001");
+        let client = open_as(&broker.http, "u0", PASSWORD);
+        // Concurrent first writes create one topic.
+        let mut calls = Vec::from_iter((0..30).map(|_| client.stream(method, request("first")).unwrap()));
+        calls.iter_mut().for_each(|it| _ = it.next().unwrap().expect("a response"));
+        assert_fails(client.call(method, request("second")), 8, "quota exceeded");
+        client.call(method, request("first")).unwrap();
+    }
 }
 
 #[test]

@@ -48,8 +48,8 @@ pub struct Broker {
     /// Allows only one topic creation at a time. The mutex is locked before the check against OS resource limits, and
     /// held until the new topics exist. Otherwise concurrent creations could together exceed the limits.
     pub(crate) creations: tokio::sync::Mutex<()>,
-    /// The topics that are being auto-created, and whose mutation quota a request has paid.
-    pub(crate) auto_creations: Mutex<HashSet<String>>,
+    /// The topics that a request to this node is creating.
+    pub(crate) claimed_creations: Mutex<HashSet<String>>,
     /// Operating system resource limits.
     pub limits: Limits,
     /// The advertised address of each listener, in configuration order.
@@ -100,7 +100,7 @@ impl Broker {
             producer_memory: StateMemory::new(crate::limits::coordinator_memory(&config) / 2),
             user_connections: Default::default(),
             creations: tokio::sync::Mutex::default(),
-            auto_creations: Mutex::default(),
+            claimed_creations: Mutex::default(),
             groups: Groups::new(&config, &clock, &node),
             queues: Queues::default(),
             keys: Keys::default(),

@@ -3,6 +3,7 @@
 //! An operation on several topics lists the unauthorized topics last in its results.
 
 pub(super) mod batch;
+mod claim;
 mod cluster;
 mod create;
 mod create_partitions;

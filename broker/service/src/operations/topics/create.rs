@@ -16,12 +16,13 @@ use uuid::Uuid;
 use super::{
     MutationOptions, Mutations, Results,
     batch::{deadline_after, occurrences, single, split_denied, truncated, with_api},
+    claim::{CreationClaim, exists_on_controller},
     mutation, remote,
 };
 use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
-    caller::Caller,
+    caller::{Caller, RetryBackoff},
     error::ServiceError,
     operations::configs::{Source, topic_entries},
     routing::on_controller,
@@ -59,10 +60,21 @@ pub async fn create(caller: &Caller, mut topic: TopicSpec) -> Result<CreatedTopi
     for (name, value) in &mut topic.configs {
         (*name, *value) = (truncated(name), value.as_deref().map(truncated));
     }
+    let name = topic.name.clone();
+    let claim = CreationClaim::take(caller, &name, &RetryBackoff::new()).await?;
     let operation = |Caller { broker, context }| async move {
+        let _claim = claim;
         single(create_topics(&broker, &context, vec![topic], false, MutationOptions::default()).await.results)
     };
-    with_api(caller, "CreateTopics", 7).run(operation).await
+    match with_api(caller, "CreateTopics", 7).run(operation).await {
+        Err(it)
+            if it.error == ErrorCode::ThrottlingQuotaExceeded
+                && exists_on_controller(caller, &name).await? =>
+        {
+            Err(already_exists(&name))
+        }
+        result => result,
+    }
 }
 
 /// Requires CREATE on each topic or on the cluster. Success means that every partition is available.

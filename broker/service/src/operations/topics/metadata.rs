@@ -10,13 +10,18 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::{TopicRef, batch::with_api, cluster, mutation};
+use super::{
+    TopicRef,
+    batch::with_api,
+    claim::{CreationClaim, exists, exists_on_controller},
+    cluster, mutation,
+};
 use crate::{
     access::AccessCheck,
     broker::{Broker, BrokerAddress, Context},
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
-    lock, topics,
+    topics,
 };
 
 /// Total time a request waits for auto-created topics. Any remaining topics are created when the client retries.
@@ -134,10 +139,18 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
     if topics::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
-    let _paid = PaidCreation::admit(caller, name)?;
-    let retries = RetryBackoff::new();
+    let (context, retries) = (with_api(caller, "Metadata", 12).context, RetryBackoff::new());
+    let access = AccessCheck::new(&caller.broker, &context);
+    access.creates(name)?;
+    let claim = CreationClaim::take(caller, name, &retries).await?.map(Arc::new);
+    if !exists(&caller.broker, name)
+        && let Err(exceeded) = charge_creation(&access, true)
+    {
+        drop(claim);
+        return exists_on_controller(caller, name).await?.then_some(()).ok_or(exceeded.into());
+    }
     loop {
-        let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name)).await;
+        let created = timeout(REQUEST_TIMEOUT / 2, start_creation(&caller.broker, name, claim.clone())).await;
         let error = match created.ok().and_then(Result::ok) {
             Some(Ok(_)) => return Ok(()),
             Some(Err(error)) => error.into(),
@@ -148,34 +161,16 @@ pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), Servi
 }
 
 /// Spawns a task so that the topic is not left half-created if the client disconnects or the wait times out.
-fn start_creation(broker: &Arc<Broker>, name: &str) -> JoinHandle<Result<Arc<TopicInfo>, MetadataError>> {
+fn start_creation(
+    broker: &Arc<Broker>,
+    name: &str,
+    claim: Option<Arc<CreationClaim>>,
+) -> JoinHandle<Result<Arc<TopicInfo>, MetadataError>> {
     let (own, name) = (Arc::clone(broker), name.to_owned());
-    broker.worker().spawn(async move { topics::create_with_defaults(&own, &name).await })
-}
-
-/// An entry in `Broker::auto_creations`, so that concurrent first writes to a topic are charged once.
-struct PaidCreation<'a>(&'a Broker, &'a str);
-
-impl<'a> PaidCreation<'a> {
-    /// Requires CREATE. Unless another request has paid, rejects a caller that has exceeded its mutation quota.
-    fn admit(caller: &'a Caller, name: &'a str) -> Result<Option<Self>, ErrorCode> {
-        let (broker, context) = (&*caller.broker, with_api(caller, "Metadata", 12).context);
-        let access = AccessCheck::new(broker, &context);
-        access.creates(name)?;
-        let mut paid = lock(&broker.auto_creations);
-        if paid.contains(name) || broker.node.metadata().topics.contains_key(name) {
-            return Ok(None);
-        }
-        charge_creation(&access, true)?;
-        paid.insert(name.to_owned());
-        Ok(Some(Self(broker, name)))
-    }
-}
-
-impl Drop for PaidCreation<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.auto_creations).remove(self.1);
-    }
+    broker.worker().spawn(async move {
+        let _claim = claim;
+        topics::create_with_defaults(&own, &name).await
+    })
 }
 
 fn charge_creation(access: &AccessCheck<'_>, strict: bool) -> Result<(), ErrorCode> {
@@ -286,7 +281,7 @@ async fn by_name(
         return denied(code, name);
     }
     *throttle_time_ms = access.mutation_throttle_ms();
-    match tokio::time::timeout_at(deadline, start_creation(broker, &name)).await {
+    match tokio::time::timeout_at(deadline, start_creation(broker, &name, None)).await {
         Ok(Ok(Ok(info))) => TopicMetadata::of(access, &info, include),
         Ok(Ok(Err(error))) => failed(error.code(), name),
         Ok(Err(_)) | Err(_) => failed(ErrorCode::UnknownTopicOrPartition, name),
