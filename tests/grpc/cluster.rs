@@ -1,6 +1,7 @@
 //! gRPC through failures.
 
 use std::{
+    process::Command,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::Duration,
@@ -12,13 +13,15 @@ use super::{
     assert_fails, bytes,
     client::Client,
     produce, read, text, values, verdict,
-    work::{assert_old_stream_is_fenced, submit},
+    work::{assert_old_stream_is_fenced, finished, submit},
 };
 use crate::support::{
+    broker::program,
     cluster::StopMode,
     http::ok,
     nodes::{Nodes, leader_of, random},
     seed::seed,
+    toolchain,
     wait::wait_for,
 };
 
@@ -96,7 +99,7 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
     thread::sleep(Duration::from_secs(33));
     for delivery in &held {
         worker.send(json!({"verdicts": [verdict(delivery, "ACK")]}));
-        assert_eq!(worker.next(), Ok(Some(json!({"settled": [delivery["receipt"]]}))));
+        assert_eq!(worker.next(), Ok(Some(finished(delivery))));
         produce(&delivery["record"]["partition"], "late");
         assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "late");
     }
@@ -115,6 +118,48 @@ fn an_old_stream_stays_fenced_after_a_failover() {
         let [old, new] = [1, 2].map(|at| Client::open(&urls[(leader + at) % 3]));
         assert_old_stream_is_fenced(&old, &new, || nodes.cluster.end(leader, StopMode::Killed));
     }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_record_that_is_resumed_during_a_failover_is_kept_although_its_verdict_fails() {
+    let (mut nodes, urls) = Nodes::start("http");
+    Client::open(&urls[0]).call("Topics/Produce", produce("q", "a")).unwrap();
+    let leader = leader_of(&urls[0], "q");
+    let client = Client::open(&urls[(leader + 1) % 3]);
+    let request = json!({"queue": "q", "wait_ms": 20_000, "lock_ms": 20_000});
+    let held = client.call("Queues/Receive", request).unwrap()["deliveries"][0].take();
+    nodes.cluster.end(leader, StopMode::Killed);
+    let mut worker = client.start("Queues/Work").unwrap();
+    // Only a job takes a result.
+    let invalid = json!({"receipt": held["receipt"], "action": "ACK", "result": bytes("r")});
+    worker.send(json!({"queue": "q", "verdicts": [verdict(&held, "RENEW"), invalid]}));
+    worker.until("failures");
+    thread::sleep(Duration::from_secs(35));
+    worker.send(json!({"verdicts": [verdict(&held, "ACK")]}));
+    assert_eq!(worker.next(), Ok(Some(finished(&held))));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_with_stale_metadata_does_not_reject_an_existing_topic_by_quota() {
+    let (nodes, urls) = Nodes::start("http");
+    let connect = |at: usize| Client::open(&urls[at]);
+    let quota = "quota set --for-client grpc controller_mutation_rate=0.001 --brokers".split(' ');
+    let ran = toolchain::run(Command::new(program()).args(quota).arg(nodes.cluster.brokers()), "");
+    assert!(ran.success, "{}", ran.stderr);
+    let mut names = (0..).map(|it| format!("t{it}"));
+    wait_for(|| connect(0).call("Topics/Produce", produce(&names.next()?, "a")).err().filter(|it| it.0 == 8));
+    thread::scope(|scope| {
+        nodes.isolate(0, || {
+            wait_for(|| connect(1).call("Topics/Produce", produce("known", "a")).ok());
+            wait_for(|| connect(2).call("Jobs/Submit", json!({"queue": "jobs"})).ok());
+            scope.spawn(|| connect(0).call("Topics/Produce", produce("known", "b")).unwrap());
+            scope.spawn(|| connect(0).call("Jobs/Submit", json!({"queue": "jobs"})).unwrap());
+            scope.spawn(|| assert_fails(connect(0).call("Topics/Produce", produce("new", "a")), 8, "quota"));
+            thread::sleep(Duration::from_secs(3));
+        });
+    });
 }
 
 #[test]

@@ -10,6 +10,11 @@ use serde_json::{Value, json};
 use super::{SETTINGS, assert_fails, bytes, client::Client, produce, start, text, values, verdict};
 use crate::support::{broker::Broker, http::each};
 
+/// The response to an ACK.
+pub(super) fn finished(delivery: &Value) -> Value {
+    json!({"settled": [delivery["receipt"]], "finished": [delivery["receipt"]]})
+}
+
 #[test]
 fn a_worker_gets_as_much_as_its_credit_and_its_records_return_when_it_ends() {
     let (_broker, client) = start();
@@ -19,7 +24,7 @@ fn a_worker_gets_as_much_as_its_credit_and_its_records_return_when_it_ends() {
     let held = worker.until("deliveries");
     assert_eq!(values(each(&held, "record").as_array().unwrap()), "a b");
     worker.send(json!({"verdicts": [verdict(&held[0], "ACK")]}));
-    assert_eq!(worker.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    assert_eq!(worker.next(), Ok(Some(finished(&held[0]))));
     worker.send(json!({"credit": 1}));
     assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "c");
     drop(worker);
@@ -47,7 +52,7 @@ fn a_worker_keeps_a_record_beyond_its_lock_without_renewing_it() {
     let held = worker.until("deliveries");
     thread::sleep(Duration::from_secs(33));
     worker.send(json!({"verdicts": [verdict(&held[0], "ACK")]}));
-    assert_eq!(worker.next(), Ok(Some(json!({"settled": [held[0]["receipt"]]}))));
+    assert_eq!(worker.next(), Ok(Some(finished(&held[0]))));
 }
 
 #[test]
@@ -180,8 +185,36 @@ fn a_worker_resumes_a_record_on_its_first_stream_or_together_with_a_failing_verd
     // The second round repeats an acknowledgement, as a worker does that has lost the response.
     for delivery in held.iter().chain(&held) {
         kept.send(json!({"verdicts": [verdict(delivery, "RENEW"), verdict(delivery, "ACK")]}));
-        assert_eq!(kept.next(), Ok(Some(json!({"settled": [delivery["receipt"], delivery["receipt"]]}))));
+        let receipt = &delivery["receipt"];
+        assert_eq!(kept.next(), Ok(Some(json!({"settled": [receipt, receipt], "finished": [receipt]}))));
     }
+}
+
+#[test]
+fn a_renewal_that_a_failed_verdict_replaces_stores_its_progress_or_reports_its_lost_lock() {
+    let (_broker, client) = start();
+    let held = ["running", "cancelled"].map(|id| {
+        submit(&client, id);
+        client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 20_000})).unwrap()["deliveries"][0]
+            .take()
+    });
+    client.call("Jobs/Cancel", json!({"queue": "q", "id": "cancelled"})).unwrap();
+    let mut worker = client.start("Queues/Work").unwrap();
+    for delivery in &held {
+        let renewal = json!({"receipt": delivery["receipt"], "action": "RENEW", "progress": "half"});
+        let large =
+            json!({"receipt": delivery["receipt"], "action": "ACK", "result": bytes(&"x".repeat(300_000))});
+        worker.send(json!({"queue": "q", "verdicts": [renewal, large]}));
+        let response = worker.next().unwrap().unwrap();
+        assert_eq!(each(&response["failures"], "error"), json!(["MESSAGE_TOO_LARGE"]));
+        assert_eq!(response["finished"], Value::Null);
+    }
+    let lost = worker.until("failures");
+    assert_eq!(
+        (each(&lost, "receipt"), each(&lost, "cancelled")),
+        (json!([held[1]["receipt"]]), json!([true]))
+    );
+    assert_eq!(client.call("Jobs/Get", json!({"queue": "q", "id": "running"})).unwrap()["progress"], "half");
 }
 
 #[test]
@@ -220,7 +253,7 @@ fn a_resumed_record_stays_fenced_while_its_verdicts_fail() {
         assert_eq!(each(&new.until("failures"), "receipt"), json!([held["receipt"]]));
     }
     new.send(json!({"verdicts": [verdict(&held, "ACK")]}));
-    assert_eq!(new.next(), Ok(Some(json!({"settled": [held["receipt"]]}))));
+    assert_eq!(new.next(), Ok(Some(finished(&held))));
 }
 
 #[test]

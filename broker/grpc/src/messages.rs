@@ -120,7 +120,7 @@ pub(crate) enum Action {
     Renew = 4,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(crate) struct Verdict {
     #[prost(string, tag = "1")]
     pub(crate) receipt: String,
@@ -182,6 +182,8 @@ pub(crate) struct WorkResponse {
     pub(crate) settled: Vec<String>,
     #[prost(message, repeated, tag = "3")]
     pub(crate) failures: Vec<Failure>,
+    #[prost(string, repeated, tag = "4")]
+    pub(crate) finished: Vec<String>,
 }
 
 #[derive(Message)]

@@ -46,7 +46,7 @@ const LOCK_MS: i64 = 30_000;
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_MS: u32 = 2000;
-/// What this node keeps of a held record.
+/// What this node keeps of a held record. No receipt that a broker issues is longer.
 const RECEIPT_BYTES: usize = 150;
 /// Requests are merged up to this size, in which each counts with an overhead.
 const MERGED_BYTES: usize = 256 << 10;
@@ -149,6 +149,8 @@ impl Worker<'_> {
         if receipts.is_empty() {
             return Ok(());
         }
+        let is_replaced = |it: &&Verdict| it.action() == Action::Renew && ending.contains(&*it.receipt);
+        let mut replaced = Vec::from_iter(verdicts.iter().filter(is_replaced).cloned());
         // These records are no longer held, so their verdicts must be applied even if the stream ends now.
         let (caller, queue) = (Caller::clone(self.user), self.queue.clone());
         let applied = tokio::spawn(async move { (apply(&caller, &queue, verdicts).await, memory) }).await;
@@ -158,15 +160,18 @@ impl Worker<'_> {
         // The worker still holds a record whose verdict has failed, unless the lock is lost.
         let is_unsettled = |it: &str| failed.get(it).is_some_and(|it| *it != ErrorCode::InvalidRecordState);
         lock(&self.state).held.extend(was_held.into_iter().filter(|it| is_unsettled(it)));
-        // A RENEW that a failed verdict has replaced must still resume its record. The response names only the failure.
-        let replaced = renewing.intersection(&ending).filter(|it| is_unsettled(it));
-        let mut renewed = self.renew_once(replaced.map(|it| (*it).to_owned()).collect()).await?;
-        let applied = renewing.difference(&ending).filter(|it| !failed.contains_key(*it));
-        renewed.extend(applied.map(|it| (*it).to_owned()));
-        self.resume(renewed).await;
+        // A RENEW that a failed verdict has replaced still applies. If its lock is lost, `renew` reports that.
+        replaced.retain(|it| is_unsettled(&it.receipt));
+        apply(self.user, &self.queue, replaced).await?;
+        let (unconfirmed, mut renewed): (Vec<_>, Vec<_>) =
+            renewing.into_iter().partition(|it| is_unsettled(it) && it.len() <= RECEIPT_BYTES);
+        self.check_unconfirmed(&unconfirmed)?;
+        renewed.retain(|it| !failed.contains_key(it) && !ending.contains(it));
+        self.resume(renewed.into_iter().chain(unconfirmed).map(str::to_owned).collect()).await;
+        let finished = ending.into_iter().filter(|it| !failed.contains_key(it)).map(str::to_owned).collect();
         let settled = receipts.into_iter().filter(|it| !failed.contains_key(&**it)).collect();
         let failures = failures.into_iter().map(|it| it.1).collect();
-        self.outbox.send(WorkResponse { settled, failures, deliveries: Vec::new() }).await
+        self.outbox.send(WorkResponse { settled, finished, failures, deliveries: Vec::new() }).await
     }
 
     /// Returns those of `ending` that were held. A renewal that fails because of their verdicts must not be reported as a loss.
@@ -180,15 +185,21 @@ impl Worker<'_> {
         was_held
     }
 
-    /// Returns the receipts whose locks were renewed.
-    async fn renew_once(&self, mut receipts: HashSet<String>) -> Result<HashSet<String>, Status> {
-        let failures = apply(self.user, &self.queue, receipts.iter().cloned().map(renewal).collect()).await?;
-        failures.iter().for_each(|(_, it)| _ = receipts.remove(&it.receipt));
-        Ok(receipts)
+    /// No leader has confirmed that these receipts have locks, so only this limit bounds their number.
+    fn check_unconfirmed(&self, receipts: &[&str]) -> Result<(), Status> {
+        let held = &lock(&self.state).held;
+        let added = receipts.iter().filter(|it| !held.contains(**it)).count();
+        if added > 0 && held.len() + added > RESPONSE_RECORDS {
+            let reason = format!(
+                "the verdicts of {added} records failed, and the stream cannot keep more than {RESPONSE_RECORDS}"
+            );
+            return Err(Code::ResourceExhausted.because(reason));
+        }
+        Ok(())
     }
 
     /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
-    async fn resume(&self, renewed: HashSet<String>) {
+    async fn resume(&self, renewed: Vec<String>) {
         let (mut taken, own): (Vec<_>, Vec<_>) = {
             let State { held, resumed, .. } = &mut *lock(&self.state);
             resumed.retain(|it| held.contains(it));

@@ -85,7 +85,7 @@ def queues(*addresses: str) -> None:
     (delivery,) = next(responses).deliveries
     assert delivery.record.value == b"b", delivery
     requests.put(api.WorkRequest(verdicts=[api.Verdict(receipt=delivery.receipt, action=api.ACK)]))
-    assert next(responses) == api.WorkResponse(settled=[delivery.receipt])
+    assert next(responses) == api.WorkResponse(settled=[delivery.receipt], finished=[delivery.receipt])
     requests.put(api.WorkRequest(credit=1))
     assert [it.record.value for it in next(responses).deliveries] == [b"c"]
     # The end of the stream releases the record well before its lock expires.
