@@ -135,7 +135,11 @@ fn a_record_that_is_resumed_during_a_failover_is_kept_although_its_verdict_fails
     let invalid = json!({"receipt": held["receipt"], "action": "ACK", "result": bytes("r")});
     worker.send(json!({"queue": "q", "verdicts": [verdict(&held, "RENEW"), invalid]}));
     worker.until("failures");
-    thread::sleep(Duration::from_secs(35));
+    // Together, the waits outlast a lock that nobody renews.
+    for _ in 0..3 {
+        let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 13_000})).unwrap();
+        assert_eq!(received["deliveries"], Value::Null);
+    }
     worker.send(json!({"verdicts": [verdict(&held, "ACK")]}));
     assert_eq!(worker.next(), Ok(Some(finished(&held))));
 }
