@@ -233,7 +233,7 @@ impl Plan {
             // Ongoing reassignments determine which replicas will be able to lead. Skip this kind of move until they
             // have finished.
             if kind == Kind::ReplicaToLead && image.topics.values().any(|it| !it.is_settled()) {
-                break;
+                return None;
             }
             let gains =
                 items.iter().filter_map(|it| Some((self.best(kind, it, &replicas, &leaders)?.gain, it)));
@@ -261,7 +261,8 @@ impl Plan {
                 return Some(if kind == Kind::Replica { "balancing replicas" } else { "balancing leaders" });
             }
         }
-        None
+        self.swap_replicas(&items, &replicas);
+        (!self.records.is_empty()).then_some("balancing replicas")
     }
 
     /// Swaps the leaders of a busy partition and a less busy partition of the same topic. This evens out traffic
@@ -413,6 +414,17 @@ mod tests {
             copied <= 3 && deviation(&placed, &sizes, 1) <= 0.2 && deviation(&placed, &sizes, 3) <= 0.2,
             "{placed:?}"
         );
+    }
+
+    /// Node 1 has a replica of every large partition. Any single move would unbalance the replica counts.
+    #[test]
+    fn a_large_replica_is_swapped_for_a_small_one() {
+        let stuck = "341 435 152 215 234 512 413 435 352 521 235 124 143 541 342".split(' ');
+        let stuck = stuck.map(|nodes| nodes.bytes().map(|it| i32::from(it - b'0')).collect()).collect();
+        let sizes = [4, 1, 1].repeat(5);
+        let (placed, copied) = converged("     ", stuck, &sizes, &[]);
+        assert!(copied <= 4 && deviation(&placed, &sizes, 3) <= 0.2, "{placed:?}");
+        assert_eq!([deviation(&placed, &[1; 15], 3), deviation(&placed, &sizes, 1)], [0.0; 2], "{placed:?}");
     }
 
     #[test]

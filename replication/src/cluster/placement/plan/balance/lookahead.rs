@@ -1,5 +1,7 @@
-//! Finds a better assignment of leaders where every single change makes it worse. A node that leads two busy partitions
-//! can only hand one to a node that leads many quiet ones if those move on at the same time.
+//! Finds a better assignment where every single change makes it worse. A node that leads two busy partitions can only
+//! hand one to a node that leads many quiet ones if those move on at the same time. The same holds for large replicas.
+
+use std::collections::BTreeMap;
 
 use super::{Change, Item, Kind, MIN_GAIN, Plan, Side, led_by, replaced};
 
@@ -15,6 +17,41 @@ fn gain(trade: &Trade<'_>) -> f64 {
 }
 
 impl Plan {
+    /// Swaps a large follower replica for a small one of the same topic. This evens out bytes between two nodes
+    /// without changing how many replicas each has.
+    pub(super) fn swap_replicas(&mut self, items: &[Item<'_>], replicas: &Side) {
+        // The next round would undo half a swap.
+        if replicas.amount.is_even() || self.remaining_moves < 2 {
+            return;
+        }
+        let plan = &*self;
+        let ways = || {
+            let followers = items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |from| (*from, it)));
+            followers.flat_map(|(from, it)| plan.targets(&it.nodes, from).map(move |to| ((from, to), it)))
+        };
+        let mut smallest: BTreeMap<_, &Item<'_>> = BTreeMap::new();
+        for (way, item) in ways() {
+            let known = smallest.entry((item.of_replica.topic, way)).or_insert(item);
+            if item.of_replica.amount < known.of_replica.amount {
+                *known = item;
+            }
+        }
+        let swaps = ways().filter_map(|((from, to), large)| {
+            let small = *smallest.get(&(large.of_replica.topic, (to, from)))?;
+            let difference = large.of_replica.amount - small.of_replica.amount;
+            let gain = replicas.amount.gain((from, to), difference);
+            // Swapping replicas of similar size would move much data for little gain.
+            (difference > small.of_replica.amount && gain > MIN_GAIN)
+                .then_some((gain, [(large, from, to), (small, to, from)]))
+        });
+        let best = swaps.max_by(|one, other| one.0.total_cmp(&other.0));
+        for (item, from, to) in best.into_iter().flat_map(|it| it.1) {
+            if !self.try_move(item.topic, item.index, &item.nodes, &replaced(&item.nodes, from, to)) {
+                return;
+            }
+        }
+    }
+
     /// Moves a busy partition's leader off the busiest node, together with the leaders that its new node passes on, if
     /// all that lowers the cost. Only the first change may move a replica.
     pub(super) fn trade_leaders(&mut self, items: &[Item<'_>], replicas: &Side, leaders: &mut Side) {
