@@ -122,7 +122,7 @@ fn an_old_stream_stays_fenced_after_a_failover() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_record_that_is_resumed_during_a_failover_is_kept_although_its_verdict_fails() {
+fn a_record_that_is_resumed_during_a_failover_is_kept_once_its_renewal_does_not_fail() {
     let (mut nodes, urls) = Nodes::start("http");
     Client::open(&urls[0]).call("Topics/Produce", produce("q", "a")).unwrap();
     let leader = leader_of(&urls[0], "q");
@@ -133,8 +133,10 @@ fn a_record_that_is_resumed_during_a_failover_is_kept_although_its_verdict_fails
     let mut worker = client.start("Queues/Work").unwrap();
     // Only a job takes a result.
     let invalid = json!({"receipt": held["receipt"], "action": "ACK", "result": bytes("r")});
-    worker.send(json!({"queue": "q", "verdicts": [verdict(&held, "RENEW"), invalid]}));
-    worker.until("failures");
+    wait_for(|| {
+        worker.send(json!({"queue": "q", "verdicts": [verdict(&held, "RENEW"), invalid]}));
+        (worker.until("failures")[0]["error"] == "INVALID_REQUEST").then_some(())
+    });
     // Together, the waits outlast a lock that nobody renews.
     for _ in 0..3 {
         let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 13_000})).unwrap();

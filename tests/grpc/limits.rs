@@ -122,17 +122,6 @@ fn resumed_records_are_charged_to_the_budget_until_they_are_settled() {
 }
 
 #[test]
-fn a_stream_keeps_a_limited_number_of_receipts_that_no_leader_has_confirmed() {
-    let (_broker, client) = start();
-    let mut worker = client.start("Queues/Work").unwrap();
-    let renewal = |offset| json!({"receipt": format!("m.{:032}.0.{offset}", 7), "action": "RENEW"});
-    worker.send(json!({"queue": "q", "verdicts": Vec::from_iter((0..5000).map(renewal))}));
-    assert_eq!(worker.until("failures").as_array().unwrap().len(), 5000);
-    worker.send(json!({"verdicts": [renewal(5000)]}));
-    assert_fails(worker.next(), 8, "cannot keep more than 5000");
-}
-
-#[test]
 fn a_request_with_too_many_verdicts_is_rejected() {
     let (_broker, client) = start();
     for method in ["Queues/Settle", "Queues/Work"] {

@@ -200,21 +200,38 @@ fn a_renewal_that_a_failed_verdict_replaces_stores_its_progress_or_reports_its_l
     });
     client.call("Jobs/Cancel", json!({"queue": "q", "id": "cancelled"})).unwrap();
     let mut worker = client.start("Queues/Work").unwrap();
-    for delivery in &held {
+    for (delivery, error) in held.iter().zip(["MESSAGE_TOO_LARGE", "INVALID_RECORD_STATE"]) {
         let renewal = json!({"receipt": delivery["receipt"], "action": "RENEW", "progress": "half"});
         let large =
             json!({"receipt": delivery["receipt"], "action": "ACK", "result": bytes(&"x".repeat(300_000))});
         worker.send(json!({"queue": "q", "verdicts": [renewal, large]}));
         let response = worker.next().unwrap().unwrap();
-        assert_eq!(each(&response["failures"], "error"), json!(["MESSAGE_TOO_LARGE"]));
+        assert_eq!(each(&response["failures"], "error"), json!([error]));
+        assert_eq!(response["failures"][0]["cancelled"] == true, *delivery == held[1]);
         assert_eq!(response["finished"], Value::Null);
     }
-    let lost = worker.until("failures");
-    assert_eq!(
-        (each(&lost, "receipt"), each(&lost, "cancelled")),
-        (json!([held[1]["receipt"]]), json!([true]))
-    );
     assert_eq!(client.call("Jobs/Get", json!({"queue": "q", "id": "running"})).unwrap()["progress"], "half");
+}
+
+#[test]
+fn a_failed_renewal_on_another_stream_and_a_short_one_leave_a_record_with_its_stream() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a")).unwrap();
+    let [mut worker, mut other] = [(); 2].map(|()| client.start("Queues/Work").unwrap());
+    worker.send(json!({"queue": "q", "credit": 1}));
+    let held = worker.until("deliveries")[0].take();
+    worker.send(json!({"verdicts": [{"receipt": held["receipt"], "action": "RENEW", "duration_ms": 1000}]}));
+    worker.until("settled");
+    // Only a job takes progress.
+    let invalid = json!({"receipt": held["receipt"], "action": "RENEW", "progress": "half"});
+    other.send(json!({"queue": "q", "verdicts": [invalid]}));
+    other.until("failures");
+    drop(other);
+    // A release that waits for notes happens after seven seconds.
+    let received = client.call("Queues/Receive", json!({"queue": "q", "wait_ms": 9000})).unwrap();
+    assert_eq!(received["deliveries"], Value::Null);
+    worker.send(json!({"verdicts": [verdict(&held, "ACK")]}));
+    assert_eq!(worker.next(), Ok(Some(finished(&held))));
 }
 
 #[test]

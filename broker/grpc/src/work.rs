@@ -34,7 +34,7 @@ use tokio::{
 use crate::{
     call::User,
     inbox::Inbox,
-    messages::{Action, ReceiveRequest, Verdict, WorkRequest, WorkResponse},
+    messages::{Action, Failure, ReceiveRequest, Verdict, WorkRequest, WorkResponse},
     outbox::Outbox,
     queues::{RENEW_TIMEOUT, apply, receive, validate},
     records::RESPONSE_RECORDS,
@@ -46,7 +46,7 @@ const LOCK_MS: i64 = 30_000;
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_MS: u32 = 2000;
-/// What this node keeps of a held record. No receipt that a broker issues is longer.
+/// What this node keeps of a held record.
 const RECEIPT_BYTES: usize = 150;
 /// Requests are merged up to this size, in which each counts with an overhead.
 const MERGED_BYTES: usize = 256 << 10;
@@ -139,7 +139,11 @@ impl Worker<'_> {
         Ok(())
     }
 
-    async fn handle(&self, Requests { credit, verdicts, memory }: Requests) -> Result<(), Status> {
+    async fn handle(&self, Requests { credit, mut verdicts, memory }: Requests) -> Result<(), Status> {
+        // A shorter lock could expire before this node renews it.
+        for renewal in verdicts.iter_mut().filter(|it| it.action() == Action::Renew) {
+            renewal.duration_ms = renewal.duration_ms.max(Some(LOCK_MS));
+        }
         let receipts = Vec::from_iter(verdicts.iter().map(|it| it.receipt.clone()));
         let (mut renewing, mut ending) = (HashSet::new(), HashSet::new());
         for (receipt, verdict) in receipts.iter().zip(&verdicts) {
@@ -150,24 +154,20 @@ impl Worker<'_> {
             return Ok(());
         }
         let is_replaced = |it: &&Verdict| it.action() == Action::Renew && ending.contains(&*it.receipt);
-        let mut replaced = Vec::from_iter(verdicts.iter().filter(is_replaced).cloned());
+        let replaced = Vec::from_iter(verdicts.iter().filter(is_replaced).cloned());
         // These records are no longer held, so their verdicts must be applied even if the stream ends now.
         let (caller, queue) = (Caller::clone(self.user), self.queue.clone());
         let applied = tokio::spawn(async move { (apply(&caller, &queue, verdicts).await, memory) }).await;
         let (failures, _memory) = applied.map_err(|_| ServiceError::from(ErrorCode::UnknownServerError))?;
-        let failures = failures?;
+        let mut failures = failures?;
+        let mut renewed = self.apply_replaced(replaced, &mut failures).await?;
         let failed = HashMap::<&str, ErrorCode>::from_iter(failures.iter().map(|it| (&*it.1.receipt, it.0)));
         // The worker still holds a record whose verdict has failed, unless the lock is lost.
         let is_unsettled = |it: &str| failed.get(it).is_some_and(|it| *it != ErrorCode::InvalidRecordState);
         lock(&self.state).held.extend(was_held.into_iter().filter(|it| is_unsettled(it)));
-        // A RENEW that a failed verdict has replaced still applies. If its lock is lost, `renew` reports that.
-        replaced.retain(|it| is_unsettled(&it.receipt));
-        apply(self.user, &self.queue, replaced).await?;
-        let (unconfirmed, mut renewed): (Vec<_>, Vec<_>) =
-            renewing.into_iter().partition(|it| is_unsettled(it) && it.len() <= RECEIPT_BYTES);
-        self.check_unconfirmed(&unconfirmed)?;
-        renewed.retain(|it| !failed.contains_key(it) && !ending.contains(it));
-        self.resume(renewed.into_iter().chain(unconfirmed).map(str::to_owned).collect()).await;
+        let succeeded = renewing.difference(&ending).filter(|it| !failed.contains_key(*it));
+        renewed.extend(succeeded.map(|it| (*it).to_owned()));
+        self.resume(renewed).await;
         let finished = ending.into_iter().filter(|it| !failed.contains_key(it)).map(str::to_owned).collect();
         let settled = receipts.into_iter().filter(|it| !failed.contains_key(&**it)).collect();
         let failures = failures.into_iter().map(|it| it.1).collect();
@@ -185,21 +185,27 @@ impl Worker<'_> {
         was_held
     }
 
-    /// No leader has confirmed that these receipts have locks, so only this limit bounds their number.
-    fn check_unconfirmed(&self, receipts: &[&str]) -> Result<(), Status> {
-        let held = &lock(&self.state).held;
-        let added = receipts.iter().filter(|it| !held.contains(**it)).count();
-        if added > 0 && held.len() + added > RESPONSE_RECORDS {
-            let reason = format!(
-                "the verdicts of {added} records failed, and the stream cannot keep more than {RESPONSE_RECORDS}"
-            );
-            return Err(Code::ResourceExhausted.because(reason));
-        }
-        Ok(())
+    /// Applies the renewals that a failed verdict has replaced, and returns the receipts of those that succeed. The
+    /// failure of another replaces the verdict's, because the worker must learn that its record is not resumed.
+    async fn apply_replaced(
+        &self,
+        mut renewals: Vec<Verdict>,
+        failures: &mut Vec<(ErrorCode, Failure)>,
+    ) -> Result<HashSet<String>, Status> {
+        let unsettled = failures.iter().filter(|it| it.0 != ErrorCode::InvalidRecordState);
+        let unsettled = HashSet::<&str>::from_iter(unsettled.map(|it| &*it.1.receipt));
+        renewals.retain(|it| unsettled.contains(&*it.receipt));
+        let mut renewed = HashSet::from_iter(renewals.iter().map(|it| it.receipt.clone()));
+        let rejected = apply(self.user, &self.queue, renewals).await?;
+        let lapsed =
+            HashSet::<String>::from_iter(rejected.iter().filter_map(|it| renewed.take(&it.1.receipt)));
+        failures.retain(|it| !lapsed.contains(&it.1.receipt));
+        failures.extend(rejected);
+        Ok(renewed)
     }
 
     /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
-    async fn resume(&self, renewed: Vec<String>) {
+    async fn resume(&self, renewed: HashSet<String>) {
         let (mut taken, own): (Vec<_>, Vec<_>) = {
             let State { held, resumed, .. } = &mut *lock(&self.state);
             resumed.retain(|it| held.contains(it));
