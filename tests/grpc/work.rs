@@ -235,6 +235,20 @@ fn a_failed_renewal_on_another_stream_and_a_short_one_leave_a_record_with_its_st
 }
 
 #[test]
+fn invalid_progress_does_not_fail_the_renewal_of_another_record() {
+    let (_broker, client) = start();
+    client.call("Topics/Produce", produce("q", "a b")).unwrap();
+    let mut worker = client.start("Queues/Work").unwrap();
+    worker.send(json!({"queue": "q", "credit": 2}));
+    let held = worker.until("deliveries");
+    let invalid = json!({"receipt": held[1]["receipt"], "action": "RENEW", "progress": "half"});
+    worker.send(json!({"verdicts": [verdict(&held[0], "RENEW"), invalid]}));
+    let response = worker.next().unwrap().unwrap();
+    assert_eq!(response["settled"], json!([held[0]["receipt"]]));
+    assert_eq!(each(&response["failures"], "error"), json!(["INVALID_REQUEST"]));
+}
+
+#[test]
 fn a_stream_rejects_another_spelling_of_a_receipt() {
     let (_broker, client) = start();
     client.call("Topics/Produce", produce("q", "a")).unwrap();

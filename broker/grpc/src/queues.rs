@@ -116,12 +116,17 @@ pub(crate) async fn apply(
         }
         let is_large = verdict.result.as_ref().is_some_and(|it| it.len() > SHARED_RESULT_BYTES)
             || verdict.progress.as_ref().is_some_and(|it| it.len() > SHARED_PROGRESS_BYTES);
+        // Only a job takes these, and the error must not fail the verdicts without them.
+        let has_report = verdict.result.is_some() || verdict.progress.is_some();
         receipt.report = Report { result: verdict.result, progress: verdict.progress };
         // The partition stands between the member and the offset.
         let partition =
             verdict.receipt.split_once('.').and_then(|it| Some(it.1.rsplit_once('.')?.0.to_owned()));
-        let terms =
-            ((verdict.action, partition, is_large.then_some(at)), verdict.duration_ms, verdict.reason);
+        let terms = (
+            (verdict.action, partition, has_report, is_large.then_some(at)),
+            verdict.duration_ms,
+            verdict.reason,
+        );
         last.insert(take(&mut verdict.receipt), (terms, ack_type, receipt));
     }
     let mut groups = BTreeMap::<_, (_, Vec<_>, Vec<_>)>::new();
