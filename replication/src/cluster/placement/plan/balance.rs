@@ -270,20 +270,8 @@ impl Plan {
     fn swap_leaders(&mut self, items: &[Item<'_>], leaders: &Side) {
         let ways =
             || items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |to| ((it.nodes[0], *to), it)));
-        let mut idlest: BTreeMap<_, &Item<'_>> = BTreeMap::new();
-        for (way, item) in ways() {
-            let known = idlest.entry((item.of_leader.topic, way)).or_insert(item);
-            if item.of_leader.amount < known.of_leader.amount {
-                *known = item;
-            }
-        }
-        let swaps = ways().filter_map(|((from, to), busy)| {
-            let idle = idlest.get(&(busy.of_leader.topic, (to, from)))?;
-            let gain = leaders.amount.gain((from, to), busy.of_leader.amount - idle.of_leader.amount);
-            (busy.of_leader.amount > idle.of_leader.amount && gain > MIN_GAIN)
-                .then_some((gain, [(busy, to), (*idle, from)]))
-        });
-        for (item, leader) in swaps.max_by(|a, b| a.0.total_cmp(&b.0)).into_iter().flat_map(|it| it.1) {
+        let best = lookahead::best_swap(ways, leaders, |it| it.of_leader, |busy, idle| busy > idle);
+        for (item, _, leader) in best.into_iter().flatten() {
             self.try_move(item.topic, item.index, &item.nodes, &led_by(item.nodes.clone(), leader));
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Change, Item, Kind, MIN_GAIN, Plan, Side, led_by, replaced};
+use super::{Change, Item, Kind, MIN_GAIN, Plan, Share, Side, led_by, replaced};
 
 /// The number of the busiest node's partitions that are tried.
 const CANDIDATES: usize = 4;
@@ -14,6 +14,31 @@ type Trade<'a> = Vec<(&'a Item<'a>, Change)>;
 
 fn gain(trade: &Trade<'_>) -> f64 {
     trade.iter().map(|(_, change)| change.gain).sum()
+}
+
+/// Finds the two opposite moves within a topic that even out the amounts of `side` most, as (partition, from, to).
+/// `ways` lists the possible moves, and `is_worthwhile` compares the larger amount with the smaller.
+pub(super) fn best_swap<'a, I: Iterator<Item = ((i32, i32), &'a Item<'a>)>>(
+    ways: impl Fn() -> I,
+    side: &Side,
+    share: impl Fn(&Item<'_>) -> Share,
+    is_worthwhile: impl Fn(f64, f64) -> bool,
+) -> Option<[(&'a Item<'a>, i32, i32); 2]> {
+    let mut smallest = BTreeMap::new();
+    for (way, item) in ways() {
+        let known = smallest.entry((share(item).topic, way)).or_insert(item);
+        if share(item).amount < share(known).amount {
+            *known = item;
+        }
+    }
+    let swaps = ways().filter_map(|((from, to), large)| {
+        let small = *smallest.get(&(share(large).topic, (to, from)))?;
+        let (more, less) = (share(large).amount, share(small).amount);
+        let gain = side.amount.gain((from, to), more - less);
+        (is_worthwhile(more, less) && gain > MIN_GAIN)
+            .then_some((gain, [(large, from, to), (small, to, from)]))
+    });
+    swaps.max_by(|one, other| one.0.total_cmp(&other.0)).map(|it| it.1)
 }
 
 impl Plan {
@@ -29,23 +54,9 @@ impl Plan {
             let followers = items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |from| (*from, it)));
             followers.flat_map(|(from, it)| plan.targets(&it.nodes, from).map(move |to| ((from, to), it)))
         };
-        let mut smallest: BTreeMap<_, &Item<'_>> = BTreeMap::new();
-        for (way, item) in ways() {
-            let known = smallest.entry((item.of_replica.topic, way)).or_insert(item);
-            if item.of_replica.amount < known.of_replica.amount {
-                *known = item;
-            }
-        }
-        let swaps = ways().filter_map(|((from, to), large)| {
-            let small = *smallest.get(&(large.of_replica.topic, (to, from)))?;
-            let difference = large.of_replica.amount - small.of_replica.amount;
-            let gain = replicas.amount.gain((from, to), difference);
-            // Swapping replicas of similar size would move much data for little gain.
-            (difference > small.of_replica.amount && gain > MIN_GAIN)
-                .then_some((gain, [(large, from, to), (small, to, from)]))
-        });
-        let best = swaps.max_by(|one, other| one.0.total_cmp(&other.0));
-        for (item, from, to) in best.into_iter().flat_map(|it| it.1) {
+        // Swapping replicas of similar size would move much data for little gain.
+        let best = best_swap(ways, replicas, |it| it.of_replica, |large, small| large > 2.0 * small);
+        for (item, from, to) in best.into_iter().flatten() {
             if !self.try_move(item.topic, item.index, &item.nodes, &replaced(&item.nodes, from, to)) {
                 return;
             }
