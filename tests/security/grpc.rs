@@ -72,6 +72,20 @@ fn quotas_slow_producers_and_readers_down() {
 }
 
 #[test]
+fn an_auto_creation_that_outlasts_its_request_is_charged_once() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0", "num.partitions=100"]);
+    run_ok(&endpoints.open, "quota set --for-user u0 controller_mutation_rate=0.001");
+    let mut client = open_as(&broker.http, "u0", PASSWORD);
+    // The first call also hashes the password, which must not use up the deadline.
+    assert_fails(client.all("Topics/Read", json!({"topic": "t"})), 5, "");
+    client.metadata.push(("grpc-timeout", "20m".to_owned()));
+    let _abandoned = client.call("Topics/Produce", produce("t", "a"));
+    client.metadata.pop();
+    client.call("Topics/Produce", produce("t", "b")).unwrap();
+    assert_fails(client.call("Topics/Produce", produce("u", "a")), 8, "quota exceeded");
+}
+
+#[test]
 fn the_mutation_quota_limits_auto_creation() {
     let submit = |queue: &str| json!({"queue": queue});
     let produce = |topic: &str| produce(topic, "a");
