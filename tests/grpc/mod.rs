@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 mod cluster;
+mod leader_changes;
 mod limits;
 mod methods;
 mod work;

@@ -30,6 +30,7 @@ mod settings;
 mod start;
 mod traces;
 mod turns;
+pub(crate) mod unseen;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -287,8 +288,11 @@ impl Queues {
             )),
         });
         let Some((ended, is_long)) = settled?.transpose()? else { return Ok(offsets) };
-        if ended.len() < offsets.len() && (!renews || is_long) && settlement.ack_type.is_some() {
-            queue.stored().await?;
+        if ended.len() < offsets.len() && (!renews || is_long) {
+            match settlement.ack_type {
+                Some(_) => queue.stored().await?,
+                None => unseen::give_back(broker, consumer.clone(), id, offsets),
+            }
         }
         Ok(ended)
     }

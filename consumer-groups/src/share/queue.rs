@@ -169,6 +169,8 @@ struct Lock {
     terms: LockTerms,
     /// Whether the record must be read from the log again before it is redelivered.
     is_stale: bool,
+    /// Whether the lock was loaded from the stored progress.
+    is_restored: bool,
     /// See `Queue::count_notes`. It is not stored.
     notes: u32,
 }
@@ -478,7 +480,15 @@ impl Queue {
             }
             self.ready.remove(&ready_key);
             self.lock(
-                Lock { record, owner: Arc::clone(owner), until_ms: 0, terms, is_stale: false, notes: 0 },
+                Lock {
+                    record,
+                    owner: Arc::clone(owner),
+                    until_ms: 0,
+                    terms,
+                    is_stale: false,
+                    is_restored: false,
+                    notes: 0,
+                },
                 now_ms,
             );
             taken.push((record, count.saturating_add(1)));

@@ -222,6 +222,12 @@ pub(crate) enum Call {
         locks: Vec<(String, i64)>,
         is_note: bool,
     },
+    /// See `unseen::give_back`.
+    GiveBack {
+        consumer: ShareConsumer,
+        partition: PartitionId,
+        offsets: Vec<i64>,
+    },
 }
 
 impl Call {
@@ -483,6 +489,9 @@ impl Call {
             }
             Self::CountNotes { group, partition, locks, is_note } => {
                 return queues.count_notes(broker, (&group, partition), &locks, is_note).await.map(done);
+            }
+            Self::GiveBack { consumer: member, partition, offsets } => {
+                Box::pin(queues.give_back(broker, &member, partition, offsets)).await?;
             }
             Self::Count { group, partitions } => {
                 return Ok(done(counts::local(broker, &group, partitions).await));

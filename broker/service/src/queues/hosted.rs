@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::{
-    AcquiredBatches, CATCH_UP_TIMEOUT, Consumer,
+    AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, ShareConsumer,
     attempts::Attempts,
     calls::Call,
     counts::Counted,
@@ -40,6 +40,7 @@ use super::{
     start,
     traces::Traces,
     turns::Turns,
+    unseen,
 };
 use crate::{
     broker::Broker,
@@ -297,10 +298,12 @@ impl HostedQueue {
         let (batches, missing) = match tokio::try_join!(stored, self.confirm_leadership(), read) {
             Ok(((), (), read)) => read,
             Err(error) => {
-                self.change(broker, |queue, _, now_ms| {
-                    queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
-                })?;
-                return Err(error);
+                let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
+                let unlocked = self.change(broker, |queue, _, now_ms| {
+                    queue.give_back(member, offsets.iter().copied(), now_ms)
+                });
+                self.give_back_stored(broker, (member, terms), offsets);
+                return unlocked.and(Err(error));
             }
         };
         if !missing.is_empty() {
@@ -345,7 +348,9 @@ impl HostedQueue {
             if records.is_empty() {
                 return Ok(None);
             }
-            let started = self.start_attempts(broker, records, member, terms.duration_ms).await?;
+            let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
+            let started = self.start_attempts(broker, records, member, terms.duration_ms).await;
+            let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
             if !started.records.is_empty() {
                 memory.charge(started.batches.len());
                 broker.metrics.queue_deliveries.inc_by(started.records.len() as u64);
@@ -356,6 +361,14 @@ impl HostedQueue {
             if Instant::now() >= deadline {
                 return Ok(None);
             }
+        }
+    }
+
+    /// Ends the locks of a failed delivery, which may be stored already.
+    fn give_back_stored(&self, broker: &Arc<Broker>, (member, terms): (&str, LockTerms), offsets: Vec<i64>) {
+        if terms.is_stored {
+            let consumer = ShareConsumer { group: self.group.clone(), member: member.to_owned() };
+            unseen::give_back(broker, consumer, self.id(), offsets);
         }
     }
 

@@ -80,7 +80,18 @@ impl Queue {
     /// Locks a job for the consumer with the empty name. The caller adds it to one of the lists.
     pub(super) fn hold(&mut self, record: RecordMeta, now_ms: i64) -> &mut HeldJobs {
         let (owner, terms) = ("".into(), LockTerms::default());
-        self.lock(Lock { record, owner, until_ms: 0, terms, is_stale: false, notes: UNKNOWN_NOTES }, now_ms);
+        self.lock(
+            Lock {
+                record,
+                owner,
+                until_ms: 0,
+                terms,
+                is_stale: false,
+                is_restored: false,
+                notes: UNKNOWN_NOTES,
+            },
+            now_ms,
+        );
         &mut self.held_jobs
     }
 

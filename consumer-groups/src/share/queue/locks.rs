@@ -70,12 +70,26 @@ impl Queue {
                         (RecordMeta { offset, ..RecordMeta::default() }, Clone::clone(&owner));
                     self.locked.insert(
                         offset,
-                        Lock { record, owner, until_ms, terms, is_stale: true, notes: UNKNOWN_NOTES },
+                        Lock {
+                            record,
+                            owner,
+                            until_ms,
+                            terms,
+                            is_stale: true,
+                            is_restored: true,
+                            notes: UNKNOWN_NOTES,
+                        },
                     );
                     self.expiry_ms = self.expiry_ms.min(until_ms);
                 }
             }
         }
+    }
+
+    /// Like `give_back`, but spares the locks that this leader granted: `owner` may have acquired a record again.
+    pub fn give_back_restored(&mut self, owner: &str, mut offsets: Vec<i64>, now_ms: i64) {
+        offsets.retain(|offset| self.locked.get(offset).is_some_and(|lock| lock.is_restored));
+        self.give_back(owner, offsets.into_iter(), now_ms);
     }
 
     /// Adapts the restored locks to this leader's clock. Call this once, before the first `tick`.

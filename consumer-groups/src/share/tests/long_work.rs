@@ -23,6 +23,20 @@ fn a_stored_lock_survives_a_failover_and_a_session_lock_does_not() {
 }
 
 #[test]
+fn a_late_give_back_ends_a_restored_lock_but_not_a_new_one() {
+    let mut world = World::new(POLICY, 2, |_| (0, 0));
+    world.terms = STORED;
+    assert_eq!(world.take("a", 1), [0]);
+    world.store();
+    world.fail_over();
+    assert_eq!(world.take("a", 1), [1]);
+    world.queue.give_back_restored("b", vec![0, 1], world.now_ms);
+    assert_eq!(world.take("b", 9), [0; 0]);
+    world.queue.give_back_restored("a", vec![0, 1], world.now_ms);
+    assert_eq!(world.take("b", 9), [0]);
+}
+
+#[test]
 fn a_lock_that_ended_without_a_leader_can_still_be_renewed() {
     let mut world = World::new(POLICY, 1, |_| (0, 0));
     world.terms = STORED;

@@ -16,7 +16,7 @@ use crate::{
     error::ServiceError,
     jobs::transitions::Report,
     operations::append::quota,
-    queues::{ShareConsumer, attempts::Rejection, calls::Call},
+    queues::{ShareConsumer, attempts::Rejection, calls::Call, unseen},
 };
 
 /// Maximum length of the reason given for a reject or release.
@@ -204,6 +204,10 @@ pub(super) async fn acknowledge_partition(
                 .send_to(&caller.broker, leader)
                 .await
                 .map(|()| Vec::new())
+        }
+        Err(error) if settlement.ack_type.is_none() && error.error.is_retriable() => {
+            unseen::give_back(&caller.broker, consumer, partition, offsets);
+            Err(error)
         }
         settled => {
             settled.map(|lost: Vec<i64>| lost.into_iter().map(|it| (it, Rejection::LockLost)).collect())

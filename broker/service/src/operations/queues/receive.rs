@@ -81,8 +81,7 @@ pub async fn receive(
     may_continue: impl Fn() -> bool,
 ) -> Result<Received, ServiceError> {
     let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
-    let (consumer, mut retries) =
-        (ShareConsumer { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
+    let (mut consumer, mut retries) = (ShareConsumer { group, member: String::new() }, RetryBackoff::new());
     let (mut records, mut bytes_left) = (Undelivered::new(caller, &consumer.group), options.max_bytes);
     let (budget, mut memory) = (caller.budget(), Vec::new());
     quota::throttle(caller, Quota::Fetch).await;
@@ -91,6 +90,8 @@ pub async fn receive(
         quota::throttle(caller, Quota::Produce).await;
     }
     while may_continue() && !caller.context.is_deleted(&caller.broker) {
+        // A leader may still be giving back the records of a failed round.
+        consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
         check_lock(caller, options.lock_ms).await?;
