@@ -81,11 +81,12 @@ fn send(client: &Client, value: &str, is_job: bool) {
         true => client.call("Jobs/Submit", json!({"queue": "q", "id": value, "payload": bytes(value)})),
         false => client.call("Topics/Produce", record),
     }
-    .unwrap();
+    .expect("a stored record");
 }
 
 fn receive(client: &Client) -> Vec<String> {
-    let received = client.call("Queues/Receive", json!({"queue": "q", "lock_ms": 600_000})).unwrap();
+    let received =
+        client.call("Queues/Receive", json!({"queue": "q", "lock_ms": 600_000})).expect("a response");
     let first_attempt = |it: &Value| {
         assert_eq!(it["delivery_count"], 1, "{it}");
         text(&it["record"]["value"])
