@@ -179,8 +179,6 @@ mod tests {
     }
 
     /// A standalone consumer's offsets expire relative to the last commit.
-    ///
-    /// Proves: O9. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn simple_commits_expire_after_the_last_one() {
         let mut run = Run::new();
@@ -195,8 +193,6 @@ mod tests {
 
     /// While the group has members, offsets of subscribed topics never expire. Their retention period starts only when
     /// the group becomes empty. Offsets of topics that the group no longer subscribes to do expire.
-    ///
-    /// Proves: O9. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn offsets_of_members_stay_until_the_group_is_empty() {
         let mut run = Run::new();
@@ -225,8 +221,6 @@ mod tests {
     /// Each committed offset stores its topic ID, and deleting a topic removes the offsets with that ID. The offsets of
     /// a recreated topic with the same name are kept, and so are offsets whose topic ID is unknown. Replaying the log
     /// gives the same result.
-    ///
-    /// Proves: O11. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn offsets_of_deleted_topics_are_removed_and_no_others() {
         let mut run = Run::new();

@@ -175,8 +175,6 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Checks the invariants in the module documentation. On failure, proptest prints how to reproduce it.
-    ///
-    /// Proves: O6. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn random_histories_keep_the_invariants(steps in prop::collection::vec(step(), 1..120)) {
         let mut coordinator = Coordinator::new(GroupConfig { initial_rebalance_delay_ms: 500, ..GroupConfig::default() });

@@ -348,9 +348,6 @@ impl Script {
 }
 
 /// Runs all scripts, which cover every group state transition.
-///
-/// Proves: G1, G2, G4, G5, G6, G7, G8, G9, G10, G11, G12, G13, G14, G15, G17, G19, O2, O3, O4, O9, O10.
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn scripts_produce_the_expected_output() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");

@@ -447,7 +447,6 @@ mod tests {
         .unwrap()
     }
 
-    /// Proves: D1, D4, D5, D6. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn the_newest_record_of_each_key_stays_as_it_is() {
         for codec in [Codec::None, Codec::Gzip, Codec::Zstd] {
@@ -481,7 +480,6 @@ mod tests {
         }
     }
 
-    /// Proves: D7, D8, D9, T13. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn transactions_and_sequences_stay_as_long_as_they_are_needed() {
         let mut builder = BatchBuilder::default().producer(7, 1, 40).attributes(TRANSACTIONAL_BIT);

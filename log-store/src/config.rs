@@ -374,8 +374,6 @@ mod tests {
         );
     }
 
-    /// Proves: D24 (settings removed in Kafka 4.0 are rejected by name), D11 (compaction lags). `tests/CODES.md`
-    /// defines these requirement IDs.
     #[test]
     fn unknown_removed_and_ill_typed_settings_say_what_is_wrong() {
         let text = |settings: &[(&str, &str)]| from(settings).unwrap_err().to_string();

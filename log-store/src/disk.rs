@@ -552,7 +552,6 @@ mod tests {
         file.split_off(7)
     }
 
-    /// Proves: fault D07. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn short_and_interrupted_writes_are_continued() {
         let parts: Vec<Vec<u8>> = (0_u8..40).map(|i| vec![i; usize::from(i) % 7]).collect();

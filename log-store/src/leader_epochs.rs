@@ -105,8 +105,6 @@ mod tests {
             .to_vec()
     }
 
-    /// Proves: L4 (end offset of the largest epoch at or below the requested one, including unknown and current
-    /// epochs). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn the_end_of_an_epoch_is_where_the_next_one_with_records_begins() {
         let terms = terms();

@@ -513,7 +513,6 @@ mod tests {
         assert_eq!([7, i64::MAX - 1, i64::MAX - 2].map(|id| state.get(id).is_some()), [true, false, true]);
     }
 
-    /// Proves: I3, I4, I6 (the rules, case by case). `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn sequences_follow_kafkas_rules() {
         use SequenceCheck::{Fenced, InOrder, OutOfOrder};
@@ -536,8 +535,6 @@ mod tests {
         }
     }
 
-    /// Proves: I5 (exactly five batches are tracked, matched by sequence range and epoch), I3 (sequence wraparound
-    /// within a batch). `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn five_batches_are_remembered() {
         let mut state = ProducerState::default();
@@ -575,8 +572,6 @@ mod tests {
         assert_eq!(producer.find(1, 0, 1), None);
     }
 
-    /// Proves: I9 (expiration uses the write time, not record timestamps). `tests/CODES.md` defines this requirement
-    /// ID.
     #[test]
     fn producers_expire_by_their_last_write() {
         let mut state = ProducerState::default();
@@ -623,8 +618,6 @@ mod tests {
         assert!(state.aborted().is_empty());
     }
 
-    /// Proves: I7 (the file remembers all five batches, not only the last). `tests/CODES.md` defines this requirement
-    /// ID.
     #[test]
     fn snapshots_round_trip_with_all_batches() {
         let mut state = ProducerState::default();

@@ -88,8 +88,6 @@ mod tests {
     use super::*;
 
     /// A replica that voted for itself and lost the election stores a vote for the winner in the same term.
-    ///
-    /// Proves: R01 (one vote in a term). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_vote_changes_in_its_term_only_for_the_winner() {
         let vote = |term, node, committed| Vote { term, node, committed };

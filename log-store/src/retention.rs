@@ -86,8 +86,6 @@ mod tests {
         retention_start(&segments(ages), config, i64::MAX, NOW)
     }
 
-    /// Proves: D12 (expired segments are deleted, including the active one; -1 keeps all). `tests/CODES.md` defines
-    /// this requirement ID.
     #[test]
     fn deletion_stops_at_the_first_unexpired_segment() {
         let day = config(Some(24), None);
@@ -107,8 +105,6 @@ mod tests {
         assert_eq!(start(&[(9000, 25), (9000, 0)], &day), Some(10));
     }
 
-    /// Proves: D13 (at least `retention.bytes` remain, and the active segment is kept). `tests/CODES.md` defines this
-    /// requirement ID.
     #[test]
     fn size_retention_keeps_at_least_retention_bytes() {
         let ages = [(1, 1); 5];

@@ -209,7 +209,6 @@ mod tests {
         std::hint::black_box(bytes[40_000]);
     }
 
-    /// Proves: fault D14 (the abort names the file). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_truncated_mapped_file_aborts_and_names_the_file() {
         let dir = tempfile::tempdir().unwrap();

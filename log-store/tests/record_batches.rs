@@ -131,8 +131,6 @@ fn to_oracle(record: &Plain, index: usize) -> OracleRecord {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Proves: P11, P19 (an independent decoder reads our batches, including CRC and compression). `tests/CODES.md`
-    /// defines these requirement IDs.
     #[test]
     fn the_oracle_reads_what_is_built((codec, _) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
         let batch = built(codec, &records);
@@ -145,8 +143,6 @@ proptest! {
         }
     }
 
-    /// Proves: P8, P11 (batches from an independent encoder are accepted unchanged, apart from the max timestamp).
-    /// `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn batches_from_the_oracle_are_accepted((codec, compression) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
         let mut buffer = BytesMut::new();
@@ -163,8 +159,6 @@ proptest! {
         prop_assert_eq!(read(&batch), records);
     }
 
-    /// Proves: fault I04 (validation never panics, and accepts only batches that decode completely). `tests/CODES.md`
-    /// defines this requirement ID.
     #[test]
     fn any_bytes_are_rejected_or_read_back_whole(
         (codec, _) in codec(),
@@ -190,8 +184,6 @@ proptest! {
 }
 
 /// Flips each bit of a 64 KiB segment file in turn. The reader must report the corruption at the right batch.
-///
-/// Proves: fault D08 (of the batches; indexes are caches). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn every_flipped_bit_of_a_segment_is_found() {
     let mut file = Vec::new();

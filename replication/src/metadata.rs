@@ -781,7 +781,6 @@ mod tests {
         assert!(image.wants_rewrite(0) && !image.wants_rewrite(9_000));
     }
 
-    /// Proves: A3. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn names_collide_by_dot_and_underscore() {
         let mut image = MetadataImage::default();
@@ -896,8 +895,7 @@ mod tests {
     }
 
     proptest! {
-        /// Proves: D17 (a log and its rewrite yield the same image), A2: no sequence of changes allocates a replica ID
-        /// twice, and the name collision index agrees with a full scan. `tests/CODES.md` defines these requirement IDs.
+        /// No sequence of changes allocates a replica ID twice, and the name collision index agrees with a full scan.
         #[test]
         fn any_changes_read_the_same_from_the_log_and_from_its_rewrite(changes in changes()) {
             let (mut image, mut log) = (MetadataImage::default(), Vec::new());

@@ -295,20 +295,19 @@ impl Node {
     }
 }
 
-/// Proves: openraft's storage suite passes with control entries.
+/// openraft's storage suite passes with control entries.
 #[tokio::test]
 async fn the_storage_suite_passes() {
     Suite::test_all(Groups { blank_as_batch: false }).await.unwrap();
 }
 
-/// Proves: openraft's storage suite passes when its blank entries are stored as record batches.
+/// openraft's storage suite passes when its blank entries are stored as record batches.
 #[tokio::test]
 async fn the_storage_suite_passes_with_batches_for_blank_entries() {
     Suite::test_all(Groups { blank_as_batch: true }).await.unwrap();
 }
 
-/// Proves: I7, L8, R1: acknowledged records survive a restart, and the leader epoch increases. `tests/CODES.md` defines
-/// these requirement IDs.
+/// Acknowledged records survive a restart, and the leader epoch increases.
 #[tokio::test]
 async fn records_survive_a_restart_and_the_epoch_rises() {
     let dir = tempfile::tempdir().unwrap();
@@ -354,8 +353,7 @@ async fn next(queue: &CompletionQueue) -> Vec<(u64, AppendResult)> {
     finished
 }
 
-/// Proves: fault K03, P13: acknowledged batches survive a kill, for each `acks` setting. `tests/CODES.md` defines these
-/// requirement IDs.
+/// Acknowledged batches survive a kill, for each `acks` setting.
 #[tokio::test]
 async fn acknowledged_batches_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
@@ -389,8 +387,7 @@ async fn acknowledged_batches_survive_a_kill() {
     node.shutdown().await;
 }
 
-/// Proves: I3, I4, I5, I6: sequence numbers are checked per producer, and duplicates of in-flight and stored batches
-/// are detected. `tests/CODES.md` defines these requirement IDs.
+/// Sequence numbers are checked per producer, and duplicates of in-flight and stored batches are detected.
 #[tokio::test]
 async fn sequences_are_checked_and_duplicates_are_appended_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -438,8 +435,7 @@ async fn sequences_are_checked_and_duplicates_are_appended_once() {
     node.shutdown().await;
 }
 
-/// Proves: I7, fault T02: duplicates are recognised after a clean restart and after a kill. `tests/CODES.md` defines
-/// these requirement IDs.
+/// Duplicates are recognised after a clean restart and after a kill.
 #[tokio::test]
 async fn duplicates_are_recognised_after_a_restart() {
     for killed in [false, true] {
@@ -465,8 +461,7 @@ async fn duplicates_are_recognised_after_a_restart() {
     }
 }
 
-/// Proves: I9: an idle producer's state expires, and it may then restart its sequence. `tests/CODES.md` defines this
-/// requirement ID.
+/// An idle producer's state expires, and it may then restart its sequence.
 #[tokio::test]
 async fn idle_producers_are_forgotten() {
     let dir = tempfile::tempdir().unwrap();
@@ -482,8 +477,7 @@ async fn idle_producers_are_forgotten() {
     node.shutdown().await;
 }
 
-/// Proves: I2: producer IDs are never reused, even across restarts and kills. `tests/CODES.md` defines this requirement
-/// ID.
+/// Producer IDs are never reused, even across restarts and kills.
 #[tokio::test]
 async fn producer_ids_are_unique() {
     let dir = tempfile::tempdir().unwrap();
@@ -501,8 +495,7 @@ async fn producer_ids_are_unique() {
     }
 }
 
-/// Proves: M17: once topic creation succeeds, every partition accepts produce requests immediately. `tests/CODES.md`
-/// defines this requirement ID.
+/// Once topic creation succeeds, every partition accepts produce requests immediately.
 #[tokio::test]
 async fn a_created_topic_serves_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -538,8 +531,7 @@ async fn a_created_topic_serves_at_once() {
     node.shutdown().await;
 }
 
-/// Proves: D22: deleting a topic ends its fetches immediately, and a recreated topic starts at offset 0.
-/// `tests/CODES.md` defines this requirement ID.
+/// Deleting a topic ends its fetches immediately, and a recreated topic starts at offset 0.
 #[tokio::test]
 async fn a_deleted_topic_stops_at_once_and_is_recreated_empty() {
     let dir = tempfile::tempdir().unwrap();
@@ -569,8 +561,7 @@ async fn a_deleted_topic_stops_at_once_and_is_recreated_empty() {
     node.shutdown().await;
 }
 
-/// Proves: L10 (record deletion is a log entry): the log start offset only advances, and survives restarts.
-/// `tests/CODES.md` defines this requirement ID.
+/// The log start offset only advances, and survives restarts.
 #[tokio::test]
 async fn a_trim_advances_the_log_start_durably() {
     let dir = tempfile::tempdir().unwrap();
@@ -628,9 +619,8 @@ fn small_segments(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     topic
 }
 
-/// Proves: L11 (the log start offset only advances), fault P03's purge: size-based retention deletes whole segments and
-/// their files, and the Raft group can still elect a leader after its membership entry is purged. `tests/CODES.md`
-/// defines these requirement IDs.
+/// Size-based retention deletes whole segments and their files, and the Raft group can still elect a leader after its
+/// membership entry is purged.
 #[tokio::test]
 async fn retention_by_size_deletes_segments_and_survives_kills() {
     let dir = tempfile::tempdir().unwrap();
@@ -710,8 +700,7 @@ fn unlinked_but_open(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Proves: fault D04 (deleting topics and lowering retention free space): deleted and purged segments are closed, even
-/// if the partition is still referenced and nothing else is written. `tests/CODES.md` defines this requirement ID.
+/// Deleted and purged segments are closed, even if the partition is still referenced and nothing else is written.
 #[tokio::test]
 async fn deleted_and_purged_segments_give_their_space_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -747,7 +736,7 @@ async fn deleted_and_purged_segments_give_their_space_back() {
     node.shutdown().await;
 }
 
-/// Proves: time-based retention uses the later of the record timestamp and the append time, and durably empties an idle
+/// Time-based retention uses the later of the record timestamp and the append time, and durably empties an idle
 /// partition.
 #[tokio::test]
 async fn retention_by_time_empties_an_idle_partition() {
@@ -779,8 +768,7 @@ async fn retention_by_time_empties_an_idle_partition() {
     node.shutdown().await;
 }
 
-/// Proves: R2: a new leader returns `NotLeader` until it has applied an entry from its own term. `tests/CODES.md`
-/// defines this requirement ID.
+/// A new leader returns `NotLeader` until it has applied an entry from its own term.
 #[tokio::test]
 async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     let dir = tempfile::tempdir().unwrap();
@@ -807,8 +795,7 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     node.abandon();
 }
 
-/// Proves: fault R01: an applied control entry must match the one that was appended. `tests/CODES.md` defines this
-/// requirement ID.
+/// An applied control entry must match the one that was appended.
 #[tokio::test]
 async fn a_control_entry_has_one_content() {
     let dir = tempfile::tempdir().unwrap();
@@ -837,9 +824,8 @@ fn corrupt_checkpoint_state(dir: &Path, name: &str) {
     }
 }
 
-/// Proves: fault D25: a partition whose state is corrupt in both checkpoints stays offline and keeps its files across
-/// restarts and kills, while other partitions keep serving. Its topic can be deleted and recreated. `tests/CODES.md`
-/// defines this requirement ID.
+/// A partition whose state is corrupt in both checkpoints stays offline and keeps its files across restarts and kills,
+/// while other partitions keep serving. Its topic can be deleted and recreated.
 #[tokio::test]
 async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
     let dir = tempfile::tempdir().unwrap();
@@ -879,8 +865,7 @@ async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
     assert!(checkpoint.corrupt.is_empty(), "what was deleted is forgotten");
 }
 
-/// Proves: fault D25: if the metadata Raft group's state is corrupt, startup fails, deletes nothing, and reports how to
-/// recover. `tests/CODES.md` defines this requirement ID.
+/// If the metadata Raft group's state is corrupt, startup fails, deletes nothing, and reports how to recover.
 #[tokio::test]
 async fn a_node_with_corrupt_metadata_state_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -908,8 +893,7 @@ async fn a_node_with_corrupt_metadata_state_does_not_start() {
     node.shutdown().await;
 }
 
-/// Proves: O11: a topic with the longest legal name (249 characters) can be deleted and recreated. `tests/CODES.md`
-/// defines this requirement ID.
+/// A topic with the longest legal name (249 characters) can be deleted and recreated.
 #[tokio::test]
 async fn a_topic_with_the_longest_name_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
@@ -940,8 +924,8 @@ fn change_state(dir: &Path, topic: &str, change: impl FnOnce(&mut GroupState)) {
     checkpoint.write(&RealDisk, dir).unwrap();
 }
 
-/// Proves: fault D25, fault P05: a replica that cannot be opened goes offline without losing data, and the others keep
-/// serving. If it is the metadata replica, startup fails. `tests/CODES.md` defines these requirement IDs.
+/// A replica that cannot be opened goes offline without losing data, and the others keep serving. If it is the metadata
+/// replica, startup fails.
 #[tokio::test]
 async fn a_group_that_cannot_be_opened_is_offline_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -974,8 +958,8 @@ async fn a_group_that_cannot_be_opened_is_offline_alone() {
     assert!(rejected.contains("metadata cannot be read") && rejected.contains("backup"), "{rejected}");
 }
 
-/// Proves: O11: a checkpoint that started before a topic was deleted must not write the old index into a recreated
-/// topic's directory, which would take the new topic offline. `tests/CODES.md` defines this requirement ID.
+/// A checkpoint that started before a topic was deleted must not write the old index into a recreated topic's
+/// directory, which would take the new topic offline.
 #[tokio::test]
 async fn a_late_checkpoint_leaves_the_next_topic_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -1001,8 +985,8 @@ async fn a_late_checkpoint_leaves_the_next_topic_alone() {
     node.shutdown().await;
 }
 
-/// Proves: a data directory with another cluster's metadata is rejected. The error names that cluster, the metadata is
-/// not modified, and all data is intact under the original cluster ID.
+/// A data directory with another cluster's metadata is rejected. The error names that cluster, the metadata is not
+/// modified, and all data is intact under the original cluster ID.
 #[tokio::test]
 async fn a_directory_with_the_metadata_of_another_cluster_is_rejected() {
     let dir = tempfile::tempdir().unwrap();

@@ -30,8 +30,6 @@ const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 
 /// kafka-configs sets, shows and deletes topic, per-broker and cluster-wide configs, and can describe every entity
 /// type.
-///
-/// Proves: A9, A15, A17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_configs() {
@@ -76,8 +74,6 @@ fn kafka_configs() {
 }
 
 /// kafka-topics adds partitions, which are usable immediately, but cannot remove any.
-///
-/// Proves: A6, A16, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_topics_adds_partitions() {
@@ -98,8 +94,6 @@ fn kafka_topics_adds_partitions() {
 }
 
 /// kafka-delete-records advances the log start offset, and kafka-log-dirs shows the partition size.
-///
-/// Proves: A10, D16, L10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_delete_records_and_log_dirs() {
@@ -128,8 +122,6 @@ fn kafka_delete_records_and_log_dirs() {
 }
 
 /// confluent-kafka: adding partitions, topic and broker configs (incremental and legacy), and deleting records.
-///
-/// Proves: A6, A9, A15, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn confluent_kafka() {
@@ -140,8 +132,6 @@ fn confluent_kafka() {
 
 /// kafka-python: adding partitions, configs, deleting records, disk usage, paginated partition listings, producers and
 /// reassignments.
-///
-/// Proves: A6, A9, A10, A12 (the list), A16, A17, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_python() {
@@ -152,8 +142,6 @@ fn kafka_python() {
 }
 
 /// KafkaJS: adding partitions, legacy AlterConfigs, and deleting records.
-///
-/// Proves: A6, A9, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkajs() {
@@ -170,8 +158,6 @@ fn kafkajs() {
 }
 
 /// franz-go: adding partitions, topic and cluster-wide configs, deleting records, disk usage, producers and quotas.
-///
-/// Proves: A6, A9, A10, A12 (the list), A15, D16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn franz_go() {
@@ -184,8 +170,6 @@ fn franz_go() {
 }
 
 /// Kafka's tools move replicas, elect preferred leaders and show the quorum of three brokers.
-///
-/// Proves: A12, A13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkas_tools_move_replicas() {

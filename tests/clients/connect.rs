@@ -41,8 +41,6 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
 
 /// A Kafka Connect worker, which keeps its state in three compacted topics, copies a file to a topic exactly once and
 /// copies that topic to another file. After kill -9, a new worker resumes where the old one stopped.
-///
-/// Proves: T15, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn file_connectors_survive_a_worker_kill() {

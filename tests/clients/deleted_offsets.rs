@@ -23,8 +23,6 @@ impl Drop for Consumer {
 
 /// An active group's offsets can be deleted only for topics that no member subscribes to. `kafka-consumer-groups` does
 /// not retry, so its first request must succeed even on a broker that has never had a group.
-///
-/// Proves: O10, G15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_consumer_groups_deletes_offsets() {

@@ -7,8 +7,6 @@ use crate::support::toolchain::{self, run_checked};
 
 /// Covers an idempotent producer with default pipelining, admin requests, lag, and a cooperative rebalance that moves
 /// only half of the partitions to a second member.
-///
-/// Proves: I1, G14, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn round_trip() {
@@ -22,8 +20,6 @@ fn round_trip() {
 
 /// A `GroupTransactSession` runs a consume-transform-produce loop and aborts half of its transactions. A
 /// `read_committed` consumer sees each output once and in order.
-///
-/// Proves: T8, U3, U6, U9, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn records_are_copied_in_transactions() {

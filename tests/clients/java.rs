@@ -50,8 +50,6 @@ pub(crate) fn formatted(target: &Target, topic: &str, formatter: &str) -> String
 
 /// The default (idempotent) Java producer and the consumer deliver every record once and in order. Also covers seeking
 /// by timestamp, offset commits, and a cooperative rebalance that moves only half of the partitions to a second member.
-///
-/// Proves: I1, G1, G14, O6, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn producer_and_consumer() {
@@ -63,8 +61,6 @@ fn producer_and_consumer() {
 
 /// Kafka 4's producer bumps its epoch with every transaction. Only committed records are read, a replaced producer is
 /// fenced, and offsets are committed transactionally.
-///
-/// Proves: P17, F8, T1, T8, U1, U3, U6, U9, U12, fault T05, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn transactions() {
@@ -75,8 +71,6 @@ fn transactions() {
 }
 
 /// The `kafka-topics` tool can create, list, describe and delete topics.
-///
-/// Proves: A1, A5, M3. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_topics() {
@@ -103,8 +97,6 @@ fn kafka_topics() {
 }
 
 /// Lines round-trip through the console producer and consumer, and kafka-get-offsets shows the end offset.
-///
-/// Proves: L1. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn console_tools_and_get_offsets() {
@@ -128,8 +120,6 @@ fn console_tools_and_get_offsets() {
 }
 
 /// The `kafka-consumer-groups` tool can list groups, show their lag, reset their offsets and delete them.
-///
-/// Proves: G18, G19, O2, O7. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_consumer_groups() {
@@ -196,8 +186,6 @@ fn performance_tools() {
 }
 
 /// Kafka's DumpLogSegments reads the segments and indexes of a stopped broker without complaint, record by record.
-///
-/// Proves: L6, L8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn dump_log_segments_reads_our_files() {
@@ -255,8 +243,6 @@ fn dump_log_segments_reads_our_files() {
 }
 
 /// Kafka's own formatters read `__consumer_offsets`: commits, and the group's metadata.
-///
-/// Proves: O6. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_formatters_read_the_offsets_topic() {

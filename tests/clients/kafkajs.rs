@@ -6,8 +6,6 @@ use super::target::{Target, fresh};
 use crate::support::toolchain::{self, run_checked};
 
 /// Produce with gzip and headers, read in a group, seek, admin offsets and group deletion.
-///
-/// Proves: G1, O6, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn round_trip() {

@@ -19,8 +19,6 @@ fn lines(count: usize) -> String {
 }
 
 /// For each compression codec, kcat consumes the same keys and values that it produced, in the same order.
-///
-/// Proves: P11, P19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn produces_and_consumes_with_every_codec() {
@@ -36,8 +34,6 @@ fn produces_and_consumes_with_every_codec() {
 }
 
 /// Headers with null values, empty values and duplicate keys are returned in order.
-///
-/// Proves: P19. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn headers_survive() {
@@ -51,8 +47,6 @@ fn headers_survive() {
 }
 
 /// `kcat -L` lists the broker and the topic's partition.
-///
-/// Proves: M1. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn lists_metadata() {
@@ -69,8 +63,6 @@ fn lists_metadata() {
 }
 
 /// `kcat -Q` returns the start offset, the end offset and the offset for a timestamp.
-///
-/// Proves: L1, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn queries_offsets() {
@@ -87,8 +79,6 @@ fn queries_offsets() {
 
 /// `kcat -G` joins a group, consumes and commits. A second run resumes there and reads to the end; a third reads
 /// nothing.
-///
-/// Proves: G1, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn consumes_in_a_group() {

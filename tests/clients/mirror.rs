@@ -16,8 +16,6 @@ fn run_cli(bootstrap: &str, arguments: &[&str], input: &str) -> String {
 
 /// MirrorMaker replicates topics in both directions, preserving each record's partition, offset, timestamp, key, value
 /// and headers, as well as topic configs and group offsets.
-///
-/// Proves: A1, A5, O2, L1, P19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn topics_and_groups_are_mirrored_both_ways() {

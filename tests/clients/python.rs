@@ -14,8 +14,6 @@ pub(crate) fn script(target: &Target, python: PathBuf, name: &str, arguments: &[
 
 /// An idempotent producer writes 20,000 records with five requests in flight. Two group members, each owning half of
 /// the partitions, read them once and in order. Their committed offsets can be fetched.
-///
-/// Proves: I1, G4, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn idempotent_producer_and_group() {
@@ -27,8 +25,6 @@ fn idempotent_producer_and_group() {
 
 /// While 50 members join, leave and time out, only a partition's owner can commit its offset, and committed offsets
 /// never decrease.
-///
-/// Proves: fault T10. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_storm_of_rebalances_moves_no_offset_back() {
@@ -39,8 +35,6 @@ fn a_storm_of_rebalances_moves_no_offset_back() {
 }
 
 /// offsets_for_times finds the first record at or after a time, and seeking there reads from it.
-///
-/// Proves: L2. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn seeks_by_time() {
@@ -50,8 +44,6 @@ fn seeks_by_time() {
 }
 
 /// The admin client creates, lists, describes and deletes topics and groups.
-///
-/// Proves: A2, A5, A7, G19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn admin_client() {
@@ -67,8 +59,6 @@ fn admin_client() {
 
 /// Repeats the Java client's transaction tests with librdkafka, whose producers keep their epoch across transactions
 /// and send AddPartitionsToTxn explicitly.
-///
-/// Proves: P17, F8, T1, T3, T5, T8, T18, fault T05, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn transactions() {

@@ -15,8 +15,6 @@ fn java(mode: &str) -> String {
 
 /// A group migrates to the KIP-848 protocol and back, one member at a time. Each record is read once, and no partition
 /// has two owners.
-///
-/// Proves: N7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java_migrates_the_group_protocol_online() {
@@ -26,8 +24,6 @@ fn java_migrates_the_group_protocol_online() {
 
 /// Two `KafkaShareConsumer`s use every acknowledgement type (accept, release, reject and renew). The
 /// `kafka-share-groups` tool then describes, resets and deletes their group.
-///
-/// Proves: S9, S15, S29. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java_shares_a_partition() {

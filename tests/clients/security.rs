@@ -62,8 +62,6 @@ impl Secured {
 
 /// Kafka's tools create a user, an ACL and a quota. The Java producer authenticates as that user and re-authenticates
 /// repeatedly while producing.
-///
-/// Proves: Q5, Q6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn java() {

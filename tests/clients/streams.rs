@@ -23,8 +23,6 @@ fn word_count_restores_its_state_from_changelogs() {
 
 /// A program that adds up numbers with `exactly_once_v2` is killed with -9 and started again: each number is counted once, and each sum is
 /// written once.
-///
-/// Proves: T15, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_number_is_counted_once_across_a_kill() {

@@ -41,8 +41,6 @@ fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
 
 /// Workers copy records transactionally during broker faults, and one worker is killed with -9 and restarted. Each
 /// record is copied exactly once.
-///
-/// Proves: T15, fault T04, fault T06, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_record_is_copied_once_through_faults() {
@@ -68,8 +66,6 @@ fn each_record_is_copied_once_through_faults() {
 
 /// The current leader is in turn killed, powered off, shut down gracefully, paused and isolated. The clients see no
 /// errors, every record is stored once and in order, and committed offsets never decrease.
-///
-/// Proves: fault T01, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn clients_survive_broker_faults() {

@@ -10,8 +10,6 @@ use crate::support::{broker::Broker, toolchain::run_checked};
 
 /// kafka-transactions lists and describes an open transaction. After `__transaction_state` is deleted, the tool detects
 /// the transaction as hanging and aborts it.
-///
-/// Proves: T14, U16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_transactions() {
@@ -50,8 +48,6 @@ fn kafka_transactions() {
 }
 
 /// Kafka's formatter reads the states of a transaction in `__transaction_state`, up to its commit.
-///
-/// Proves: U6, U16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafkas_formatter_reads_the_states_of_transactions() {

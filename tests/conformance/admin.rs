@@ -1,4 +1,4 @@
-//! Admin APIs for topics, configs and the cluster (`CODES.md`, section A).
+//! Admin APIs for topics, configs and the cluster.
 
 use std::{
     collections::HashSet,
@@ -35,8 +35,6 @@ fn create_one(wire: &mut Wire, topic: CreatableTopic) -> CreatableTopicResult {
 }
 
 /// CreateTopics rejects invalid partition counts, replication factors and names with Kafka's error codes and a message.
-///
-/// Proves: A1, A3. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn create_topics_validates_its_input() {
     let mut wire = Wire::open(shared());
@@ -71,8 +69,6 @@ fn create_topics_validates_its_input() {
 
 /// In CreateTopics, a partition count or replication factor of -1 selects the broker default. Since v5, the response
 /// includes the partition count, the replication factor and the configs. Since v7, it also includes the topic ID.
-///
-/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn create_topics_describes_the_new_topic() {
     let mut wire = Wire::open(shared());
@@ -91,8 +87,6 @@ fn create_topics_describes_the_new_topic() {
 }
 
 /// If the topic is not ready in time, the request fails with REQUEST_TIMED_OUT, but creation still completes.
-///
-/// Proves: A2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_creation_that_takes_too_long_is_a_timeout() {
     let mut wire = Wire::open(shared());
@@ -124,8 +118,6 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
 }
 
 /// `validate_only` returns what would be created, and changes nothing.
-///
-/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn validate_only_changes_nothing() {
     let mut wire = Wire::open(shared());
@@ -137,8 +129,6 @@ fn validate_only_changes_nothing() {
 
 /// CreateTopics validates explicit replica assignments. They must number the partitions consecutively and use existing
 /// brokers. They cannot be combined with a partition count or a replication factor.
-///
-/// Proves: A1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn assignments_are_checked() {
     let mut wire = Wire::open(shared());
@@ -169,8 +159,6 @@ fn assignments_are_checked() {
 }
 
 /// An invalid or duplicate topic fails without affecting the others. Too many partitions fail the whole request.
-///
-/// Proves: A1, A14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topics_in_a_request_fail_independently() {
     let mut wire = Wire::open(shared());
@@ -202,8 +190,6 @@ fn topics_in_a_request_fail_independently() {
 
 /// Topics are deleted by name or by ID (the zero UUID means unset). The broker rejects an entry that has both a name
 /// and an ID, has neither, or is a duplicate. Once a topic is deleted, both new and pending fetches fail immediately.
-///
-/// Proves: A5, D22, W18. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn delete_topics_by_name_and_id() {
     let mut wire = Wire::open(shared());
@@ -256,8 +242,6 @@ fn delete_topics_by_name_and_id() {
 }
 
 /// A deletion that exceeds the request timeout returns REQUEST_TIMED_OUT but continues in the background.
-///
-/// Proves: A5. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_deletion_outlives_its_request() {
@@ -310,8 +294,6 @@ fn names_that_differ_in_case_share_no_records() {
 
 /// At the partition limit, creating an existing topic still returns TOPIC_ALREADY_EXISTS, so that clients that create
 /// topics on demand can continue.
-///
-/// Proves: A3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn existence_is_checked_before_the_partition_limit() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &[]);
@@ -335,7 +317,6 @@ fn existence_is_checked_before_the_partition_limit() {
     assert_eq!(codes, [("a/b".to_owned(), 17), ("large".to_owned(), 44), ("there".to_owned(), 36)]);
 }
 
-/// Proves: A5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn deletion_can_be_disabled() {
     let broker = Broker::ephemeral_with(&["--set", "delete.topic.enable=false"]);
@@ -369,8 +350,6 @@ pub(crate) fn configs_of(
 
 /// DescribeConfigs returns the value, source and synonyms of all topic configs, or only of the requested keys that
 /// exist. Unknown topics get an error.
-///
-/// Proves: A7, A8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn describe_configs_of_topics() {
     let broker = Broker::ephemeral_with(&["--set", "log.retention.hours=2", "--set", "log.roll.hours=3"]);
@@ -430,8 +409,6 @@ fn describe_configs_of_topics() {
 
 /// A broker describes its own configs and rejects requests for another broker's. The cluster-wide default resource is
 /// empty.
-///
-/// Proves: A7, A15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn describe_configs_of_brokers() {
     let mut wire = Wire::open(shared());
@@ -447,10 +424,7 @@ fn describe_configs_of_brokers() {
 }
 
 /// Every DescribeCluster version agrees with Metadata, and any broker accepts admin requests. As in Kafka, the
-/// controller endpoint type gets MISMATCHED_ENDPOINT_TYPE and an unknown one UNSUPPORTED_ENDPOINT_TYPE. (The
-/// conformance checklist swaps these two error codes.)
-///
-/// Proves: A4, A11. `tests/CODES.md` defines these requirement IDs.
+/// controller endpoint type gets MISMATCHED_ENDPOINT_TYPE and an unknown one UNSUPPORTED_ENDPOINT_TYPE.
 #[test]
 fn describe_cluster_agrees_with_metadata() {
     let mut wire = Wire::open(shared());

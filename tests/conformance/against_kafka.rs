@@ -1255,12 +1255,6 @@ fn case(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
 }
 
 /// Sends about 2,000 requests to both Kafka and Alluvium and compares the responses.
-///
-/// Proves: V1, V2, M3, M7, M9, A1, A3, A5, A7, A8, A11, P1, P3, P4, P14, P15, F3, F8, F10, F14.
-/// Proves: A6, A9, A10, A12, A15, A16, A17, D16, D23, L1, L2, L4, L12, G2, G7, G9, G16, G17, G18, G19, O1, O3, O4, O5,
-/// O7, O10.
-/// Proves: F9, T2, T3, T5, T6, T9, T12, T17, T21, U5, U8, U10, U11, U13. `tests/CODES.md` defines these requirement
-/// IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn responses_match_a_real_kafka() {

@@ -1,4 +1,4 @@
-//! Altering topic configs, broker configs and partition counts (`CODES.md`, section A).
+//! Altering topic configs, broker configs and partition counts.
 
 use std::time::{Duration, Instant};
 
@@ -60,8 +60,6 @@ fn is(value: &str, source: i8) -> Option<(String, i8)> {
 }
 
 /// IncrementalAlterConfigs supports SET, DELETE, APPEND and SUBTRACT. If one change is invalid, none is applied.
-///
-/// Proves: A9, A14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topic_configs_change_incrementally() {
     let mut wire = Wire::open(shared());
@@ -117,8 +115,6 @@ fn topic_configs_change_incrementally() {
 }
 
 /// Legacy AlterConfigs replaces all existing overrides.
-///
-/// Proves: A9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn all_settings_of_a_topic_are_replaced() {
     let mut wire = Wire::open(shared());
@@ -144,8 +140,6 @@ fn all_settings_of_a_topic_are_replaced() {
 
 /// A change to the batch size limit applies immediately and survives a kill. Topic, per-broker and cluster-wide values
 /// have Kafka's precedence.
-///
-/// Proves: A7, A9, A15, P5. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn settings_work_at_once_and_survive_a_kill() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -187,8 +181,6 @@ fn settings_work_at_once_and_survive_a_kill() {
 
 /// Shortening retention deletes old segments at the next check, but a fetch response that is already being sent from
 /// them still completes.
-///
-/// Proves: D11, D14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_running_read_outlives_its_segments() {
     const BATCHES: i64 = 24;
@@ -223,8 +215,6 @@ fn a_running_read_outlives_its_segments() {
 }
 
 /// Each batch keeps its timestamp type (CreateTime or LogAppendTime) when the topic's config changes later.
-///
-/// Proves: D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn timestamp_type_is_stored_per_batch() {
     let mut wire = Wire::open(shared());
@@ -243,8 +233,6 @@ fn timestamp_type_is_stored_per_batch() {
 
 /// New partitions are usable as soon as CreatePartitions returns. Existing ones keep their records, and the count
 /// cannot decrease.
-///
-/// Proves: A6, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topics_get_more_partitions() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -54,8 +54,6 @@ fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> 
 }
 
 /// Any broker accepts metadata changes, and all brokers return the same metadata afterwards.
-///
-/// Proves: M8, M11, I2, A4. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn any_broker_accepts_metadata_changes() {
@@ -115,8 +113,6 @@ fn any_broker_accepts_metadata_changes() {
 
 /// A write needs both `min.insync.replicas` and a majority. A consumer that gives its rack is redirected to the replica
 /// in that rack, which serves committed records.
-///
-/// Proves: M14, F19, R5, R6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn min_isr_and_follower_fetching() {
@@ -163,8 +159,6 @@ fn min_isr_and_follower_fetching() {
 
 /// All brokers agree on a group's coordinator, other brokers reject the group's requests, and committed offsets survive
 /// a coordinator crash.
-///
-/// Proves: G15, O6, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn commits_outlive_their_coordinator() {
@@ -211,8 +205,6 @@ fn commits_outlive_their_coordinator() {
 
 /// A fourth broker joins. Broker 1 enters maintenance mode, where it leads no partitions, and is then decommissioned
 /// with one command: its replicas move to the new broker under load, and its process exits.
-///
-/// Proves: A12. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_broker_is_replaced() {

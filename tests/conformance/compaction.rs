@@ -90,7 +90,6 @@ fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Reta
     }
 }
 
-/// Proves: D1, D2, D4, D10, D11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_newest_record_of_each_key_stays() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -158,8 +157,6 @@ fn the_newest_record_of_each_key_stays() {
 
 /// A log is compacted once its dirty ratio is high enough or its dirty part is old enough. Only an append rolls the
 /// active segment.
-///
-/// Proves: D3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_log_is_compacted_when_it_is_due() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -238,7 +235,6 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
     (records, count)
 }
 
-/// Proves: D18, T13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn aborted_records_are_never_seen() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -287,8 +283,6 @@ fn aborted_records_are_never_seen() {
 
 /// Every replica removes tombstones, but only after all replicas have compacted their logs. No replica ever exposes an
 /// aborted record.
-///
-/// Proves: D26, fault T07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn followers_compact_as_their_leader_does() {

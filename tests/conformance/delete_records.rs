@@ -1,4 +1,4 @@
-//! DeleteRecords and the effects of advancing the log start offset (`CODES.md`, sections D and L).
+//! DeleteRecords and the effects of advancing the log start offset.
 
 use std::time::{Duration, Instant};
 
@@ -39,8 +39,6 @@ fn start_of(wire: &mut Wire, topic: &str) -> i64 {
 
 /// The log start offset can advance to any offset up to the end, even mid-batch, and never decreases. Fetches below it
 /// fail.
-///
-/// Proves: D15, D16, D17, L10, L11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_start_moves_forward_to_any_committed_offset() {
     let mut wire = Wire::open(shared());
@@ -75,8 +73,6 @@ fn the_start_moves_forward_to_any_committed_offset() {
 }
 
 /// Partitions succeed or fail independently, and topics that do not allow deletion keep their records.
-///
-/// Proves: D16, A14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn protected_topics_reject_delete_records() {
     let mut wire = Wire::open(shared());
@@ -108,8 +104,6 @@ fn protected_topics_reject_delete_records() {
 }
 
 /// A deletion that exceeds the request timeout returns REQUEST_TIMED_OUT but still completes.
-///
-/// Proves: D17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_deletion_that_takes_too_long_is_a_timeout() {
     let mut wire = Wire::open(shared());
@@ -133,8 +127,6 @@ fn a_deletion_that_takes_too_long_is_a_timeout() {
 }
 
 /// After all of a producer's records are deleted, its sequence continues and retried batches are still deduplicated.
-///
-/// Proves: D18. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn producer_state_survives_delete_records() {
     let mut wire = Wire::open(shared());
@@ -152,8 +144,6 @@ fn producer_state_survives_delete_records() {
 }
 
 /// Disk space is freed in whole segments: those below the log start offset are deleted, the one that contains it stays.
-///
-/// Proves: D17, D23. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn segments_below_the_log_start_are_deleted() {
     let mut wire = Wire::open(shared());
@@ -180,8 +170,6 @@ fn segments_below_the_log_start_are_deleted() {
 }
 
 /// MAX_TIMESTAMP returns the first record with the largest timestamp, or none for an empty partition.
-///
-/// Proves: D21. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_largest_timestamp_is_found_at_its_first_record() {
     let mut wire = Wire::open(shared());

@@ -1,5 +1,4 @@
-//! Calls every advertised API version with a valid request and checks that the response reflects it (`CODES.md`, section
-//! V).
+//! Calls every advertised API version with a valid request and checks that the response reflects it.
 
 use std::{ops::RangeInclusive, sync::OnceLock};
 
@@ -146,8 +145,6 @@ fn own_broker() -> &'static str {
 }
 
 /// Fails if an API or version is added to the dispatch table without an entry in `CALLS`.
-///
-/// Proves: V7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn every_advertised_version_is_served() {
     let mut wire = Wire::open(own_broker());

@@ -68,8 +68,6 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
 /// The leader's process is paused, and a new leader is elected. The end offset that the new leader reports is always
 /// past all acknowledged records. When the old leader resumes, it fails its pending fetch and rejects the produce
 /// request queued in its socket.
-///
-/// Proves: R3, L3. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_deposed_leader_rejects_pending_requests() {
@@ -99,8 +97,6 @@ fn a_deposed_leader_rejects_pending_requests() {
 
 /// On graceful shutdown, a leader fails pending fetches with NOT_LEADER_OR_FOLLOWER and reports the new leader before
 /// closing connections.
-///
-/// Proves: R7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_stopping_leader_reports_its_successor() {
@@ -128,8 +124,6 @@ fn a_stopping_leader_reports_its_successor() {
 
 /// On graceful shutdown, the controller reports its successor before closing connections, so clients do not wait for an
 /// election.
-///
-/// Proves: R7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_stopping_controller_reports_its_successor() {
@@ -153,8 +147,6 @@ fn a_stopping_controller_reports_its_successor() {
 
 /// Clients can reach the followers but not the leader. Followers report the leader, reject writes, and serve consumers
 /// that give a rack. A write to the leader is stored exactly once when it becomes reachable again.
-///
-/// Proves: fault N07. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn followers_redirect_clients_to_an_unreachable_leader() {
@@ -208,8 +200,6 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
 
 /// Every replica reports an open transaction. The commit waits for a partition whose leader is down; meanwhile the
 /// producer gets the retriable error CONCURRENT_TRANSACTIONS.
-///
-/// Proves: T12, T16, U11, U13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_transaction_waits_for_a_leader_that_is_down() {
@@ -249,8 +239,6 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
 
 /// Kills the coordinator while a transaction is Ongoing, and while it is in PrepareCommit or PrepareAbort with a marker
 /// still unwritten.
-///
-/// Proves: T15, fault T04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_is_killed_in_each_state() {
@@ -288,8 +276,6 @@ fn a_coordinator_is_killed_in_each_state() {
 
 /// A coordinator that is cut off from the other brokers cannot write to its internal topic. It returns a coordinator
 /// error such as NOT_COORDINATOR, not the partition error of the failed write.
-///
-/// Proves: T20. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn isolated_coordinators_return_coordinator_errors() {
@@ -321,8 +307,6 @@ fn isolated_coordinators_return_coordinator_errors() {
 
 /// A group's `__consumer_offsets` partition moves to another node and back. The original node receives no request while
 /// the partition is away. Afterwards, the original node must act as coordinator again.
-///
-/// Proves: fault R06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_serves_again_when_its_partition_comes_back() {
@@ -434,8 +418,6 @@ fn changes_wait_for_the_next_controller() {
 /// A new producer's first batch is rejected while a replica is down. Its second batch arrives after the replica
 /// returns, and must be rejected too. Otherwise every retry of the first batch would fail with
 /// OUT_OF_ORDER_SEQUENCE_NUMBER.
-///
-/// Proves: M17. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_a_rejected_first_batch() {
@@ -456,8 +438,6 @@ fn no_batch_overtakes_a_rejected_first_batch() {
 
 /// A transaction's first batch is rejected because the transaction coordinator cannot verify it yet. Later batches must
 /// not be accepted until the first has been.
-///
-/// Proves: M17. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_one_that_waits_for_its_coordinator() {

@@ -1,4 +1,4 @@
-//! The Fetch API (`CODES.md`, section F).
+//! The Fetch API.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,6 @@ fn summarize(response: &FetchResponse) -> Vec<(i32, i16, usize)> {
         .collect()
 }
 
-/// Proves: F1, F3, F17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn an_empty_fetch_returns_after_max_wait() {
     let mut wire = Wire::open(shared());
@@ -74,7 +73,6 @@ fn an_empty_fetch_returns_after_max_wait() {
     }
 }
 
-/// Proves: F2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_long_poll_completes_at_min_bytes() {
     let mut wire = Wire::open(shared());
@@ -103,8 +101,6 @@ fn a_long_poll_completes_at_min_bytes() {
 
 /// An error or diverging epoch in any partition completes the fetch immediately, even if another has no data. Deleting
 /// a topic completes its pending fetches.
-///
-/// Proves: F2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_error_ends_a_long_poll() {
     let mut wire = Wire::open(shared());
@@ -142,8 +138,6 @@ fn an_error_ends_a_long_poll() {
 
 /// A slow fsync leaves appended records uncommitted. Neither ListOffsets nor a Fetch at or beyond their offset reveals
 /// these records. The produce request times out on schedule. A pending fetch completes once the records are committed.
-///
-/// Proves: F2, F3, F7, F22, L1, P13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn uncommitted_records_are_invisible() {
     // An attempt is valid only if it finished before the fsync could have completed. Retry if the machine was too slow.
@@ -201,7 +195,6 @@ fn checked_before_commit() -> bool {
     in_between
 }
 
-/// Proves: F3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn offsets_outside_of_the_log_are_out_of_range() {
     let mut wire = Wire::open(shared());
@@ -219,7 +212,6 @@ fn offsets_outside_of_the_log_are_out_of_range() {
     );
 }
 
-/// Proves: F4, F5. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_first_batch_may_exceed_the_size_limits() {
     let mut wire = Wire::open(shared());
@@ -250,7 +242,6 @@ fn the_first_batch_may_exceed_the_size_limits() {
     assert_eq!(bytes(&middle.records)[16..small.len()], small[16..]);
 }
 
-/// Proves: F6, F20. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_session_rotates_partitions_within_max_bytes() {
     let mut wire = Wire::open(shared());
@@ -289,7 +280,6 @@ fn a_session_rotates_partitions_within_max_bytes() {
     assert_eq!(seen, [0, 1, 2, 3], "none starves");
 }
 
-/// Proves: F20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_server_caps_a_response() {
     let broker = Broker::ephemeral_with(&["--set", "fetch.max.bytes=100000"]);
@@ -305,7 +295,6 @@ fn the_server_caps_a_response() {
     assert!((80_000..=100_000).contains(&total), "{total}");
 }
 
-/// Proves: F7, F8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn isolation_level_controls_transaction_fields() {
     let mut wire = Wire::open(shared());
@@ -321,7 +310,6 @@ fn isolation_level_controls_transaction_fields() {
     }
 }
 
-/// Proves: F10, F12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn leader_epochs_fence_both_ways_and_name_the_leader() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -351,7 +339,6 @@ fn leader_epochs_fence_both_ways_and_name_the_leader() {
     assert_eq!((leader.leader_id, leader.leader_epoch), (1, epoch));
 }
 
-/// Proves: F11, L8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn only_real_divergence_is_reported() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -377,7 +364,6 @@ fn only_real_divergence_is_reported() {
     }
 }
 
-/// Proves: F13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_topics_have_a_code_for_names_and_one_for_ids() {
     let mut wire = Wire::open(shared());
@@ -392,7 +378,6 @@ fn unknown_topics_have_a_code_for_names_and_one_for_ids() {
     );
 }
 
-/// Proves: F14, F15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn incremental_fetches_return_only_changes() {
     let mut wire = Wire::open(shared());
@@ -445,7 +430,6 @@ fn incremental_fetches_return_only_changes() {
     assert_eq!(top(wire.call(&next(session, 6, vec![]), 13)), ErrorCode::FetchSessionIdNotFound);
 }
 
-/// Proves: F16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_evicted_session_can_be_recreated() {
     let broker = Broker::ephemeral_with(&["--set", "max.incremental.fetch.session.cache.slots=1"]);
@@ -466,8 +450,6 @@ fn an_evicted_session_can_be_recreated() {
 }
 
 /// As in Kafka 4, zstd batches are returned even to Fetch versions below 10.
-///
-/// Proves: F18. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn batches_are_sent_as_stored_at_every_version() {
     let mut wire = Wire::open(shared());
@@ -485,8 +467,6 @@ fn batches_are_sent_as_stored_at_every_version() {
 
 /// All readable bytes count toward a fetch's `min_bytes`, including batches that do not fit in the response. Also,
 /// `min_bytes` is capped at the maximum response size.
-///
-/// Proves: F2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_fetch_with_a_backlog_does_not_wait() {
     let mut wire = Wire::open(shared());
@@ -513,8 +493,6 @@ fn a_fetch_with_a_backlog_does_not_wait() {
 
 /// An unusually large fetch request waits at most 1 s, because it holds part of the memory budget shared by all
 /// connections.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_large_fetch_does_not_wait_for_long() {
     let mut wire = Wire::open(shared());
@@ -532,8 +510,6 @@ fn a_large_fetch_does_not_wait_for_long() {
 }
 
 /// A partition listed more than once is fetched once, using its last entry.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_duplicate_partition_is_fetched_once() {
     let mut wire = Wire::open(shared());

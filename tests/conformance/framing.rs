@@ -1,4 +1,4 @@
-//! Framing, headers and encoding (`CODES.md`, section W).
+//! Framing, headers and encoding.
 
 use std::{
     io::{Read, Write},
@@ -41,8 +41,6 @@ fn still_serves(bootstrap: &str) {
 }
 
 /// An invalid frame length closes the connection without a response or a large allocation.
-///
-/// Proves: W1, fault I01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn impossible_lengths_close_the_connection() {
     let broker = Broker::ephemeral();
@@ -66,8 +64,6 @@ fn impossible_lengths_close_the_connection() {
 }
 
 /// Array lengths are checked against the remaining bytes before allocating.
-///
-/// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn array_lengths_are_validated() {
     let broker = Broker::ephemeral();
@@ -97,8 +93,6 @@ fn array_lengths_are_validated() {
 
 /// Sends requests with forged array lengths for every API version. The forged length is placed at various byte offsets
 /// near the start of the request body. Any response is acceptable, but the broker's memory use must stay bounded.
-///
-/// Proves: W2, W12, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn forged_array_lengths_use_bounded_memory() {
     let broker = Broker::ephemeral();
@@ -140,8 +134,6 @@ fn forged_array_lengths_use_bounded_memory() {
 
 /// Flexible versions use request header v2, whose client ID keeps its 16-bit length; older ones use v1. The client ID
 /// may be null. The response header also depends on the version, and echoes the correlation ID exactly.
-///
-/// Proves: W3, W4, W5, W6, W9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn headers_follow_the_version() {
     let mut wire = Wire::open(shared());
@@ -155,8 +147,6 @@ fn headers_follow_the_version() {
 }
 
 /// Responses are sent in request order, even behind a long poll.
-///
-/// Proves: W10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn responses_keep_request_order() {
     let mut wire = Wire::open(shared());
@@ -175,8 +165,6 @@ fn responses_keep_request_order() {
 
 /// An unknown API, removed API or unsupported version closes the connection. The log identifies the request and the
 /// client, including its software name if known.
-///
-/// Proves: W11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_requests_close_the_connection() {
     let broker = Broker::ephemeral();
@@ -200,8 +188,6 @@ fn unknown_requests_close_the_connection() {
 
 /// SaslHandshake always uses the non-flexible header, even at an unsupported version. A newline in the client ID is
 /// escaped in the log.
-///
-/// Proves: W8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn sasl_handshake_header_is_never_flexible() {
     let broker = Broker::ephemeral();
@@ -213,8 +199,6 @@ fn sasl_handshake_header_is_never_flexible() {
 
 /// A truncated or garbled body closes the connection without affecting other clients. As in Kafka, trailing bytes are
 /// ignored.
-///
-/// Proves: W12, W15, fault I05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn malformed_bodies_close_the_connection() {
     let whole = [header(3, 9, 1, Some("me")), vec![0, 1, 0, 0, 0, 0]].concat();
@@ -241,8 +225,6 @@ fn malformed_bodies_close_the_connection() {
 }
 
 /// Unknown tagged fields are skipped at every nesting level and are not echoed.
-///
-/// Proves: W13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_tags_are_skipped() {
     let mut wire = Wire::open(shared());
@@ -259,8 +241,6 @@ fn unknown_tags_are_skipped() {
 }
 
 /// A five-byte varint is accepted even if it is not minimal. Six bytes, or more than 32 bits, is malformed.
-///
-/// Proves: W17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn varints_end_within_five_bytes() {
     // Metadata v9: the varint under test is the header's tag count, which follows the client ID.
@@ -277,8 +257,6 @@ fn varints_end_within_five_bytes() {
 
 /// In Metadata, a null topic list means all topics and an empty list means none. In v0, which has no null, empty means
 /// all.
-///
-/// Proves: W19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn null_is_all_and_empty_is_none() {
     let mut wire = Wire::open(shared());
@@ -296,8 +274,6 @@ fn null_is_all_and_empty_is_none() {
 }
 
 /// A frame sent one byte at a time is reassembled.
-///
-/// Proves: fault I06. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn frames_may_come_in_pieces() {
     let mut wire = Wire::open(shared());
@@ -310,8 +286,6 @@ fn frames_may_come_in_pieces() {
 }
 
 /// A large frame sent one byte at a time is reassembled, and the broker does not spin while it waits for the rest.
-///
-/// Proves: fault I06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_large_frame_may_come_in_pieces() {
@@ -337,8 +311,6 @@ fn a_large_frame_may_come_in_pieces() {
 
 /// Non-Kafka traffic on the plaintext port is disconnected quickly, and the likely protocol is logged. These log lines
 /// are rate-limited and report how many were suppressed.
-///
-/// Proves: W21, fault I07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn other_protocols_are_named_in_the_log() {
     let broker = Broker::ephemeral();
@@ -378,8 +350,6 @@ fn other_protocols_are_named_in_the_log() {
 }
 
 /// The admin port closes non-HTTP connections immediately and keeps serving.
-///
-/// Proves: fault I07. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_admin_port_closes_on_other_protocols() {
     let broker = Broker::ephemeral();
@@ -410,8 +380,6 @@ fn is_timeout(read: &std::io::Result<usize>) -> bool {
 }
 
 /// An idle connection is closed after `connections.max.idle.ms`; one that waits in a long poll is not idle.
-///
-/// Proves: W20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn idle_connections_are_closed() {
     let broker = Broker::ephemeral_with(&["--set", "connections.max.idle.ms=500"]);
@@ -426,8 +394,6 @@ fn idle_connections_are_closed() {
 
 /// Records have a 32-bit length in non-flexible versions and a compact length in flexible ones. Records produced with
 /// either encoding can be fetched with either.
-///
-/// Proves: W16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn records_travel_in_both_encodings() {
     let mut wire = Wire::open(shared());
@@ -451,8 +417,6 @@ fn records_travel_in_both_encodings() {
 
 /// Before closing a connection for a bad frame, the broker responds to the earlier requests. Otherwise the client would
 /// resend them.
-///
-/// Proves: W1, W3, fault I02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn requests_before_a_bad_frame_get_responses() {
     let mut wire = Wire::open(shared());

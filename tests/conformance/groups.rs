@@ -1,4 +1,4 @@
-//! Classic consumer groups and committed offsets at the protocol level (`CODES.md`, sections G and O).
+//! Classic consumer groups and committed offsets at the protocol level.
 
 use std::{
     sync::OnceLock,
@@ -155,8 +155,6 @@ fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, 
 /// Three members use a protocol type other than `consumer`. Only the leader receives the member list, the protocol with
 /// most votes wins, and an unassigned member gets empty bytes. A rejoin triggers a rebalance only if it comes from the
 /// leader.
-///
-/// Proves: G1, G4, G5, G6, G7, G8, G9, G10, G20. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn three_members_agree() {
     let group = &fresh("three");
@@ -216,8 +214,6 @@ fn three_members_agree() {
 
 /// JoinGroup v0 has no rebalance timeout, so the session timeout limits how long the group waits for a live member to
 /// rejoin.
-///
-/// Proves: G3, G9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn version_0_waits_for_the_session_time() {
     let group = &fresh("old");
@@ -237,8 +233,6 @@ fn version_0_waits_for_the_session_time() {
 /// A restarted static member gets a new member ID without a rebalance, and its old ID is fenced. The member is the
 /// group leader but must not compute a new assignment, so JoinGroup v9 sets `skip_assignment`, and older versions name
 /// the old member ID as leader. LeaveGroup can remove the member by its instance ID.
-///
-/// Proves: G11, G12, G13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn static_members_are_replaced() {
     let group = &fresh("static");
@@ -281,8 +275,6 @@ fn static_members_are_replaced() {
 }
 
 /// Every kind of join beyond `group.max.size` is rejected until the group has room again.
-///
-/// Proves: G2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_full_group_rejects_new_members() {
     let broker = Broker::ephemeral_with(&["--set", "group.max.size=2"]);
@@ -322,8 +314,6 @@ fn a_full_group_rejects_new_members() {
 
 /// If the offsets topic cannot be created, FindCoordinator returns no broker and the failure is logged once.
 /// Unsupported key types get INVALID_REQUEST.
-///
-/// Proves: G15, G16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn without_the_offsets_topic_there_is_no_coordinator() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &["--set", "offsets.topic.num.partitions=5000"]);
@@ -350,8 +340,6 @@ fn without_the_offsets_topic_there_is_no_coordinator() {
 }
 
 /// DescribeGroups reports an unknown group as Dead, and from v6 also returns GROUP_ID_NOT_FOUND.
-///
-/// Proves: G17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_groups_are_dead() {
     let mut wire = Wire::open(groups());
@@ -365,8 +353,6 @@ fn unknown_groups_are_dead() {
 
 /// Tests OffsetCommit in every group state, with per-partition results. A partition without a commit has offset -1 and
 /// no error.
-///
-/// Proves: O1, O3, O4, O5, fault T12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn commits_follow_the_state_of_the_group() {
     let (group, topic) = (&fresh("commits"), fresh("commits"));
@@ -440,8 +426,6 @@ fn commits_follow_the_state_of_the_group() {
 }
 
 /// On a new broker, the first group request after FindCoordinator succeeds without a retry.
-///
-/// Proves: G15, G16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_first_group_is_served_at_once() {
     for _ in 0..3 {
@@ -523,8 +507,6 @@ fn reading(wire: &mut Wire, group: &str, topic: &str) -> (Str, i32) {
 
 /// Offsets can be deleted, per partition, for topics that no member subscribes to. A partition without a commit is not
 /// an error.
-///
-/// Proves: O10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn offsets_of_unsubscribed_topics_can_be_deleted() {
     let (group, read, other) = (&fresh("forgets"), &fresh("read"), &fresh("other"));
@@ -617,8 +599,6 @@ impl Prober {
 
 /// A killed coordinator restores its groups: the member keeps its generation, assignment and offsets. While loading,
 /// the coordinator returns COORDINATOR_LOAD_IN_PROGRESS.
-///
-/// Proves: G15, O6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn groups_survive_their_coordinator() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -678,8 +658,6 @@ fn groups_survive_their_coordinator() {
 
 /// During a slow fsync, no response exposes state that is not yet durable. OffsetCommit, OffsetFetch, SyncGroup and a
 /// static member's rejoin all wait. A group with no pending writes is still served.
-///
-/// Proves: O6. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn responses_wait_for_their_entries_to_commit() {
     // An attempt is valid only if it finished before the fsync did. Retry if the machine was too slow.
@@ -754,8 +732,6 @@ fn checked_before_commit() -> bool {
 
 /// The size of a `__consumer_offsets` partition stays bounded: the coordinator appends the current offsets again and
 /// deletes the older records, so there is little to replay on load. The latest offsets survive a kill.
-///
-/// Proves: O6, fault T11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_offsets_log_is_rewritten_and_trimmed() {
     const PARTITIONS: i32 = 200;
@@ -894,8 +870,6 @@ fn delete_topic(wire: &mut Wire, topic: &str) {
 
 /// A recreated topic has no committed offsets, even if the broker is killed right after the deletion. Other topics keep
 /// theirs.
-///
-/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topic_deletion_removes_committed_offsets() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -924,8 +898,6 @@ fn topic_deletion_removes_committed_offsets() {
 }
 
 /// A group or partition that is repeated in a request appears once in the response.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn duplicate_entries_get_one_result() {
     let mut wire = Wire::open(groups());
@@ -969,8 +941,6 @@ fn duplicate_entries_get_one_result() {
 }
 
 /// No acknowledged offset commit is lost while other topics are created and deleted.
-///
-/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn commits_survive_the_deletion_of_other_topics() {
     let mut wire = Wire::open(groups());
@@ -997,8 +967,6 @@ fn commits_survive_the_deletion_of_other_topics() {
 }
 
 /// Repeatedly creating, consuming and deleting topics leaks no offsets, metric series or memory.
-///
-/// Proves: O11, fault M04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn topic_churn_leaks_nothing() {
     const TOPICS: usize = 150;
@@ -1038,8 +1006,6 @@ fn topic_churn_leaks_nothing() {
 
 /// Deleting the offsets topic stops its coordinators and fails pending requests immediately. After the topic is
 /// recreated, the coordinators start with empty state.
-///
-/// Proves: D22. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn coordinators_end_with_their_topic() {
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=1"]);

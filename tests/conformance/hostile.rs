@@ -1,4 +1,4 @@
-//! Misbehaving clients (faults I and K in `CODES.md`) may lose their own connection, but must not affect other clients.
+//! Misbehaving clients may lose their own connection, but must not affect other clients.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -41,8 +41,6 @@ fn assert_still_serving(broker: &Broker) {
 }
 
 /// The broker stops reading from a client that sends and never reads, so that its responses do not pile up.
-///
-/// Proves: fault I10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_client_that_never_reads_is_not_read_from() {
     let broker = Broker::ephemeral();
@@ -76,8 +74,6 @@ fn a_client_that_never_reads_is_not_read_from() {
 
 /// A 1 MB request lists many partitions of an unknown topic with a long name. Neither the response nor a fetch session
 /// may copy the name per partition.
-///
-/// Proves: fault I02, F16. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_long_name_of_many_partitions_costs_little_memory() {
     let broker = Broker::ephemeral();
@@ -115,8 +111,6 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
 
 /// An OffsetCommit has a long group ID and lists one partition many times. Writing a record for each occurrence would
 /// copy the group ID each time. The broker's memory use must stay low.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_long_group_id_of_many_commits_costs_little_memory() {
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=1"]);
@@ -142,8 +136,6 @@ fn a_long_group_id_of_many_commits_costs_little_memory() {
 }
 
 /// A string over Kafka's limit of 32,767 bytes closes the connection, even though a compact length can encode more.
-///
-/// Proves: W2 (string sizes), W12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_string_of_a_megabyte_is_malformed() {
     let broker = Broker::ephemeral();
@@ -162,8 +154,6 @@ fn a_string_of_a_megabyte_is_malformed() {
 /// The broker reserves request memory when a frame's length prefix arrives, before the body. Such reservations cannot
 /// exhaust the memory budget, so other clients' small requests still succeed. A client that never sends the body is
 /// disconnected.
-///
-/// Proves: fault I01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn incomplete_frames_time_out_without_blocking_others() {
     let broker = Broker::ephemeral();
@@ -189,8 +179,6 @@ fn incomplete_frames_time_out_without_blocking_others() {
 }
 
 /// Closing a connection at any byte of a request leaks nothing.
-///
-/// Proves: fault I05. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn connections_cut_anywhere_leave_nothing_behind() {
     let broker = Broker::ephemeral();
@@ -213,8 +201,6 @@ fn connections_cut_anywhere_leave_nothing_behind() {
 }
 
 /// A panic in a request handler closes only that connection.
-///
-/// Proves: fault K09. `tests/CODES.md` defines this requirement ID.
 #[cfg(debug_assertions)]
 #[test]
 fn a_panic_is_contained_to_its_connection() {
@@ -249,8 +235,6 @@ fn await_open_connections(broker: &Broker, expected: u64) {
 
 /// A client sends a fetch and immediately closes its side of the connection. The broker then closes the connection
 /// without waiting for `max_wait_ms`.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn eof_cancels_a_pending_fetch() {
     let broker = Broker::ephemeral();
@@ -269,8 +253,6 @@ fn eof_cancels_a_pending_fetch() {
 }
 
 /// A large frame's buffer is freed even if the first bytes of the next frame follow immediately.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_large_frame_buffer_is_freed() {
     const FRAME: usize = 24 << 20;
@@ -309,14 +291,11 @@ fn longest_produce(broker: &Broker) -> Duration {
 }
 
 /// Consumers that read large responses a few bytes at a time use little broker memory.
-///
-/// Proves: fault M01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn slow_consumers_cost_little_memory() {
     beside_slow_consumers();
 }
 
-/// Proves: fault M01. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn slow_consumers_do_not_delay_others() {
@@ -352,14 +331,11 @@ fn beside_slow_consumers() -> Duration {
 }
 
 /// Idle connections, connections that stall mid-frame, and connection churn use little broker memory.
-///
-/// Proves: fault M03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn idle_and_slow_connections_cost_little() {
     beside_idle_and_slow_connections();
 }
 
-/// Proves: fault M03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn idle_and_slow_connections_do_not_delay_others() {
@@ -392,14 +368,11 @@ fn beside_idle_and_slow_connections() -> Duration {
 
 /// A small batch that decompresses to gigabytes of valid records is rejected at the decompression limit, using little
 /// memory.
-///
-/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_bomb_of_good_records_is_rejected() {
     beside_bombs_of_good_records();
 }
 
-/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_decompression_bomb_does_not_delay_others() {
@@ -447,8 +420,6 @@ fn beside_bombs_of_good_records() -> Duration {
 }
 
 /// Large JoinGroup requests that wait in a long rebalance do not keep other requests from being read.
-///
-/// Proves: fault I02. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn held_joins_leave_the_byte_budget_to_others() {
     let broker = Broker::ephemeral_with(&[

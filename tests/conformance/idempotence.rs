@@ -1,4 +1,4 @@
-//! Idempotent producers (`CODES.md`, section I).
+//! Idempotent producers.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,6 @@ fn code(response: &PartitionResponse) -> ErrorCode {
     ErrorCode::from_number(response.error_code).expect("a known code")
 }
 
-/// Proves: I1, I2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn producer_ids_are_unique_also_after_a_kill() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -55,7 +54,6 @@ fn producer_ids_are_unique_also_after_a_kill() {
     }
 }
 
-/// Proves: I3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn sequences_follow_each_other_and_wrap() {
     let mut wire = Wire::open(shared());
@@ -81,7 +79,6 @@ fn sequences_follow_each_other_and_wrap() {
     assert_eq!(send(2, 1).base_offset, 12);
 }
 
-/// Proves: I4. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_unknown_producer_may_begin_anywhere() {
     let mut wire = Wire::open(shared());
@@ -92,7 +89,6 @@ fn an_unknown_producer_may_begin_anywhere() {
     assert_eq!(produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 3, 43, 1)).base_offset, 2);
 }
 
-/// Proves: I5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_last_five_batches_are_deduplicated() {
     let mut wire = Wire::open(shared());
@@ -115,8 +111,6 @@ fn the_last_five_batches_are_deduplicated() {
 }
 
 /// With LogAppendTime, the response to a duplicate has the original batch's timestamp.
-///
-/// Proves: I5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_duplicate_has_the_time_of_the_original() {
     let mut wire = Wire::open(shared());
@@ -140,8 +134,6 @@ fn a_duplicate_has_the_time_of_the_original() {
 }
 
 /// If a batch and its duplicate are in flight together, the batch is stored once and both get the same response.
-///
-/// Proves: I5, P12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn in_flight_duplicates_get_the_same_response() {
     use alluvium::protocol::messages::produce::ProduceRequest;
@@ -163,7 +155,6 @@ fn in_flight_duplicates_get_the_same_response() {
     assert_eq!(end_of(&mut wire, &topic, 0), 20);
 }
 
-/// Proves: I6. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_older_epoch_is_fenced() {
     let mut wire = Wire::open(shared());
@@ -176,7 +167,6 @@ fn an_older_epoch_is_fenced() {
     assert_eq!(end_of(&mut wire, &topic, 0), 1);
 }
 
-/// Proves: I7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -210,8 +200,6 @@ fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
 
 /// As in Kafka, InitProducerId without a transactional ID always returns a new producer ID instead of bumping the
 /// epoch.
-///
-/// Proves: I8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_known_producer_gets_a_new_id() {
     let mut wire = Wire::open(shared());
@@ -229,7 +217,6 @@ fn a_known_producer_gets_a_new_id() {
     }
 }
 
-/// Proves: I9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn idle_producer_state_expires() {
     let broker = Broker::ephemeral_with(&["--set", "producer.id.expiration.ms=200"]);

@@ -1,5 +1,4 @@
-//! APIs that list log directories, topic partitions, config resources, reassignments, producers and quotas (checklist
-//! sections A and D).
+//! APIs that list log directories, topic partitions, config resources, reassignments, producers and quotas.
 
 use std::path::Path;
 
@@ -28,8 +27,6 @@ use crate::support::{broker::Broker, wire::Wire};
 
 /// DescribeLogDirs returns one directory with its absolute path and the size of each local partition. v4 adds the
 /// disk's total and usable bytes.
-///
-/// Proves: A10, D23, W19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn log_dirs_report_partition_sizes() {
     let mut wire = Wire::open(shared());
@@ -82,8 +79,6 @@ fn log_dirs_report_partition_sizes() {
 }
 
 /// DescribeTopicPartitions pages through topics in name order. The combined pages match Metadata.
-///
-/// Proves: A16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topics_are_described_page_by_page() {
     let broker = Broker::ephemeral();
@@ -162,8 +157,6 @@ fn topics_are_described_page_by_page() {
 }
 
 /// With no reassignment in progress, ListPartitionReassignments returns an empty list and no error.
-///
-/// Proves: A12 (the list). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn no_partition_is_being_moved() {
     let mut wire = Wire::open(shared());
@@ -179,8 +172,6 @@ fn no_partition_is_being_moved() {
 }
 
 /// ListConfigResources v0 lists only client metrics. v1 filters by resource type and rejects unknown types.
-///
-/// Proves: A17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn config_resources_are_listed() {
     let mut wire = Wire::open(shared());

@@ -1,4 +1,4 @@
-//! Metadata and bootstrap (`CODES.md`, section M).
+//! Metadata and bootstrap.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,6 @@ use super::{
 use crate::support::{broker::Broker, wire::Wire};
 
 /// Responses contain the advertised address, never the bind address.
-///
-/// Proves: M1, M8, M14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn metadata_has_advertised_addresses() {
     let mut wire = Wire::open(shared());
@@ -51,8 +49,6 @@ fn metadata_has_advertised_addresses() {
 
 /// The node ID, cluster ID, topic IDs and partitions survive a restart. Each restart increases the leader epoch, which
 /// Fetch uses for fencing.
-///
-/// Proves: M2, M6, R1. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn identities_survive_a_restart() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -98,8 +94,6 @@ fn identities_survive_a_restart() {
 }
 
 /// Unknown and invalid topics are listed with an error and no partitions, never omitted.
-///
-/// Proves: M3, M4. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn unknown_and_invalid_topics_get_errors() {
     let mut wire = Wire::open(shared());
@@ -117,8 +111,6 @@ fn unknown_and_invalid_topics_get_errors() {
 
 /// Metadata auto-creates a topic if both the broker and the request allow it. The topic is usable once it is listed
 /// without an error.
-///
-/// Proves: M4, M17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn metadata_auto_creates_topics() {
     let mut wire = Wire::open(shared());
@@ -143,8 +135,6 @@ fn metadata_auto_creates_topics() {
 
 /// A partition that is offline after losing records is still listed, so that the key-to-partition mapping does not
 /// change.
-///
-/// Proves: M5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_leaderless_partition_is_still_listed() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -174,8 +164,6 @@ fn a_leaderless_partition_is_still_listed() {
 
 /// Topics can be looked up by ID, and a recreated topic gets a new ID. Metadata v10 and v11 return IDs but do not
 /// support lookup by ID.
-///
-/// Proves: M7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn topic_ids_identify_topics() {
     let mut wire = Wire::open(shared());
@@ -203,7 +191,6 @@ fn topic_ids_identify_topics() {
     assert_eq!(wire.call(&query(id, None), 12).topics[0].error_code, 100);
 }
 
-/// Proves: M9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn authorized_operations_only_when_requested() {
     let mut wire = Wire::open(shared());
@@ -223,8 +210,6 @@ fn authorized_operations_only_when_requested() {
 }
 
 /// The offsets topic is marked internal, unlike user topics. It is created by the first FindCoordinator request.
-///
-/// Proves: M10, A19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn internal_topics_are_marked() {
     let broker = Broker::ephemeral();
@@ -245,8 +230,6 @@ fn internal_topics_are_marked() {
 
 /// Metadata and leader hints give the address of the listener that the client connected to, so LISTENER_NOT_FOUND is
 /// never needed.
-///
-/// Proves: M1, M13, F12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn clients_get_their_listeners_address() {
     let (broker, [inside, outside]) = two_listeners(&[
@@ -318,8 +301,6 @@ fn connections_of_an_address_are_counted_over_all_listeners() {
 }
 
 /// The first replica is the preferred leader, and the leader is in sync.
-///
-/// Proves: M11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn replicas_name_the_preferred_leader() {
     let mut wire = Wire::open(shared());
@@ -337,8 +318,6 @@ fn replicas_name_the_preferred_leader() {
 }
 
 /// Metadata requests keep completing while 1,000 partitions are being created.
-///
-/// Proves: M15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partition_creation_does_not_block_metadata() {
     let broker = Broker::ephemeral();
@@ -372,8 +351,6 @@ fn responses_during_a_creation(broker: &Broker, round: u32) -> u32 {
 
 /// Checks the classification of well-known retriable and non-retriable errors. The differential tests compare all codes
 /// with Kafka's exception classes.
-///
-/// Proves: M16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn retriable_codes_are_kafkas() {
     let listed = [2, 3, 5, 6, 7, 14, 15, 16, 19, 20, 51, 56, 72, 74, 75, 78, 88, 89, 100, 103];
@@ -387,8 +364,6 @@ fn retriable_codes_are_kafkas() {
 
 /// Every partition accepts writes as soon as CreateTopics succeeds: two pipelined idempotent batches per partition are
 /// both accepted, in order.
-///
-/// Proves: M17, A2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_created_topic_is_immediately_writable() {
     let mut wire = Wire::open(shared());
@@ -422,8 +397,6 @@ fn auto_creation_keeps_within_the_limits_of_the_process() {
 }
 
 /// The cached all-topics response is up to date, in every version, after each topic creation or deletion.
-///
-/// Proves: M3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn cached_metadata_is_never_stale() {
     let broker = Broker::ephemeral();
@@ -463,8 +436,6 @@ fn cached_metadata_is_never_stale() {
 }
 
 /// Many concurrent Metadata requests for thousands of partitions do not delay another client's produce.
-///
-/// Proves: fault M04 (Metadata only). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn metadata_storms_do_not_delay_others() {

@@ -1,6 +1,4 @@
-//! Wire protocol conformance tests against the real binary. Each test lists the items of the `CODES.md` checklist that
-//! it proves. The sections are: W framing, V versions, M metadata, P produce, I idempotence, F fetch, L offsets, G
-//! groups, O commits, A administration.
+//! Wire protocol conformance tests against the real binary.
 
 mod admin;
 mod against_kafka;

@@ -1,4 +1,4 @@
-//! Sends random valid requests and compares the responses with a model of the broker's state (fault I08).
+//! Sends random valid requests and compares the responses with a model of the broker's state.
 //!
 //! `ALLUVIUM_SEED=N` repeats a run, `ALLUVIUM_CASES=N` makes it N steps long.
 
@@ -56,7 +56,6 @@ impl Lcg {
     }
 }
 
-/// Proves: fault I08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn random_valid_requests_agree_with_a_model() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

@@ -1,4 +1,4 @@
-//! Offsets, leader epochs and Raft terms (`CODES.md`, sections L and R).
+//! Offsets, leader epochs and Raft terms.
 
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,6 @@ fn epoch_end(wire: &mut Wire, version: i16, topic: &str, epoch: i32, current: i3
     wire.call(&request, version).topics.remove(0).partitions.remove(0)
 }
 
-/// Proves: L1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn special_timestamps_are_resolved() {
     let mut wire = Wire::open(shared());
@@ -95,7 +94,6 @@ fn special_timestamps_are_resolved() {
     assert_eq!(wire.call(&request, 6).topics[0].partitions[0].offset, 6, "last stable offset");
 }
 
-/// Proves: L2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_time_finds_the_first_record_at_or_after_it() {
     let mut wire = Wire::open(shared());
@@ -126,7 +124,6 @@ fn a_time_finds_the_first_record_at_or_after_it() {
     assert_eq!(find(9_001), (-1, -1), "none");
 }
 
-/// Proves: L4, L5, L8, R1. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn epochs_end_where_the_next_begins_also_after_restarts() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -188,8 +185,6 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
 }
 
 /// Elections and restarts consume no offsets, and committed records never change.
-///
-/// Proves: L6, L7, L9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn offsets_have_no_gaps_and_never_go_back() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -213,7 +208,6 @@ fn offsets_have_no_gaps_and_never_go_back() {
     }
 }
 
-/// Proves: L12. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_the_duplicate_partition_gets_invalid_request() {
     let mut wire = Wire::open(shared());
@@ -238,7 +232,6 @@ fn only_the_duplicate_partition_gets_invalid_request() {
     assert!(!named_twice.is_empty() && named_twice.iter().all(|(_, code)| *code == twice));
 }
 
-/// Proves: L1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_partitions_have_their_code() {
     let mut wire = Wire::open(shared());
@@ -253,8 +246,6 @@ fn unknown_partitions_have_their_code() {
 
 /// Size-based retention advances the log start offset. That offset never decreases, and appears in every response,
 /// including Produce. Records below it cannot be fetched and do not count as lag.
-///
-/// Proves: L11, P15, D15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_log_start_moves_forward_and_stays() {
     let data = tempfile::tempdir().expect("a data directory");

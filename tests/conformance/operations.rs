@@ -367,8 +367,6 @@ fn shutdown_completes_pending_writes() {
 }
 
 /// During a slow fsync, a produce times out, but Metadata and Fetch do not wait for the fsync.
-///
-/// Proves: R8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_slow_disk_holds_up_only_writes() {
     let responds_meanwhile = |_| {

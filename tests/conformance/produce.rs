@@ -1,4 +1,4 @@
-//! The Produce API (`CODES.md`, section P) and malformed record batches (fault I04).
+//! The Produce API and malformed record batches.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,6 @@ fn code(response: &PartitionResponse) -> ErrorCode {
     ErrorCode::from_number(response.error_code).expect("a known code")
 }
 
-/// Proves: P1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn invalid_acks_fails_every_partition() {
     let mut wire = Wire::open(shared());
@@ -45,8 +44,6 @@ fn invalid_acks_fails_every_partition() {
 }
 
 /// With acks=0 the broker never responds. On an error it closes the connection.
-///
-/// Proves: P2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn acks_0_gets_no_response_and_a_failure_disconnects() {
     let mut wire = Wire::open(shared());
@@ -65,7 +62,6 @@ fn acks_0_gets_no_response_and_a_failure_disconnects() {
     assert_eq!(end_of(&mut wire, &topic, 0), 3);
 }
 
-/// Proves: P3, fault I04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn exactly_one_v2_batch_is_required() {
     let mut wire = Wire::open(shared());
@@ -100,8 +96,6 @@ fn exactly_one_v2_batch_is_required() {
 }
 
 /// Covers every inconsistency between a batch header and its records, or within a record.
-///
-/// Proves: P4, fault I04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn inconsistent_batches_are_rejected() {
     let mut wire = Wire::open(shared());
@@ -178,7 +172,6 @@ fn inconsistent_batches_are_rejected() {
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, well_formed).base_offset, accepted);
 }
 
-/// Proves: P5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn too_large_has_two_codes() {
     let mut wire = Wire::open(shared());
@@ -203,8 +196,6 @@ fn too_large_has_two_codes() {
 }
 
 /// The broker rewrites only the base offset and leader epoch, which the CRC does not cover.
-///
-/// Proves: P6, L8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn stored_bytes_are_those_sent_but_for_offset_and_epoch() {
     let mut wire = Wire::open(shared());
@@ -229,7 +220,6 @@ fn stored_bytes_are_those_sent_but_for_offset_and_epoch() {
     assert_eq!(offset, 53);
 }
 
-/// Proves: P7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn log_append_time_is_the_brokers() {
     let mut wire = Wire::open(shared());
@@ -252,7 +242,6 @@ fn log_append_time_is_the_brokers() {
     assert_eq!(produce(&mut wire, 9, &plain, id, 0, batch(&["a"])).log_append_time_ms, -1);
 }
 
-/// Proves: P8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_wrong_max_timestamp_is_corrected() {
     let mut wire = Wire::open(shared());
@@ -275,7 +264,6 @@ fn a_wrong_max_timestamp_is_corrected() {
     assert_eq!(records(&fetched).len(), 9, "with valid CRCs");
 }
 
-/// Proves: P9. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn invalid_timestamps_are_reported_per_record() {
     let mut wire = Wire::open(shared());
@@ -305,7 +293,6 @@ fn invalid_timestamps_are_reported_per_record() {
     assert_eq!(code(&future), ErrorCode::InvalidTimestamp, "future timestamps are limited to an hour");
 }
 
-/// Proves: P10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_compacted_topic_rejects_the_batch_with_a_null_key() {
     let mut wire = Wire::open(shared());
@@ -321,7 +308,6 @@ fn a_compacted_topic_rejects_the_batch_with_a_null_key() {
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, builder.build().to_bytes()).base_offset, 0);
 }
 
-/// Proves: P11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn compression_type_selects_the_stored_codec() {
     let mut wire = Wire::open(shared());
@@ -354,7 +340,6 @@ fn compression_type_selects_the_stored_codec() {
     assert_eq!(code(&early), ErrorCode::UnsupportedCompressionType);
 }
 
-/// Proves: P12. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn pipelined_batches_are_appended_in_order_of_arrival() {
     let mut wire = Wire::open(shared());
@@ -371,8 +356,6 @@ fn pipelined_batches_are_appended_in_order_of_arrival() {
 }
 
 /// `min.insync.replicas` is capped at the replication factor, so it never rejects a write to a single replica.
-///
-/// Proves: P13, R5. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn min_isr_is_capped_at_the_replication_factor() {
     let mut wire = Wire::open(shared());
@@ -387,8 +370,6 @@ fn min_isr_is_capped_at_the_replication_factor() {
 
 /// The Java producer fills batches by compressed size, so identical records can decompress to hundreds of megabytes.
 /// Such batches are appended in order, do not block other clients, and can be searched by timestamp.
-///
-/// Proves: P11, P12, L2. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn highly_compressed_batches_are_appended_in_order() {
     const RECORDS: i64 = 50_000;
@@ -436,7 +417,6 @@ fn highly_compressed_batches_are_appended_in_order() {
     assert_eq!(headers(&fetched).iter().map(|header| i64::from(header.record_count)).sum::<i64>(), 3 * pair);
 }
 
-/// Proves: P11 (a Java consumer stops where LZ4's end mark is missing). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_lz4_frame_without_its_end_is_rejected() {
     let mut wire = Wire::open(shared());
@@ -451,8 +431,6 @@ fn an_lz4_frame_without_its_end_is_rejected() {
 }
 
 /// NOT_LEADER_OR_FOLLOWER is not covered here, because it cannot occur on a single node.
-///
-/// Proves: P14 (errors for unknown topics and partitions). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_names_and_ids_have_distinct_errors() {
     let mut wire = Wire::open(shared());
@@ -471,7 +449,6 @@ fn unknown_names_and_ids_have_distinct_errors() {
     assert_eq!(produce(&mut wire, 13, "", id, 0, batch(&["x"])).error_code, 0);
 }
 
-/// Proves: P15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partitions_fail_independently() {
     let mut wire = Wire::open(shared());
@@ -507,7 +484,6 @@ fn partitions_fail_independently() {
     assert_eq!([0, 1, 2].map(|partition| end_of(&mut wire, &topic, partition)), [0, 2, 1]);
 }
 
-/// Proves: P16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn internal_topics_take_writes_from_the_admin_client_alone() {
     let mut wire = Wire::open(shared());
@@ -525,8 +501,6 @@ fn internal_topics_take_writes_from_the_admin_client_alone() {
 }
 
 /// A transactional batch is rejected if the request has no transactional ID.
-///
-/// Proves: P17. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_transactional_batch_requires_a_transactional_id() {
     let mut wire = Wire::open(shared());
@@ -538,7 +512,6 @@ fn a_transactional_batch_requires_a_transactional_id() {
     assert_eq!(end_of(&mut wire, &topic, 0), 0);
 }
 
-/// Proves: P19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn headers_survive_as_they_are() {
     let mut wire = Wire::open(shared());
@@ -561,8 +534,6 @@ fn headers_survive_as_they_are() {
 }
 
 /// Decompression bombs in every codec are rejected within the per-batch memory limit, without affecting another client.
-///
-/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn decompression_bombs_are_rejected_within_bounds() {
     let broker = crate::support::broker::Broker::ephemeral();
@@ -596,8 +567,6 @@ fn decompression_bombs_are_rejected_within_bounds() {
 }
 
 /// Rejecting a decompression bomb takes no more CPU time than accepting a valid batch at the decompression limit.
-///
-/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_bomb_costs_no_more_cpu_than_valid_records() {
@@ -631,8 +600,6 @@ fn a_bomb_costs_no_more_cpu_than_valid_records() {
 /// The broker decompresses only one layer. A decompression bomb inside a record value is stored as opaque data. A batch
 /// is rejected if decompressing it yields a bomb instead of records. It is also rejected if that bomb is wrapped in a
 /// legacy message set.
-///
-/// Proves: fault I03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn nested_bombs_are_not_decompressed() {
@@ -744,8 +711,6 @@ fn compressed_batch(codec: Codec, compressed: &[u8]) -> Bytes {
 
 /// If a produce request times out while an earlier one on the connection is still pending, the responses stay in order
 /// and the broker does not busy-wait.
-///
-/// Proves: P13. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_timeout_behind_a_pending_produce_does_not_spin() {
@@ -774,8 +739,6 @@ fn a_timeout_behind_a_pending_produce_does_not_spin() {
 
 /// Only `acks=all` can fail with REQUEST_TIMED_OUT. Returning that error for `acks=1` would make the client resend
 /// records that are already in the log.
-///
-/// Proves: P13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_acks_all_times_out() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -1,4 +1,4 @@
-//! DescribeConfigs returns Kafka's canonical values, sources and synonyms (`CODES.md`, section D).
+//! DescribeConfigs returns Kafka's canonical values, sources and synonyms.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +39,6 @@ fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, 
 
 /// The `kafka-configs` tool requests the configs of every group and every client metrics subscription. DescribeConfigs
 /// must therefore succeed for both resource types, whatever the name.
-///
-/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn any_group_has_default_settings() {
     assert!(describe(shared(), 16, "some-subscription").is_empty());
@@ -51,8 +49,6 @@ fn any_group_has_default_settings() {
 
 /// Values are returned in canonical form. Otherwise, tools that compare desired and actual configs would alter the
 /// topic on every run.
-///
-/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn settings_of_a_topic_come_back_in_their_normal_form() {
     let mut wire = Wire::open(shared());
@@ -95,8 +91,6 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
 ];
 
 /// Compares value, source, type and synonyms of every broker, topic and group config that both Kafka and Alluvium have.
-///
-/// Proves: A7. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_real_kafka_describes_its_settings_the_same() {

@@ -227,7 +227,6 @@ pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
     }
 }
 
-/// Proves: F7, F8, T2, T3, T4, T5, T6, T7, T21. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn v1_transactions_add_partitions_explicitly() {
     let mut wire = Wire::open(shared());
@@ -265,7 +264,6 @@ fn v1_transactions_add_partitions_explicitly() {
     assert_eq!(settled(&mut wire, id).len(), 2);
 }
 
-/// Proves: U2, U3, U6, U7, U8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn v2_transactions_add_partitions_implicitly() {
     let mut wire = Wire::open(shared());
@@ -296,8 +294,6 @@ fn v2_transactions_add_partitions_implicitly() {
 
 /// A duplicate EndTxn has no effect if it arrives during or after the next transaction. This needs EndTxn v5: in older
 /// versions the epoch does not change, so a duplicate looks like a new request.
-///
-/// Proves: fault T03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_duplicate_end_txn_does_not_affect_the_next_transaction() {
     let mut wire = Wire::open(shared());
@@ -319,8 +315,6 @@ fn a_duplicate_end_txn_does_not_affect_the_next_transaction() {
 }
 
 /// A transaction completes even if one of its topics is deleted and another is recreated with fewer partitions.
-///
-/// Proves: T16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn deleted_partitions_block_no_transaction() {
     let mut wire = Wire::open(shared());
@@ -343,8 +337,6 @@ fn deleted_partitions_block_no_transaction() {
 
 /// At `transaction.version` 2, the broker adds partitions implicitly and bumps epochs, even if partition verification
 /// is disabled.
-///
-/// Proves: V9, U14, U17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn the_announced_level_is_served() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -367,8 +359,6 @@ fn the_announced_level_is_served() {
 
 /// One AddPartitionsToTxn request can verify several transactions, and returns an error code for each partition of
 /// each.
-///
-/// Proves: U10, U13. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn verification_requests_can_be_batched() {
     let mut wire = Wire::open(shared());
@@ -396,8 +386,6 @@ fn verification_requests_can_be_batched() {
 /// Three Produce requests with the same transactional ID each carry a transaction's first batch, and wait for the
 /// coordinator concurrently. The one with a stale epoch is fenced. The other two are duplicates of each other: both
 /// succeed, and one copy is stored.
-///
-/// Proves: U13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn batches_of_one_id_wait_for_its_coordinator_together() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -422,8 +410,6 @@ fn batches_of_one_id_wait_for_its_coordinator_together() {
 }
 
 /// An operator can end a hanging transaction with WriteTxnMarkers, but not with a stale coordinator or producer epoch.
-///
-/// Proves: T14. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn write_txn_markers_ends_a_hanging_transaction() {
     let mut wire = Wire::open(shared());
@@ -499,8 +485,6 @@ pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) 
 }
 
 /// Offsets take effect when the transaction commits. Until then, OffsetFetch with `require_stable` must be retried.
-///
-/// Proves: T8, T18, O8, U9. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn offsets_are_stored_with_the_transaction() {
     let mut wire = Wire::open(shared());
@@ -538,8 +522,6 @@ pub(crate) fn add_offsets(wire: &mut Wire, version: i16, producer: &Transactiona
 }
 
 /// InitProducerId rejects invalid transactional IDs and timeouts.
-///
-/// Proves: T1, T10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn init_producer_id_validates_its_input() {
     let mut wire = Wire::open(shared());

@@ -1,4 +1,4 @@
-//! ApiVersions and the advertised version ranges (`CODES.md`, section V).
+//! ApiVersions and the advertised version ranges.
 
 use alluvium::protocol::{
     Request, Str,
@@ -30,8 +30,6 @@ fn range(response: &ApiVersionsResponse, key: i16) -> Option<(i16, i16)> {
 
 /// An unknown ApiVersions version gets a v0 response with UNSUPPORTED_VERSION and the supported ApiVersions range. The
 /// request body is not parsed.
-///
-/// Proves: V1. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_unsupported_version_gets_a_v0_response() {
     let mut wire = Wire::open(shared());
@@ -50,7 +48,6 @@ fn an_unsupported_version_gets_a_v0_response() {
     assert_eq!(wire.call(&software("test", "1.0"), 3).error_code, 0, "the client continues with that range");
 }
 
-/// Proves: V2. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn client_software_is_checked() {
     for (name, version, error) in [
@@ -67,8 +64,6 @@ fn client_software_is_checked() {
 }
 
 /// The ApiVersions response includes `throttle_time_ms` from v1. Its header is never flexible, even if the body is.
-///
-/// Proves: V4, W7, W6. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn every_version_has_its_own_form() {
     for version in 0..=4 {
@@ -85,8 +80,6 @@ fn every_version_has_its_own_form() {
 
 /// Produce is advertised from v0, although only v3+ is supported. Group APIs start at v0. Unstable versions are not
 /// advertised.
-///
-/// Proves: V5, V6, V8, U15. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn ranges_are_what_old_clients_need() {
     let response = api_versions_response(3);
@@ -104,8 +97,6 @@ fn ranges_are_what_old_clients_need() {
 }
 
 /// The broker advertises exactly the API versions that `every_version.rs` tests.
-///
-/// Proves: V7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn nothing_else_is_advertised() {
     let mut advertised: Vec<_> = api_versions_response(4)
@@ -183,8 +174,6 @@ fn nothing_else_is_advertised() {
 }
 
 /// ApiVersions v3 omits features whose minimum version is 0.
-///
-/// Proves: V10. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn features_are_left_out_where_old_clients_fail_on_them() {
     assert!(api_versions_response(3).supported_features.iter().all(|feature| feature.min_version > 0));
@@ -198,7 +187,6 @@ fn features_are_left_out_where_old_clients_fail_on_them() {
     }
 }
 
-/// Proves: V3. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn api_versions_can_be_repeated_on_a_connection() {
     let mut wire = Wire::open(shared());

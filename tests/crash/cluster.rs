@@ -206,21 +206,18 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     println!("{acked} records acknowledged during {rounds} node faults");
 }
 
-/// Proves: fault K01, fault K03, fault T01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_node_crashes() {
     cluster_run(Disk::Real, Scenario::Crashes);
 }
 
-/// Proves: R4, fault P01, fault P02. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_power_cuts() {
     cluster_run(Disk::PowerCuts, Scenario::Crashes);
 }
 
-/// Proves: fault K05, fault K06, fault N01, fault N04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_silent_nodes() {
@@ -252,8 +249,6 @@ fn a_loaded_cluster_holds_no_election() {
 }
 
 /// In a rolling restart, each node transfers its leaderships before stopping and regains them afterwards.
-///
-/// Proves: fault O01, fault R12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn rolling_restart_transfers_leadership() {
@@ -261,8 +256,6 @@ fn rolling_restart_transfers_leadership() {
 }
 
 /// A rolling upgrade from the previous version, followed by a rolling downgrade.
-///
-/// Proves: fault O02. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
@@ -271,8 +264,6 @@ fn nodes_of_two_versions_work_together() {
 
 /// A feature level can be raised once all nodes support it. A node that runs an older release can rejoin until the
 /// level is raised. After that, such a node is rejected.
-///
-/// Proves: A18, V12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_until_a_level_is_raised() {

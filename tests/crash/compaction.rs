@@ -186,14 +186,12 @@ fn run(disk: Disk) {
     println!("{} compactions since the last starts", compacted.sum::<u64>());
 }
 
-/// Proves: D1, D26. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn compacted_topics_survive_kills_and_moves() {
     run(Disk::Real);
 }
 
-/// Proves: D1, D26. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn compacted_topics_survive_power_cuts() {

@@ -83,7 +83,6 @@ pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
     }
 }
 
-/// Proves: fault R04, fault R07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_grows_and_shrinks() {

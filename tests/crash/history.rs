@@ -237,7 +237,6 @@ mod tests {
         Poll { reader, partition: 0, records: records.to_vec(), seeked: false }
     }
 
-    /// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_clean_history_passes() {
         assert_eq!(clean().check(), []);
@@ -249,8 +248,6 @@ mod tests {
     }
 
     /// Injects each anomaly separately and checks that it is reported.
-    ///
-    /// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn every_planted_anomaly_is_found() {
         let mut lost = clean();
@@ -302,8 +299,6 @@ mod tests {
     }
 
     /// The examples from the README of Jepsen's Redpanda tests. The values a to e were acknowledged at offsets 0 to 4.
-    ///
-    /// Proves: fault C04. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn jepsen_examples_give_the_same_results() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|number| value(1, number));

@@ -166,8 +166,6 @@ fn inject_faults(
     times
 }
 
-/// Proves: fault D05, fault D08, fault D17, fault D19, fault D24, fault N01, fault T04, fault T07, fault T11.
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn every_workload_progresses_through_lasting_faults() {

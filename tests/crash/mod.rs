@@ -86,7 +86,7 @@ fn verify(history: Arc<Mutex<History>>, brokers: &str, (reader, partitions): (u3
     acked
 }
 
-/// Prints the client-visible outage next to the restart time. The two should be close (fault K02), but this is not
+/// Prints the client-visible outage next to the restart time. The two should be close, but this is not
 /// asserted, because it depends on machine load.
 fn print_outages(mut acks: Vec<Instant>, restarts: &[(Instant, Instant)]) {
     acks.sort_unstable();
@@ -170,9 +170,6 @@ fn crash_run(disk: Disk) {
 }
 
 /// Sends SIGKILL at random times, including during recovery.
-///
-/// Proves: I5, I7, R1, fault K02, fault K03, fault K04, fault K08 (the OOM killer sends the same signal), fault T01.
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn kill_loses_and_repeats_nothing() {
     crash_run(Disk::Real);
@@ -180,8 +177,6 @@ fn kill_loses_and_repeats_nothing() {
 
 /// The broker runs on a simulated disk that loses unsynced data when the process is killed. The seed selects which
 /// unsynced pages, torn pages, file lengths and directory entries survive.
-///
-/// Proves: I5, I7, R1, fault P01, fault P02, fault K04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn power_cuts_lose_and_repeat_nothing() {
     crash_run(Disk::PowerCuts);

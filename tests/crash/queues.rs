@@ -413,7 +413,6 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Proves: S16, S31. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_loses_nothing() {

@@ -358,7 +358,6 @@ impl Seen {
     }
 }
 
-/// Proves: fault C01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_checker_of_transactions_finds_anomalies() {
     let outcomes = [Outcome::Committed, Outcome::Aborted, Outcome::Unknown];

@@ -393,8 +393,6 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     }
 }
 
-/// Proves: fault D12, fault D13, fault D19, fault D20, fault D25 (of a whole file). `tests/CODES.md` defines these
-/// requirement IDs.
 #[test]
 fn no_file_that_is_missing_or_wrong_loses_records() {
     let folder = tempfile::tempdir().expect("a directory");

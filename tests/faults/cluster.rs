@@ -43,8 +43,6 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
 /// A starting node is rejected in three cases: it has another node's data directory, it has another cluster's
 /// directory, or it has an empty directory and uses the ID of a running node. The other nodes are unaffected, and the
 /// node can still start with the correct directory.
-///
-/// Proves: fault D17, fault D18. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_on_the_wrong_directory_is_rejected() {
@@ -149,8 +147,6 @@ fn settled_leader(brokers: &str) -> String {
 
 /// One node's link is limited to 1 Mbit/s. The other nodes keep accepting writes, and their memory use does not grow as
 /// the slow node falls behind. The slow node catches up when the link recovers.
-///
-/// Proves: fault N06. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_slow_link_does_not_block_writes() {
@@ -179,8 +175,6 @@ fn a_slow_link_does_not_block_writes() {
 }
 
 /// An isolated leader may be stale, so it must not return an end offset. Requests that need a quorum fail promptly.
-///
-/// Proves: R3, fault R10. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn an_isolated_leader_acknowledges_nothing() {
@@ -255,8 +249,6 @@ fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
 
 /// Corrupts a closed segment on the leader, and one on a follower that no client reads from. Removes a segment on the
 /// third node. Each replica is rebuilt from its peers, and consumers get every record.
-///
-/// Proves: fault D09, fault D10, fault D16, fault D28. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn damaged_replicas_are_replaced() {
@@ -392,8 +384,6 @@ fn assert_rejoined(cluster: &mut Cluster) {
 /// A node is restored from a stale backup, and so loses writes that it had acknowledged. Its peers detect the loss. The
 /// node's replicas must then not vote or acknowledge writes until they are rebuilt. A second restore of the same backup
 /// is detected too.
-///
-/// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_restored_from_a_stale_backup_rejoins() {
@@ -410,8 +400,6 @@ fn a_node_restored_from_a_stale_backup_rejoins() {
 
 /// A node is restored from a stale backup and starts before its peers. It has therefore already opened its replicas
 /// when the peers report that it has lost acknowledged writes. The node then restarts in-process on the same peer port.
-///
-/// Proves: fault D19. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_that_learns_late_of_lost_writes_rejoins() {
@@ -486,8 +474,6 @@ fn a_node_remembers_its_loss_across_a_restart() {
 
 /// The same byte is corrupted on two of three nodes. Consumers never get corrupt data, the corruption is reported, and
 /// other partitions stay available.
-///
-/// Proves: fault D11. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn corruption_on_a_majority_is_reported() {
@@ -531,8 +517,6 @@ fn corruption_on_a_majority_is_reported() {
 
 /// 500 producers write to a leader that has lost its followers. Each promptly gets a retriable error, memory use stays
 /// low, and writes resume when the followers return.
-///
-/// Proves: fault M02. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn producers_without_a_quorum_cost_little() {

@@ -36,8 +36,6 @@ fn pause_all_but(cluster: &Cluster, node: i32) {
 /// Before Kafka 4, a producer uses one epoch for all its transactions. A stale coordinator could therefore mistake the
 /// commit of a newer transaction for a retry of an earlier commit. If the coordinator reported success, the newer
 /// transaction would be lost.
-///
-/// Proves: fault T04. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_coordinator_without_a_majority_acknowledges_no_commit() {
@@ -99,8 +97,6 @@ fn a_coordinator_without_a_majority_fails_requests_soon() {
 
 /// An isolated share-partition leader must not deliver records, because consumers may already have accepted them at a
 /// new leader.
-///
-/// Proves: S16. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_without_a_majority_delivers_nothing() {

@@ -28,8 +28,6 @@ const SEGMENTS: [&str; 2] = ["--set", "log.segment.bytes=1048576"];
 
 /// Indexes that are truncated, garbled, emptied or deleted while the broker is down are rebuilt. Lookups by offset and
 /// timestamp are unchanged.
-///
-/// Proves: fault D15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn damaged_indexes_are_rebuilt() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -59,8 +57,6 @@ fn damaged_indexes_are_rebuilt() {
 }
 
 /// Left-over temporary files, half-written snapshots and files of other programs neither stop a start nor change what is read.
-///
-/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn stale_files_are_harmless() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -84,8 +80,6 @@ fn stale_files_are_harmless() {
 
 /// An unknown partition directory, such as one a user copied in, is moved aside intact. The log and the health check
 /// give its new path. Other files are not moved.
-///
-/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn unknown_partition_directories_are_preserved() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -122,8 +116,6 @@ fn unknown_partition_directories_are_preserved() {
 
 /// An unreadable directory takes only that partition offline, and Metadata lists the replica as offline. Clients too
 /// old for KAFKA_STORAGE_ERROR get NOT_LEADER_OR_FOLLOWER. If the test runs as root, the broker runs as another user.
-///
-/// Proves: fault D22, F18, M11. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn an_unreadable_partition_is_offline_alone() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -243,8 +235,6 @@ fn unhealthy(broker: &Broker) -> String {
 
 /// The last segment is truncated, as by an interrupted copy. Startup takes that partition offline. The file's name
 /// appears in the health check and in the broker's log output. Another partition in the same fetch is still served.
-///
-/// Proves: fault D14 (of a stopped node). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_shortened_segment_takes_its_partition_offline() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -278,8 +268,6 @@ fn a_shortened_segment_takes_its_partition_offline() {
 
 /// A segment is truncated while the broker runs. A fetch fails for that partition only, and the connection stays open.
 /// Nothing more is appended to the damaged segment, and the broker logs the error once.
-///
-/// Proves: fault D14. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn truncating_a_live_segment_fails_only_its_partition() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -311,8 +299,6 @@ fn truncating_a_live_segment_fails_only_its_partition() {
 
 /// A bit flips in old records. The first fetch triggers a check of the segment. Afterwards only fetches of the corrupt
 /// batch fail, and the log and the health check name the file.
-///
-/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_the_corrupt_batch_fails() {
     let data = tempfile::tempdir().expect("a data directory");

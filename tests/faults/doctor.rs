@@ -208,8 +208,6 @@ fn only_a_stopped_broker_is_examined() {
 
 /// After a bit flip in a topic's metadata record, startup fails without deleting anything, and a repair restores the
 /// topic. Without the checksum check, startup would delete the topic's files.
-///
-/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_topic_survives_corrupt_metadata() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -291,8 +289,6 @@ fn repair_preserves_file_ownership() {
 
 /// After a power cut, segments lack data that startup replays from the WAL. `doctor` must not report that as damage.
 /// `ALLUVIUM_CRASH_ROUNDS` sets the number of power cuts.
-///
-/// Proves: fault O05. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn recoverable_crash_states_are_not_damage() {
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));

@@ -96,8 +96,6 @@ fn produce_until_rejected(connection: &mut Connection, mut next: usize) -> (usiz
 /// When the broker or another program fills the disk, Produce fails with KAFKA_STORAGE_ERROR and the log explains the
 /// remedy. Fetches and offset commits keep working. Writes resume without a restart once space is freed, and no
 /// acknowledged record is lost, even after kill -9.
-///
-/// Proves: R8, fault D04, fault D05, fault O04. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn a_full_disk_rejects_produce_and_recovers_by_itself() {
@@ -166,8 +164,6 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
 
 /// Once the file system turns read-only, no write is acknowledged. After a remount and restart, all earlier
 /// acknowledged records are present.
-///
-/// Proves: fault D21 (no acknowledgement, and the recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
@@ -254,8 +250,6 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
 }
 
 /// A killed broker restarts on a completely full disk, votes in every Raft group, and serves its existing records.
-///
-/// Proves: fault D05, fault D06. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run system"]
 fn recovery_works_on_a_full_disk() {
@@ -277,8 +271,6 @@ fn recovery_works_on_a_full_disk() {
 }
 
 /// On a full disk, coordinators return coordinator error codes, and recover once space is freed.
-///
-/// Proves: T20. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn a_full_disk_causes_coordinator_errors() {

@@ -13,8 +13,6 @@ use crate::support::{
 
 /// User topics must leave enough file descriptors for the lazily created offsets topic. Tested at the usual default
 /// limit and at a quarter of it.
-///
-/// Proves: fault D23. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn descriptors_are_reserved_for_the_offsets_topic() {
     for (descriptors, partitions) in [(1_024, 10), (256, 2)] {
@@ -75,8 +73,6 @@ fn more_partitions_than_descriptors_are_usable() {
 
 /// Once client connections have used the file descriptors allotted to them, further connections are closed and the
 /// limit is logged once. Existing connections and partitions keep working.
-///
-/// Proves: fault D23. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn clients_beyond_the_limit_of_descriptors_are_shed() {
     let broker = Broker::ephemeral_with_descriptors(256, &[]);
@@ -103,8 +99,6 @@ fn clients_beyond_the_limit_of_descriptors_are_shed() {
 
 /// A segment that reaches the file size limit stops its partition, as a full disk does. The broker keeps serving other
 /// partitions.
-///
-/// Proves: fault D27. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn the_file_size_limit_does_not_kill_the_broker() {
     // `ulimit -f` counts 512-byte blocks, so this is 8 MiB.

@@ -28,8 +28,6 @@ fn produce_until_gone(broker: &Broker, topic: &str) -> usize {
 
 /// The first failed fsync aborts the process, with no further acknowledgements. All acknowledged records survive the
 /// restart. The in-flight batch is either complete or absent.
-///
-/// Proves: fault D01. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_failed_sync_aborts_the_process() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -64,8 +62,6 @@ fn a_failed_sync_aborts_the_process() {
 
 /// A batch that is not committed in time gets one REQUEST_TIMED_OUT response, but is still committed when the disk
 /// recovers.
-///
-/// Proves: P13. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_sync_that_takes_too_long_is_a_timeout() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -91,8 +87,6 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
 }
 
 /// A second SIGTERM exits immediately, even with a request pending, and loses no acknowledged records.
-///
-/// Proves: fault O03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_second_sigterm_exits_immediately() {
     let data = tempfile::tempdir().expect("a data directory");

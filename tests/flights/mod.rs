@@ -73,8 +73,6 @@ fn create(broker: &Broker) {
 /// Consumer group A counts flights per airline while they are being produced; the broker is killed with -9 midway and
 /// started again; group B joins later and seeks by time; group C replays from offset 0 after A has finished. All totals
 /// must match the file, and the scripts check the order per tail number.
-///
-/// Proves: I5, I7, L2, O6, O7, P12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn three_groups_and_a_kill() {
@@ -167,8 +165,6 @@ fn follow(mut group: Child, records: usize) -> ByTail {
 /// Runs the flights data set test with the CLI as the client (`produce --jsonl -F` and `consume -g`). Each consumer
 /// group must read all of the file's records, in order for each key (aircraft tail number), despite a kill -9 of the
 /// broker midway.
-///
-/// Proves: O6, P12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn from_the_command_line() {

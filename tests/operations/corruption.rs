@@ -32,7 +32,6 @@ impl Site {
     }
 }
 
-/// Proves: fault D10. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn consumers_get_past_a_corrupt_batch_of_a_running_leader() {

@@ -15,8 +15,6 @@ use crate::{
 /// An abort marker is delayed on the link from the coordinator to the partition leader. The coordinator retries, and
 /// the third node relays the retry. The producer then starts its next transaction with the same epoch. When the
 /// original marker finally arrives, it must not abort that transaction.
-///
-/// Proves: fault T03. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_delayed_marker_does_not_end_the_next_transaction() {

@@ -163,7 +163,6 @@ fn a_late_receipt_creates_no_queue() {
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["job"]));
 }
 
-/// Proves: S16, S24 (the progress survives). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn delays_and_pauses_survive_a_power_cut() {
     let data = tempfile::tempdir().expect("a data directory");

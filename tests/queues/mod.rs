@@ -84,9 +84,6 @@ fn check_all(at: &str) {
     std::thread::scope(|scope| CHECKS.into_iter().for_each(|check| _ = scope.spawn(move || check(at))));
 }
 
-/// Proves: N1, N2, N3, N4, N5, N6, N9, N10, N12, N13, N14, N15.
-/// Proves: S1, S2, S3, S5, S6, S8, S9, S10, S11, S12, S13, S14, S15, S17, S19, S22, S26, S27, S28, S29, S30.
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn groups_behave_on_the_wire() {
     check_all(&start(&[]).bootstrap);

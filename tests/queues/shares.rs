@@ -314,7 +314,6 @@ pub(crate) fn administration(at: &str) {
     assert_eq!((group.error_code, group.topics.len()), (0, 0));
 }
 
-/// Proves: S7, S23. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn sessions_and_bytes_are_limited() {
     let broker = start(&["group.share.max.share.sessions=1"]);
@@ -354,7 +353,6 @@ fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     assert_eq!(a.send_acks(&[(0, 1, &[1])], false), 0);
 }
 
-/// Proves: S20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn aborted_records_are_never_delivered() {
     let broker = start(&[]);
@@ -390,7 +388,6 @@ fn aborted_records_are_never_delivered() {
     assert_eq!(each(&read("isolation=read_committed")["records"], "value"), json!(["x"]));
 }
 
-/// Proves: S21. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn other_nodes_name_the_leader() {

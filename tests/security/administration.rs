@@ -137,7 +137,6 @@ pub(crate) fn check(endpoints: &Endpoints) {
     [acls, users, quotas].iter().for_each(|check| check(&mut Wire::open(&endpoints.open)));
 }
 
-/// Proves: Q11, Q13, Q14. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn invalid_items_fail_independently() {
     let (_broker, endpoints) = start(&[]);

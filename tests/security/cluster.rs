@@ -49,7 +49,6 @@ fn roll(
     assert!(producer.wait().expect("the exit status").success());
 }
 
-/// Proves: fault A07. `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn security_is_enabled_by_rolling_restarts() {

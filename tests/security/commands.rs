@@ -11,7 +11,6 @@ fn rows(brokers: &str, line: &str) -> Value {
     serde_json::from_str::<Value>(&run_ok(brokers, &format!("{line} -O json"))).expect("JSON")["data"].take()
 }
 
-/// Proves: Q6. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_user_gets_permissions() {
     let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
@@ -79,7 +78,6 @@ fn a_broker_reports_that_security_is_disabled() {
     fails(&broker.bootstrap, "acl create ann read orders", 5, "authorizer.class.name");
 }
 
-/// Proves: fault A08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn no_secret_is_shown_or_stored() {
     let folder = tempfile::tempdir().expect("a directory");

@@ -670,7 +670,6 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     survey.operations
 }
 
-/// Proves: Q7, Q10, Q12, Q15, M12, fault A02, fault A03. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn authorization_matches_the_model() {
     let (_broker, endpoints) = start(&[]);
@@ -678,8 +677,6 @@ fn authorization_matches_the_model() {
 }
 
 /// Each item in a request is authorized separately. Deleting an ACL revokes access, even for a pending fetch.
-///
-/// Proves: fault A09. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn acls_apply_per_item_and_to_pending_fetches() {
     let (broker, endpoints) = start(&[]);
@@ -708,8 +705,6 @@ fn acls_apply_per_item_and_to_pending_fetches() {
 
 /// A regex subscription matches only topics that the member may describe. A user cannot describe a group that consumes
 /// topics hidden from that user.
-///
-/// Proves: N6, N14, S29. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn groups_show_no_hidden_topic() {
     let (_broker, endpoints) = start(&["group.consumer.assignment.interval.ms=0"]);

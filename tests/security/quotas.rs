@@ -10,7 +10,6 @@ use super::{
 };
 use crate::support::{wait::eventually, wire::Wire};
 
-/// Proves: P18, F21, fault M05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn bytes_are_limited() {
     let (_broker, endpoints) = start(&[]);
@@ -60,7 +59,6 @@ fn throttling_loses_no_records() {
     });
 }
 
-/// Proves: Q8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn partitions_time_and_connections_are_limited() {
     let (broker, endpoints) = start(&[]);

@@ -75,7 +75,6 @@ pub(crate) fn check_order(endpoints: &Endpoints) {
     }
 }
 
-/// Proves: Q1, Q2, Q3, fault A01. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn nothing_is_served_before_authentication() {
     let (broker, endpoints) = start(&[]);
@@ -96,8 +95,6 @@ fn nothing_is_served_before_authentication() {
 
 /// A wrong password and an unknown user get the same delayed response. A password change applies immediately but keeps
 /// existing connections. Deleting the user closes them.
-///
-/// Proves: Q4, Q13, fault A09. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn password_changes_and_user_deletion() {
     let (broker, endpoints) = start(&[]);
@@ -120,7 +117,6 @@ fn password_changes_and_user_deletion() {
     assert_eq!(authenticate(&mut Wire::open(&endpoints.secured), "ann", "new").error_code, 58);
 }
 
-/// Proves: Q5. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_session_is_renewed_or_ends() {
     let (_broker, endpoints) =

@@ -30,8 +30,6 @@ pub(super) fn start(certs: &str, more: &[&str]) -> Broker {
 }
 
 /// Records round-trip over TLS, and new connections use a replaced certificate.
-///
-/// Proves: fault A06. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn clients_speak_tls() {
     let ((_first, certs), (_second, next)) = (certificates(), certificates());
@@ -67,8 +65,6 @@ fn clients_speak_tls() {
 }
 
 /// A required client certificate must be valid and from a trusted issuer. It determines the principal.
-///
-/// Proves: Q9, fault A06. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn clients_authenticate_with_certificates() {
     let (_folder, certs) = certificates();

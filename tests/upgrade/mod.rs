@@ -265,8 +265,6 @@ fn format_4_of_a_stopped_node_opens_intact() {
 }
 
 /// The fixture has committed and aborted transactions, and transactionally committed offsets.
-///
-/// Proves: T11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn format_5_of_a_stopped_node_opens_intact() {
     assert_opens_intact("format-5", "stopped");

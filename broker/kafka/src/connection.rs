@@ -814,8 +814,6 @@ fn other_protocol(prefix: &[u8; 4]) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// Proves: fault I01 (well-behaved clients are not disconnected as slow). `tests/CODES.md` defines this requirement
-    /// ID.
     #[test]
     fn frame_rate_excludes_paused_reads() {
         let begun = Instant::now();

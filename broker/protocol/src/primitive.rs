@@ -639,7 +639,6 @@ impl Field for Records {
 mod tests {
     use super::*;
 
-    /// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn an_array_may_not_become_larger_in_memory_than_the_allowance() {
         let count = ALLOWANCE / size_of::<Str>();
@@ -653,7 +652,6 @@ mod tests {
         assert!(read(count + 1).is_err());
     }
 
-    /// Proves: W2 (the sizes of strings), fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn a_string_has_at_most_32767_bytes_in_any_encoding() {
         for flexible in [false, true] {
@@ -682,8 +680,6 @@ mod tests {
 
     /// Decodes requests made of many tiny elements. A small request succeeds, and a large request cannot allocate more
     /// than a few times its wire size.
-    ///
-    /// Proves: W2, fault I02. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn a_request_grows_to_a_small_multiple_of_its_size() {
         let read = |count: usize| {

@@ -199,8 +199,6 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1000))]
 
         /// Runs a million steps. Each adds or removes an ACL and compares a decision with the reference model.
-        ///
-        /// Proves: Q10, Q12, fault A10. `tests/CODES.md` defines these requirement IDs.
         #[test]
         fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000), is_open: bool) {
             let authorizer = Authorizer::new("User:root", is_open).unwrap();

@@ -153,7 +153,6 @@ mod tests {
         assert!(check_replica_limit(2, u64::MAX, 1, limits.partitions()).is_err());
     }
 
-    /// Proves: fault D23. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn user_topics_leave_capacity_for_the_offsets_topic() {
         for descriptors in [256, 512, 1_024, 4_096] {

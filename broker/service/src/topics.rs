@@ -332,7 +332,6 @@ mod tests {
         assert_eq!(placed("aaab"), [[1, 4, 2], [4, 2, 3], [2, 4, 3], [3, 4, 1]]);
     }
 
-    /// Proves: M3. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn names_are_checked() {
         for legal in ["a", "A.b_c-9", "__consumer_offsets", &"x".repeat(249)] {

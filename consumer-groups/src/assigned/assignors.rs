@@ -123,8 +123,6 @@ mod tests {
 
     proptest! {
         /// Each partition is assigned to exactly one subscriber, or to several in a share group.
-        ///
-        /// Proves: N12, S4. `tests/CODES.md` defines these requirement IDs.
         #[test]
         fn every_partition_is_read(counts in vec(1..9, 3), masks in vec(0..8_u8, 1..12)) {
             let topics = || (0..).map(Uuid::from_u128).zip(counts.iter().copied());

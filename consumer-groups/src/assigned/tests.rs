@@ -33,8 +33,6 @@ struct Client {
 proptest! {
     /// Members join, leave, stop heartbeating and lose responses, and the coordinator fails over. No partition ever has
     /// two consumers, and eventually every partition has one.
-    ///
-    /// Proves: N3, N10, N11. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn no_partition_has_two_consumers(steps in vec((0..10, 0..4_usize, 0..3000_i64), 0..120)) {
         let empty = || Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));

@@ -35,8 +35,6 @@ fn a_commit_is_bounded_in_bytes() {
 
 /// Offsets sent in a transaction are unstable until the transaction commits. They then take effect, unless a newer
 /// offset was committed in the meantime. Replaying the log or a snapshot gives the same state.
-///
-/// Proves: T8, O8. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn offsets_of_a_transaction_are_stored_with_its_commit() {
     let mut coordinator = Coordinator::new(GroupConfig::default());

@@ -132,8 +132,6 @@ impl World {
 proptest! {
     /// Injects failovers and partly persisted updates. No record may be lost, delivered early, or locked by two
     /// consumers. Once a record's completion is persisted, the record must not be redelivered.
-    ///
-    /// Proves: S16, S31. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn no_record_is_lost_or_has_two_owners(spread in 1..900_i64, lookahead in 1..3000_usize, steps in vec((0..12, 0..3_usize, 1..400_usize), 0..80)) {
         let policy = Policy { backoff_ms: 10, lookahead, ..POLICY };
@@ -202,7 +200,6 @@ proptest! {
     }
 }
 
-/// Proves: S11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_poison_record_harms_no_neighbour() {
     for delivery_limit in 2..=10 {
@@ -247,7 +244,6 @@ fn delayed_records_are_read_once() {
     assert!(world.ledger.bytes() < 25_000);
 }
 
-/// Proves: S12, S15, S18. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn locks_are_limited_renewed_and_expire() {
     let mut world = World::new(Policy { max_locks: 3, ..POLICY }, 9, |offset| (0, u8::from(offset == 8)));
@@ -260,7 +256,6 @@ fn locks_are_limited_renewed_and_expire() {
     world.acknowledge_offsets("a", &[8], AckType::Accept).unwrap();
 }
 
-/// Proves: S25 (former leaders and leases). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn late_changes_are_rejected() {
     let mut world = World::new(POLICY, 9, |_| (0, 0));

@@ -84,7 +84,6 @@ impl Run {
     }
 }
 
-/// Proves: T1, T5, T15, T17. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_pre_kafka_4_producer_keeps_its_epoch() {
     let mut run = Run::new();
@@ -122,7 +121,6 @@ fn a_pre_kafka_4_producer_keeps_its_epoch() {
     assert_eq!(run.begin(Some((7, 3))), Err(TransactionError::Fenced));
 }
 
-/// Proves: U6, U8, U12. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     let mut run = Run::new();
@@ -155,8 +153,6 @@ fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
 }
 
 /// No producer gets the highest epoch, which is reserved for fencing.
-///
-/// Proves: T17, U6, fault T08. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_new_producer_id_follows_the_last_epoch() {
     let mut run = Run::new();
@@ -187,7 +183,6 @@ fn a_new_producer_id_follows_the_last_epoch() {
     assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "a retry after a lost response");
 }
 
-/// Proves: T17, fault T08. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
     let mut run = Run::new();
@@ -204,7 +199,6 @@ fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
     run.add((new, 0), "a", true).unwrap();
 }
 
-/// Proves: U11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn only_another_producer_fences_a_producer() {
     let mut run = Run::new();
@@ -227,7 +221,6 @@ fn only_another_producer_fences_a_producer() {
     assert_eq!(run.begin(Some((id, 2))), Err(TransactionError::Fenced));
 }
 
-/// Proves: T9, T10, fault T09. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn transactions_time_out_and_ids_expire() {
     let mut run = Run::new();
@@ -251,8 +244,6 @@ fn transactions_time_out_and_ids_expire() {
 }
 
 /// The encoding matches Kafka's schema, field by field.
-///
-/// Proves: U16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn records_match_kafkas_encoding() {
     let mut transaction = Transaction::new((1000, 3), 60_000, 9);

@@ -552,8 +552,6 @@ mod tests {
         assert_eq!(streamed(Codec::Snappy, &raw).unwrap(), text(5000));
     }
 
-    /// Proves: fault I03 (each codec stops at the limit, however large the full output would be). `tests/CODES.md`
-    /// defines this requirement ID.
     #[test]
     fn bombs_stop_at_the_limit() {
         let zeros = vec![0; 8 << 20];
@@ -570,8 +568,6 @@ mod tests {
         }
     }
 
-    /// Proves: fault I03 (a size that the header claims is never allocated). `tests/CODES.md` defines this requirement
-    /// ID.
     #[test]
     fn claimed_sizes_are_not_trusted() {
         // A raw Snappy block that claims 4 GiB - 1 bytes, and the same block inside a frame.

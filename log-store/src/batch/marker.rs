@@ -58,7 +58,6 @@ impl Marker {
 mod tests {
     use super::*;
 
-    /// Proves: T6. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn a_marker_is_one_control_record() {
         for commits in [false, true] {

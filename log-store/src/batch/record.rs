@@ -479,7 +479,6 @@ mod tests {
         }
     }
 
-    /// Proves: W17. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn varints_of_more_than_five_bytes_and_varlongs_of_more_than_ten_are_malformed() {
         assert_eq!(varint(&[0x80, 0x80, 0x80, 0x80, 0x01], 0), Some((1 << 27, 5)));
@@ -493,7 +492,6 @@ mod tests {
         assert_eq!(varlong(&eleven, 0), None);
     }
 
-    /// Proves: P19. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn headers_keep_order_duplicates_empty_keys_and_null_values() {
         let headers: [Header<'_>; 4] =

@@ -94,8 +94,6 @@ fn the_crc_is_castagnoli() {
     assert!(batch.is_crc_valid());
 }
 
-/// Proves: P6 (offset and epoch lie outside the CRC, no other byte changes). `tests/CODES.md` defines this requirement
-/// ID.
 #[test]
 fn offset_and_epoch_are_written_in_place_outside_of_the_crc() {
     let before = sent(Codec::Gzip);
@@ -125,7 +123,6 @@ fn take_first_stops_at_a_partial_batch() {
     assert_eq!((batches, bytes.len()), (2, one.len() - 1));
 }
 
-/// Proves: P11 (`producer` stores the bytes as sent, each codec), P19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn batches_of_every_codec_are_accepted_unchanged() {
     for codec in Codec::ALL {
@@ -136,8 +133,6 @@ fn batches_of_every_codec_are_accepted_unchanged() {
     }
 }
 
-/// Proves: P11, D25 (any other `compression.type` recompresses; records, producer and timestamps are preserved).
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_topic_with_a_codec_recompresses() {
     for from in Codec::ALL {
@@ -161,8 +156,6 @@ fn a_topic_with_a_codec_recompresses() {
     }
 }
 
-/// Proves: P5 (the size limit applies to the stored batch, so it is checked again after recompression).
-/// `tests/CODES.md` defines this requirement ID.
 #[test]
 fn sizes_are_limited_before_and_after_recompression() {
     let mut builder = BatchBuilder::new(Codec::Zstd);
@@ -181,7 +174,6 @@ fn sizes_are_limited_before_and_after_recompression() {
     assert_eq!(segment, Err(BatchError::LargerThanSegment { size, limit: size - 1 }));
 }
 
-/// Proves: P11, F18 (zstd is rejected for old request versions). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn zstd_is_rejected_where_the_request_is_too_old() {
     let old = ProduceRules { zstd: false, ..rules() };
@@ -189,7 +181,6 @@ fn zstd_is_rejected_where_the_request_is_too_old() {
     assert!(check(&sent(Codec::Lz4), &old).is_ok());
 }
 
-/// Proves: P7. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
     let rules = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
@@ -211,7 +202,6 @@ fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
     assert_eq!(check(&set_by_producer, &rules), Err(BatchError::Rejected((0..3).map(rejected).collect())));
 }
 
-/// Proves: P8. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone() {
     for codec in Codec::ALL {
@@ -226,7 +216,6 @@ fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone
     assert_eq!(check(&bit, &rules()).unwrap(), sent(Codec::None));
 }
 
-/// Proves: P9 (every rejected record is reported). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn timestamps_too_far_from_the_clock_are_rejected_record_by_record() {
     let narrow = ProduceRules { timestamp_before_max_ms: 10, timestamp_after_max_ms: 4, ..rules() };
@@ -260,7 +249,6 @@ fn timestamps_too_far_from_the_clock_are_rejected_record_by_record() {
     );
 }
 
-/// Proves: P10 (the error lists the records without a key). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_compacted_topic_names_the_records_without_key() {
     let compacted = ProduceRules { compacted: true, ..rules() };
@@ -284,8 +272,6 @@ fn reported_record_errors_are_capped() {
     assert_eq!(records.len(), MAX_REJECTED);
 }
 
-/// Proves: fault I04, P3, P4, W17 (at the log layer, each kind of malformed batch is rejected with its own error).
-/// `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn malformed_batches_are_rejected() {
     type MalformedCase = (&'static str, RecordBatch, fn(&BatchError) -> bool);
@@ -628,8 +614,6 @@ fn unknown_attribute_bits_pass() {
     }
 }
 
-/// Proves: fault I04, fault I05 (a batch truncated at any byte, or with any bit flipped, is rejected). `tests/CODES.md`
-/// defines these requirement IDs.
 #[test]
 fn every_truncation_and_bit_flip_is_detected() {
     for codec in [Codec::None, Codec::Zstd] {
@@ -681,8 +665,6 @@ fn zeros(size: usize) -> RecordBatch {
 
 /// Kafka's producer fills batches by compressed size, so a batch of similar records can decompress to hundreds of
 /// megabytes or more.
-///
-/// Proves: fault I03 (through the full produce validation). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn highly_compressed_records_are_accepted_up_to_a_limit() {
     for codec in Codec::ALL {

@@ -290,7 +290,6 @@ impl Node {
         assert_eq!(some.len(), 1, "at least one entry, and no more than fit");
     }
 
-    /// Proves: F5, L11. `tests/CODES.md` defines these requirement IDs.
     fn compare_reads(&self) {
         let batches: Vec<&Known> = self.entries.iter().filter(|entry| !entry.records.is_empty()).collect();
         let start = self.floor_offset;
@@ -326,7 +325,6 @@ impl Node {
         assert!(matches!(beyond, Err(LogStoreError::OffsetOutOfRange { .. })));
     }
 
-    /// Proves: L2. `tests/CODES.md` defines this requirement ID.
     fn compare_times(&self) {
         let records: Vec<(i64, i64, i32)> = self
             .entries
@@ -411,8 +409,8 @@ fn run(ops: &[Op]) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Proves: F5, L2, L11: append, write, truncate, purge, roll, checkpoint and reopening against a model, with every
-    /// read by offset, index and time compared. `tests/CODES.md` defines these requirement IDs.
+    /// Append, write, truncate, purge, roll, checkpoint and reopening against a model, with every read by offset, index
+    /// and time compared.
     #[test]
     fn a_log_matches_the_model(ops in prop::collection::vec(op(), 1..40)) {
         run(&ops);
@@ -486,7 +484,6 @@ fn query_results(node: &Node) -> Vec<String> {
     query_results
 }
 
-/// Proves: fault D15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
@@ -552,7 +549,6 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     }
 }
 
-/// Proves: fault D08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn every_flipped_byte_of_a_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -587,8 +583,7 @@ fn every_flipped_byte_of_a_segment_is_found() {
     node.compare_entries();
 }
 
-/// Proves: fault D12, fault D13: well-formed but stale or misplaced batches are detected. `tests/CODES.md` defines
-/// these requirement IDs.
+/// Well-formed but stale or misplaced batches are detected.
 #[test]
 fn an_older_content_of_a_sealed_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -611,7 +606,6 @@ fn an_older_content_of_a_sealed_segment_is_found() {
     assert!(matches!(node.log.scrub(0, |_| true), Err(LogStoreError::Corrupt { .. })));
 }
 
-/// Proves: fault D26. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn slices_of_a_purged_segment_keep_their_bytes() {
     let dir = tempfile::tempdir().unwrap();
@@ -681,7 +675,6 @@ fn a_closed_log_holds_nothing_open() {
     assert_eq!(node.pool.open_segments(), 0);
 }
 
-/// Proves: fault D20. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn leftovers_do_not_stop_a_log_from_opening() {
     let dir = tempfile::tempdir().unwrap();
@@ -707,8 +700,6 @@ fn leftovers_do_not_stop_a_log_from_opening() {
 }
 
 /// A missing segment in the middle of the log is corruption, and no files are deleted.
-///
-/// Proves: fault D16 (the log fails to open). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_missing_segment_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
@@ -739,7 +730,6 @@ fn the_files_of_another_replica_are_rejected() {
     assert!(matches!(opened, Err(LogStoreError::Corrupt { .. })), "{opened:?}");
 }
 
-/// Proves: D19. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn segments_close_by_size_by_record_time_and_by_full_indexes() {
     let dir = tempfile::tempdir().unwrap();

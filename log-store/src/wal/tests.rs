@@ -212,7 +212,6 @@ proptest! {
         prop_assert!(bytes.is_empty());
     }
 
-    /// Proves: fault I09 (malformed WAL records). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn arbitrary_bytes_decode_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), kind in 0u8..12) {
         let mut bytes = bytes;
@@ -228,7 +227,6 @@ proptest! {
         }
     }
 
-    /// Proves: fault I09 (malformed WAL files). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn hostile_files_end_the_log(bytes in prop::collection::vec(any::<u8>(), 0..20_000), header in any::<bool>()) {
         let dir = tempfile::tempdir().unwrap();
@@ -341,7 +339,6 @@ fn a_ring_is_as_large_as_the_load_that_is_expected() {
 }
 
 /// A torn last group commit is the end of the WAL; a torn earlier one is corruption.
-/// Proves: fault P04. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
     let dir = tempfile::tempdir().unwrap();

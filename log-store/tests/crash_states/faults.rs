@@ -57,8 +57,6 @@ fn again(disk: &RecordingDisk) -> RecordingDisk {
 /// Corrupts each sector of the WAL in turn. Only corruption in the last group commit may be treated as a torn write. An
 /// earlier corrupt group commit may hold a batch that is missing from its segment. The batch's replica then goes
 /// offline and keeps its acknowledged log end.
-///
-/// Proves: fault D13 (the write-ahead log). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
     let (disk, model_state) = after_power_cut();
@@ -107,8 +105,6 @@ fn wal_corruption_is_a_torn_write_only_in_the_last_round() {
 /// After a kill -9, tests each WAL block in two ways: erases only that block, or erases it and all later blocks. If the
 /// block held a group commit, startup must fail without changing anything. This applies even when the remaining WAL
 /// shows no sign that its end is missing.
-///
-/// Proves: fault D13 (the write-ahead log as a whole). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn loss_of_durable_wal_rounds_is_detected() {
     let (disk, model_state) = running();
@@ -149,8 +145,6 @@ fn loss_of_durable_wal_rounds_is_detected() {
 
 /// Corrupts every 16th byte of the checkpoint, one at a time. Recovery must then use the backup copy. If the copy is
 /// corrupt too, at most one Raft group is lost, and none of that group's files are removed.
-///
-/// Proves: fault D25 (the vote and the snapshot live in the checkpoint). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn one_corrupt_checkpoint_loses_nothing_and_two_lose_one_group() {
     let (disk, model_state) = after_power_cut();
@@ -192,8 +186,6 @@ fn one_corrupt_checkpoint_loses_nothing_and_two_lose_one_group() {
 
 /// Log truncation removes a batch, and a new batch is written in its place. If that write is lost, the old batch may
 /// reappear intact on disk. Recovery overwrites the old batch with the new one from the WAL.
-///
-/// Proves: fault C02 (in recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_intact_stale_batch_is_overwritten() {
     let disk = RecordingDisk::new(None, Allowed::default());
@@ -249,8 +241,6 @@ fn recovery_resumes_the_wal_ring_once_per_checkpoint() {
 
 /// After a failed WAL sync nothing more is written. A restart recovers the acknowledged state, with or without the
 /// failed group commit.
-///
-/// Proves: fault D01 (the log store's part). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn nothing_follows_a_failed_sync() {
     let (disk, model_state) = after_power_cut();
@@ -269,8 +259,6 @@ fn nothing_follows_a_failed_sync() {
 
 /// The disk fills up during segment writes. The write fails with "out of space", and all acknowledged data survives,
 /// with or without a power cut.
-///
-/// Proves: fault D04, fault D07 (partial writes). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_full_disk_loses_no_acknowledged_data() {
     for space in (0..1500).step_by(37) {
@@ -292,8 +280,6 @@ fn a_full_disk_loses_no_acknowledged_data() {
 
 /// If one partition's directory is unreadable, only that partition goes offline. Once the directory is readable again,
 /// no data is missing, even if there was a power cut in between.
-///
-/// Proves: fault D22. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
     let (disk, model_state) = after_power_cut();
@@ -330,8 +316,6 @@ fn a_directory_that_may_not_be_read_takes_only_its_partition_offline() {
 /// The disk corrupts the data that recovery writes to one partition. The header and CRC checks detect the corruption.
 /// Only that partition goes offline, until the data is restored. The partition keeps its acknowledged log end, and
 /// nothing is truncated or deleted.
-///
-/// Proves: fault D12, fault D13 (what recovery itself writes). `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_corrupt_acknowledged_batch_takes_only_its_partition_offline() {
     let (disk, model_state) = after_power_cut();
@@ -367,8 +351,6 @@ fn a_corrupt_acknowledged_batch_takes_only_its_partition_offline() {
 }
 
 /// Corrupts every byte of every index file in turn. Reads must still return the same results.
-///
-/// Proves: fault D15 (corruption, across a recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_corrupt_index_is_rebuilt() {
     let disk = RecordingDisk::new(None, Allowed::default());

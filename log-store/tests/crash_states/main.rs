@@ -946,8 +946,6 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
 /// Crashes at every point of append, segment roll, truncation, purge, snapshot, vote, checkpoint, WAL file reuse, topic
 /// creation and deletion, and recovery itself. Covers kill -9 followed by a power cut, writes torn at 512 bytes and 4
 /// KiB, and lost or reordered directory updates.
-///
-/// Proves: fault K07, fault P03, fault P04, fault P05. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn every_crash_state_recovers_legally() {
     let wanted = setting("ALLUVIUM_CRASH_STATES", 4000);
@@ -961,8 +959,6 @@ fn every_crash_state_recovers_legally() {
 }
 
 /// The suite detects every planted violation of the durability and checkpoint rules.
-///
-/// Proves: fault C02 (at the disk). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn every_planted_bug_of_the_node_is_found() {
@@ -995,8 +991,6 @@ fn every_planted_bug_of_the_node_is_found() {
 }
 
 /// The suite detects every planted recovery bug. Rules that matter only on a faulty disk are tested in `faults`.
-///
-/// Proves: fault C02 (in recovery). `tests/CODES.md` defines this requirement ID.
 #[test]
 #[ignore = ".ci/run system"]
 fn every_planted_bug_of_recovery_is_found() {

@@ -257,7 +257,6 @@ impl Controller {
 mod tests {
     use super::*;
 
-    /// Proves: A18, V12. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn level_is_raised_only_if_all_nodes_support_it() {
         let none = FeatureLevels::default();

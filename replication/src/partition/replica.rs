@@ -775,8 +775,6 @@ mod tests {
 
     /// If the disk cannot return some records, only the clients that ask for these records get an error. All others are
     /// served, in this partition too, and the health check reports the corruption.
-    ///
-    /// Proves: fault D03. `tests/CODES.md` defines this requirement ID.
     #[tokio::test]
     async fn unreadable_records_fail_and_are_reported() {
         let dir = tempfile::tempdir().unwrap();

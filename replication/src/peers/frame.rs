@@ -476,7 +476,6 @@ mod tests {
         assert_eq!(decode_response(response.slice(4..)).unwrap(), (1, 9, Bytes::new()));
     }
 
-    /// Proves: fault N05. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn corrupt_messages_are_rejected() {
         let body = [Bytes::from_static(b"body")];

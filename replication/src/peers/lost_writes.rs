@@ -244,8 +244,6 @@ mod tests {
 
     /// A peer that restarts with lost writes is rejected, even if the detecting node has restarted too. A peer that
     /// keeps running is not rejected.
-    ///
-    /// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn lost_writes_are_detected() {
         let dir = tempfile::tempdir().unwrap();

@@ -289,8 +289,7 @@ mod tests {
         Vote { term, node, committed }
     }
 
-    /// Proves: fault R01 (the checks trip): each invariant accepts a legal history and reports the right violation
-    /// otherwise. `tests/CODES.md` defines this requirement ID.
+    /// Each invariant accepts a legal history and reports the right violation otherwise.
     #[test]
     fn each_invariant_trips_when_it_is_violated() {
         let mut group = Invariants::new(Some(vote(3, 1, true)), Some(id(3, 5)), Some(id(3, 5)));

@@ -794,10 +794,6 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 /// all replicas are identical.
 ///
 /// Five-node runs also reassign partitions.
-///
-/// Proves: fault K01, fault K03, fault P01, fault P02, fault P06, fault P07, fault N01, fault N02, fault N05, fault
-/// R01, fault R04, fault R06, fault R09, fault R14, fault T01, fault T02. `tests/CODES.md` defines these requirement
-/// IDs.
 #[test]
 fn a_cluster_loses_nothing() {
     simulate_all(seeds(0..40), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
@@ -849,8 +845,6 @@ fn simulate_all<F: Future<Output = String>>(
 }
 
 /// The same seed reproduces the same run, unless the machine is so busy that the background file threads fall behind.
-///
-/// Proves: fault C03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_seed_repeats_its_history() {
     for seed in [20, 21] {

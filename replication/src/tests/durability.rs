@@ -673,16 +673,14 @@ async fn a_failed_sync_is_final(mutation: Mutation) -> RuleResult {
     if fatal == 0 { Err("the failed sync was not reported".to_owned()) } else { Ok(()) }
 }
 
-/// Proves: durability rule 1, fault P02 (order): acknowledging before the sync is detected. `tests/CODES.md` defines
-/// this requirement ID.
+/// Acknowledging before the sync is detected.
 #[tokio::test]
 async fn rule_1_acks_wait_for_the_sync() {
     acks_wait_for_the_sync(Mutation::None).await.unwrap();
     acks_wait_for_the_sync(Mutation::AckBeforeSync).await.unwrap_err();
 }
 
-/// Proves: durability rule 1, fault R03: out-of-order acknowledgements are detected, in release builds too.
-/// `tests/CODES.md` defines this requirement ID.
+/// Out-of-order acknowledgements are detected, in release builds too.
 #[tokio::test]
 async fn rule_1_acks_are_ordered() {
     acks_are_ordered(Mutation::None).await.unwrap();
@@ -690,7 +688,7 @@ async fn rule_1_acks_are_ordered() {
     assert!(seen.contains("was reported durable after"), "{seen}");
 }
 
-/// Proves: durability rule 1: writing a WAL round before the previous one is durable is detected.
+/// Writing a WAL round before the previous one is durable is detected.
 #[tokio::test]
 async fn rule_1_no_round_overtakes_another() {
     no_round_overtakes_another(Mutation::None).await.unwrap();
@@ -698,8 +696,7 @@ async fn rule_1_no_round_overtakes_another() {
     assert!(seen.contains("startup failed"), "{seen}");
 }
 
-/// Proves: durability rule 1, fault P01: writing a WAL round before syncing the segments that it references is
-/// detected. `tests/CODES.md` defines this requirement ID.
+/// Writing a WAL round before syncing the segments that it references is detected.
 #[tokio::test]
 async fn rule_1_placed_batches_are_durable_first() {
     placed_batches_are_durable_first(Mutation::None).await.unwrap();
@@ -725,8 +722,7 @@ async fn small_rounds_inline_their_batches() {
     }
 }
 
-/// Proves: durability rule 6, fault D01: failure to sync a segment that a WAL round references is fatal.
-/// `tests/CODES.md` defines this requirement ID.
+/// Failure to sync a segment that a WAL round references is fatal.
 #[tokio::test]
 async fn rule_6_a_failed_sync_of_placed_batches_is_final() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
@@ -738,89 +734,84 @@ async fn rule_6_a_failed_sync_of_placed_batches_is_final() {
     bench.node.abandon();
 }
 
-/// Proves: durability rule 2: reporting a snapshot as installed before its WAL record is durable is detected.
+/// Reporting a snapshot as installed before its WAL record is durable is detected.
 #[tokio::test]
 async fn rule_2_installed_snapshots_wait_for_the_sync() {
     an_installed_snapshot_waits_for_its_round(Mutation::None).await.unwrap();
     an_installed_snapshot_waits_for_its_round(Mutation::InstalledBeforeItsRound).await.unwrap_err();
 }
 
-/// Proves: durability rule 4: accepting a purge beyond the log end is detected.
+/// Accepting a purge beyond the log end is detected.
 #[tokio::test]
 async fn rule_4_a_purge_above_the_end_is_rejected() {
     a_purge_above_the_end_is_rejected(Mutation::None).await.unwrap();
     a_purge_above_the_end_is_rejected(Mutation::PurgedBeyondEnd).await.unwrap_err();
 }
 
-/// Proves: checkpoint ordering, fault P01: writing a checkpoint before its segments are durable is detected.
-/// `tests/CODES.md` defines this requirement ID.
+/// Writing a checkpoint before its segments are durable is detected.
 #[tokio::test]
 async fn a_checkpoint_follows_its_segments() {
     segments_are_durable_before_their_checkpoint(Mutation::None).await.unwrap();
     segments_are_durable_before_their_checkpoint(Mutation::CheckpointBeforeSegments).await.unwrap_err();
 }
 
-/// Proves: checkpoint ordering, fault P01: reusing WAL files before the checkpoint is durable is detected.
-/// `tests/CODES.md` defines this requirement ID.
+/// Reusing WAL files before the checkpoint is durable is detected.
 #[tokio::test]
 async fn wal_files_are_reused_only_after_a_checkpoint() {
     files_are_free_once_the_checkpoint_is_durable(Mutation::None).await.unwrap();
     files_are_free_once_the_checkpoint_is_durable(Mutation::ReleaseBeforeCheckpoint).await.unwrap_err();
 }
 
-/// Proves: durability rule 2, fault R02: granting a vote before it is durable is detected. `tests/CODES.md` defines
-/// this requirement ID.
+/// Granting a vote before it is durable is detected.
 #[tokio::test]
 async fn rule_2_votes_wait_for_the_sync() {
     votes_wait_for_the_sync(Mutation::None).await.unwrap();
     votes_wait_for_the_sync(Mutation::VotePastTheQueue).await.unwrap_err();
 }
 
-/// Proves: durability rule 3: truncating a file before the WAL record is durable is detected.
+/// Truncating a file before the WAL record is durable is detected.
 #[tokio::test]
 async fn rule_3_truncation_is_logged_first() {
     truncation_is_logged_before_the_file_is_truncated(Mutation::None).await.unwrap();
     truncation_is_logged_before_the_file_is_truncated(Mutation::FileCutBeforeItsRecord).await.unwrap_err();
 }
 
-/// Proves: durability rule 4: a checkpointed commit index beyond the log end is detected.
+/// A checkpointed commit index beyond the log end is detected.
 #[tokio::test]
 async fn rule_4_a_checkpoint_is_clamped() {
     a_checkpoint_is_never_above_its_log(Mutation::None).await.unwrap();
     a_checkpoint_is_never_above_its_log(Mutation::CheckpointUnclamped).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: unlinking a file before its purge is durable is detected.
+/// Unlinking a file before its purge is durable is detected.
 #[tokio::test]
 async fn rule_5_files_are_deleted_after_their_purge() {
     files_are_deleted_after_their_purge(Mutation::None).await.unwrap();
     files_are_deleted_after_their_purge(Mutation::UnlinkedBeforePurge).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: renaming a directory before the replica's deletion is durable is detected.
+/// Renaming a directory before the replica's deletion is durable is detected.
 #[tokio::test]
 async fn rule_5_directories_are_renamed_after_durable_deletion() {
     a_directory_stays_until_its_deletion_is_durable(Mutation::None).await.unwrap();
     a_directory_stays_until_its_deletion_is_durable(Mutation::MovedAsideBeforeDropped).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: a snapshot install that returns before the old files are deleted is detected.
+/// A snapshot install that returns before the old files are deleted is detected.
 #[tokio::test]
 async fn rule_5_installed_files_are_gone() {
     installed_files_are_gone_when_it_returns(Mutation::None).await.unwrap();
     installed_files_are_gone_when_it_returns(Mutation::InstalledBeforeFilesAreGone).await.unwrap_err();
 }
 
-/// Proves: durability rule 6, fault D04, fault D05: a disk-full error that spreads to another partition is detected.
-/// `tests/CODES.md` defines these requirement IDs.
+/// A disk-full error that spreads to another partition is detected.
 #[tokio::test]
 async fn rule_6_a_full_disk_stops_one_group_alone() {
     a_full_disk_stops_one_group_alone(Mutation::None).await.unwrap();
     a_full_disk_stops_one_group_alone(Mutation::ErrorSpreads).await.unwrap_err();
 }
 
-/// Proves: durability rule 6, fault D01: an acknowledgement after a failed sync is detected. `tests/CODES.md` defines
-/// this requirement ID.
+/// An acknowledgement after a failed sync is detected.
 #[tokio::test]
 async fn rule_6_a_failed_sync_is_final() {
     a_failed_sync_is_final(Mutation::None).await.unwrap();
@@ -829,8 +820,6 @@ async fn rule_6_a_failed_sync_is_final() {
 
 /// After a write error other than disk full, the failed batch is not visible, other partitions continue, and the next
 /// batch reuses its offset.
-///
-/// Proves: fault D02. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn a_failed_write_is_not_visible() {
     let bench = Bench::new(Mutation::None).await;
@@ -962,8 +951,8 @@ fn writeback_follows_the_write_rate() {
     files.stop();
 }
 
-/// Proves: fault D04, fault D05: when free space is below the reserve, produce is rejected and reads continue. Produce
-/// resumes automatically, but not immediately. `tests/CODES.md` defines these requirement IDs.
+/// When free space is below the reserve, produce is rejected and reads continue. Produce resumes automatically, but not
+/// immediately.
 #[tokio::test]
 async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     let bench = Bench::new(Mutation::None).await;
@@ -1012,9 +1001,8 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
     APPENDED
 }
 
-/// Proves: fault D04: a checkpoint that fails on a full disk is not fatal. The previous checkpoint stays valid, and
-/// appends wait while the WAL is full and resume once a checkpoint succeeds. `tests/CODES.md` defines this requirement
-/// ID.
+/// A checkpoint that fails on a full disk is not fatal. The previous checkpoint stays valid, and appends wait while the
+/// WAL is full and resume once a checkpoint succeeds.
 #[tokio::test]
 async fn a_checkpoint_is_retried_after_a_full_disk() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1035,8 +1023,8 @@ async fn a_checkpoint_is_retried_after_a_full_disk() {
     bench.node.shutdown().await;
 }
 
-/// Proves: fault D04: a node can shut down even if the WAL is full and there is no space for a checkpoint. Acknowledged
-/// records survive the restart. `tests/CODES.md` defines this requirement ID.
+/// A node can shut down even if the WAL is full and there is no space for a checkpoint. Acknowledged records survive
+/// the restart.
 #[tokio::test]
 async fn a_node_without_space_for_a_checkpoint_stops() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1053,8 +1041,8 @@ async fn a_node_without_space_for_a_checkpoint_stops() {
     bench.survives_power_cut(&acknowledged, |_| false).await.unwrap();
 }
 
-/// Proves: fault D04: if there is no space for another WAL file, the existing files are reused. The WAL grows once
-/// space is available, and growth is not retried on every group commit. `tests/CODES.md` defines this requirement ID.
+/// If there is no space for another WAL file, the existing files are reused. The WAL grows once space is available, and
+/// growth is not retried on every group commit.
 #[tokio::test]
 async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     let dir = tempfile::tempdir().unwrap();
@@ -1106,8 +1094,7 @@ async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04, A2: topic creation that fails on a full disk leaves no partial topic, and can be retried.
-/// `tests/CODES.md` defines these requirement IDs.
+/// Topic creation that fails on a full disk leaves no partial topic, and can be retried.
 #[tokio::test]
 async fn failed_topic_creation_leaves_nothing_behind() {
     let bench = Bench::new(Mutation::None).await;
@@ -1135,8 +1122,8 @@ async fn failed_topic_creation_leaves_nothing_behind() {
     bench.node.shutdown().await;
 }
 
-/// Proves: O11: topic deletion reports an error if the directory cannot be renamed. A recreated topic still starts
-/// empty, even after a kill. `tests/CODES.md` defines this requirement ID.
+/// Topic deletion reports an error if the directory cannot be renamed. A recreated topic still starts empty, even after
+/// a kill.
 #[tokio::test]
 async fn a_deletion_that_cannot_rename_reports_an_error() {
     let bench = Bench::new(Mutation::None).await;
@@ -1172,8 +1159,8 @@ async fn a_deletion_that_cannot_rename_reports_an_error() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04: after a disk-full error, the metadata Raft group restarts on the next change or on a timer, and
-/// keeps its earlier state. `tests/CODES.md` defines this requirement ID.
+/// After a disk-full error, the metadata Raft group restarts on the next change or on a timer, and keeps its earlier
+/// state.
 #[tokio::test]
 async fn metadata_outlives_a_full_disk() {
     for by_timer in [false, true] {
@@ -1279,8 +1266,6 @@ async fn a_committed_change_applies_even_if_reported_as_failed() {
 
 /// An `acks=1` append that reaches the Raft task after the replica has stopped must fail. It must not be acknowledged
 /// when another entry later takes its index.
-///
-/// Proves: fault D04. `tests/CODES.md` defines this requirement ID.
 #[tokio::test]
 async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     let bench = Bench::new(Mutation::None).await;
@@ -1308,8 +1293,7 @@ async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     bench.node.shutdown().await;
 }
 
-/// Proves: fault D03: if a log read error stops openraft, the partition reports a storage error. `tests/CODES.md`
-/// defines this requirement ID.
+/// If a log read error stops openraft, the partition reports a storage error.
 #[tokio::test]
 async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     let bench = Bench::new(Mutation::None).await;
@@ -1323,7 +1307,7 @@ async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     bench.node.abandon();
 }
 
-/// Proves: a crashed Raft task is restarted, and the replica goes offline after repeated crashes.
+/// A crashed Raft task is restarted, and the replica goes offline after repeated crashes.
 #[tokio::test]
 async fn a_raft_task_that_crashes_is_restarted() {
     let bench = Bench::new(Mutation::None).await;
@@ -1355,8 +1339,8 @@ async fn a_restart_that_fails_is_retried() {
     bench.node.abandon();
 }
 
-/// Proves: a panic in a storage thread is fatal, like a failed sync. Without the thread, checkpoints would stop, and
-/// eventually all acknowledgements.
+/// A panic in a storage thread is fatal, like a failed sync. Without the thread, checkpoints would stop, and eventually
+/// all acknowledgements.
 #[test]
 fn a_panic_of_an_indispensable_thread_is_final() {
     let dir = tempfile::tempdir().unwrap();

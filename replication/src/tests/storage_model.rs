@@ -359,7 +359,7 @@ fn openraft_oneshot(
     raft_sender
 }
 
-/// Proves: L8, fault P03. `ALLUVIUM_CASES` sets the number of cases. `tests/CODES.md` defines these requirement IDs.
+/// `ALLUVIUM_CASES` sets the number of cases.
 #[test]
 fn storage_matches_the_model() {
     let cases = std::env::var("ALLUVIUM_CASES").map_or(150, |cases| cases.parse().unwrap());

@@ -63,8 +63,6 @@ fn aborted(partition: &Arc<Partition>, offset: i64) -> Vec<(i64, i64)> {
 
 /// `read_committed` fetches stop at the first open transaction and list aborted ones. Checked for the active segment,
 /// for closed segments, after a restart, and with the transaction index files missing.
-///
-/// Proves: F7, F8, T7, T11. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn read_committed_fetches_list_aborted_transactions() {
     let dir = tempfile::tempdir().unwrap();
@@ -112,8 +110,6 @@ async fn read_committed_fetches_list_aborted_transactions() {
 
 /// A partition accepts a transactional batch in only two cases. Either the transaction is already open in the
 /// partition, or the coordinator has verified the transaction since the last marker.
-///
-/// Proves: T19, U4, U5, U7. `tests/CODES.md` defines these requirement IDs.
 #[tokio::test]
 async fn a_late_batch_opens_no_transaction() {
     let dir = tempfile::tempdir().unwrap();

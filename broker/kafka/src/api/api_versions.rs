@@ -87,7 +87,6 @@ fn is_valid_software_field(text: &Str) -> bool {
 mod tests {
     use super::*;
 
-    /// Proves: V2. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn software_names_are_letters_digits_dots_and_hyphens_inside() {
         for good in ["a", "1", "librdkafka", "apache-kafka-java", "4.3.1", "v1.0.0-rc.1", "a--b"] {
@@ -98,7 +97,6 @@ mod tests {
         }
     }
 
-    /// Proves: V5, V8. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn ranges_that_old_clients_derive_features_from() {
         let range = |key: i16| {

@@ -1,8 +1,8 @@
 //! DescribeCluster (60), versions 0 to 2: lists the same brokers as Metadata does (KIP-700).
 //!
 //! Only the broker endpoint type is supported (KIP-919, v1). The controller type gets MISMATCHED_ENDPOINT_TYPE and
-//! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3 (conformance
-//! checklist item A11 has the two swapped). Brokers that are down are reported as fenced (KIP-1073, v2). On request,
+//! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3.
+//! Brokers that are down are reported as fenced (KIP-1073, v2). On request,
 //! Alluvium-specific fields report each broker's state and HTTP URL, and the cluster's health.
 
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Metadata (3), versions 0 to 13: brokers, topics and partition leaders.
 //!
 //! - An unknown topic requested by name is auto-created if both the broker and the request (v4 and later) allow it. If
-//!   it is not available within half a second, it gets UNKNOWN_TOPIC_OR_PARTITION and the client retries (conformance
-//!   checklist item M17).
+//!   it is not available within half a second, it gets UNKNOWN_TOPIC_OR_PARTITION and the client retries.
 //! - A leaderless partition is still listed, with LEADER_NOT_AVAILABLE and leader -1, so that producers keep mapping
 //!   keys to the same partitions.
 //! - Requests have a topic ID field from v10, but as in Kafka it works only from v12 (KIP-516).

@@ -272,8 +272,6 @@ fn schemas() -> Result<Vec<Value>, String> {
 /// Every field matches Kafka's schema in name, order, type, versions, nullability, tag and default. Every supported
 /// version is valid in Kafka, except old ones that we retain (v0 and v1 of CreateTopics, DeleteTopics and
 /// DescribeConfigs).
-///
-/// Proves: V7, W14, W15, W19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 #[ignore = ".ci/run interop"]
 fn tables_agree_with_kafkas_schemas() {
@@ -378,8 +376,6 @@ fn tables_agree_with_kafkas_schemas() {
 }
 
 /// Error codes are numbered without gaps, and each Kafka name matches its variant name.
-///
-/// Proves: M16. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn error_codes_have_kafkas_numbers() {
     let numbers: Vec<i16> = ErrorCode::ALL.iter().map(|code| code.number()).collect();

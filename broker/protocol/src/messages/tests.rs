@@ -186,9 +186,6 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
 macro_rules! messages {
     ($($test:ident: $request:ident / $response:ident, $versions:expr;)*) => {$(
         /// Runs the round-trip and malformed-input checks on all versions of the request and response.
-        ///
-        /// Proves: W2, W12, W14 (compared with `kafka-protocol`), W15, W16, fault I02. `tests/CODES.md` defines these
-        /// requirement IDs.
         #[test]
         fn $test() {
             agrees::<$request, theirs::$request>($versions, $request::FLEXIBLE);

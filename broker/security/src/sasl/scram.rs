@@ -236,7 +236,6 @@ mod tests {
         Ok(Challenge::new(&access, SHA, first, nonce)?.1.check(&access, last)?.0)
     }
 
-    /// Proves: Q6, fault A04. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn both_sides_follow_the_rfc() {
         let challenge = |first| Challenge::new(&access(), SHA, first, NONCE).unwrap().0;

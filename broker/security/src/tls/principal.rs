@@ -116,7 +116,6 @@ mod tests {
 
     use super::*;
 
-    /// Proves: Q9. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn subjects_become_users() {
         let mut params = CertificateParams::default();

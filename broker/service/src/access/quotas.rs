@@ -178,7 +178,6 @@ mod tests {
         ));
     }
 
-    /// Proves: Q8. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn the_most_specific_quota_counts() {
         let (quotas, mut access) = (Quotas::new(SECOND), Access::default());
@@ -191,7 +190,6 @@ mod tests {
         assert!(quotas.find(&access, "u", "c", Quota::Fetch).is_none());
     }
 
-    /// Proves: fault M05. `tests/CODES.md` defines this requirement ID.
     #[tokio::test(start_paused = true)]
     async fn throttle_time_follows_the_quota_rate() {
         let (quotas, mut access) = (Quotas::new(10 * SECOND), Access::default());

@@ -238,7 +238,6 @@ fn topic_defaults_match_the_settings_table() {
     }
 }
 
-/// Proves: M1 (a wildcard address is never advertised). `tests/CODES.md` defines this requirement ID.
 #[test]
 fn wildcard_listener_is_never_advertised() {
     let config = Config::with(&[

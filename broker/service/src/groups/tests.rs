@@ -189,8 +189,6 @@ const SERVED: [i16; 10] = [79, 25, 25, 0, 0, 0, 0, 0, 0, 0];
 /// Without an offsets topic, requests fail with NOT_COORDINATOR. During loading they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS, except heartbeats, which succeed so that members keep consuming. Invalid requests are
 /// rejected in every state.
-///
-/// Proves: G15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_loading_coordinator_reports_load_in_progress() {
     with_broker(Duration::ZERO, async |broker| {
@@ -315,8 +313,6 @@ fn a_failed_append_discards_the_state() {
 }
 
 /// A recreated topic has no committed offsets, even if those of the deleted topic are still stored.
-///
-/// Proves: O11. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_topic_does_not_inherit_offsets() {
     with_broker(LOAD_TIMEOUT, async |broker| {

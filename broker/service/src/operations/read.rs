@@ -53,7 +53,6 @@ fn check_epoch(client_epoch: i32, ours: i32) -> Result<(), ErrorCode> {
 mod tests {
     use super::*;
 
-    /// Proves: F10. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn older_leader_epoch_is_fenced_and_newer_is_unknown() {
         assert_eq!(check_epoch(-1, 5), Ok(()));

@@ -137,7 +137,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Proves: D1, D2, D4, D6, D10. `tests/CODES.md` defines these requirement IDs.
 fn run(steps: Vec<Step>) {
     let dir = tempfile::tempdir().unwrap();
     let config = LogConfig { segment_bytes: 400, index_interval_bytes: 1, ..LogConfig::default() };

@@ -38,8 +38,7 @@ async fn create(node: &Arc<Node>, name: &str, partitions: usize) -> Arc<TopicInf
     node.create_topics(vec![new_topic(name, partitions)], false).await.remove(0).unwrap()
 }
 
-/// Proves: A9, A12: config changes build on the current values, take effect immediately, and survive a restart.
-/// `tests/CODES.md` defines these requirement IDs.
+/// Config changes build on the current values, take effect immediately, and survive a restart.
 #[tokio::test]
 async fn topic_configs_change_incrementally() {
     let dir = tempfile::tempdir().unwrap();
@@ -83,8 +82,7 @@ async fn topic_configs_change_incrementally() {
     node.shutdown().await;
 }
 
-/// Proves: A12: dynamic broker configs are the defaults for topics without overrides, including after a restart.
-/// `tests/CODES.md` defines this requirement ID.
+/// Dynamic broker configs are the defaults for topics without overrides, including after a restart.
 #[tokio::test]
 async fn settings_of_brokers_reach_partitions_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -112,8 +110,8 @@ async fn settings_of_brokers_reach_partitions_at_once() {
     node.shutdown().await;
 }
 
-/// Proves: A10: adding partitions preserves the existing partitions' records, even if other topics were created in
-/// between. On success the new partitions are online. `tests/CODES.md` defines this requirement ID.
+/// Adding partitions preserves the existing partitions' records, even if other topics were created in between. On
+/// success the new partitions are online.
 #[tokio::test]
 async fn partitions_are_added_and_the_others_keep_their_records() {
     let dir = tempfile::tempdir().unwrap();
@@ -177,8 +175,7 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     node.shutdown().await;
 }
 
-/// Proves: O11, fault D04: blocked removal of a deleted topic's files does not delay topic creation, topic deletion or
-/// producer ID allocation. `tests/CODES.md` defines these requirement IDs.
+/// Blocked removal of a deleted topic's files does not delay topic creation, topic deletion or producer ID allocation.
 #[tokio::test]
 async fn deletion_does_not_block_other_changes() {
     let dir = tempfile::tempdir().unwrap();
@@ -225,8 +222,7 @@ async fn deletion_does_not_block_other_changes() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04: one request deletes several topics, even if some of those listed do not exist. `tests/CODES.md`
-/// defines this requirement ID.
+/// One request deletes several topics, even if some of those listed do not exist.
 #[tokio::test]
 async fn topics_are_deleted_together() {
     let dir = tempfile::tempdir().unwrap();
@@ -242,8 +238,7 @@ async fn topics_are_deleted_together() {
     node.shutdown().await;
 }
 
-/// Proves: D21 (nothing is removed without a durable deletion record): a partition that was never in the metadata is
-/// not served, but its files are kept. `tests/CODES.md` defines this requirement ID.
+/// A partition that was never in the metadata is not served, but its files are kept.
 #[tokio::test]
 async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -419,9 +414,8 @@ async fn check_steps(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Proves: D17, O11: after any sequence of creating, growing, altering and deleting topics, restarts and kills, the
-    /// node hosts exactly the partitions in its metadata, each with the right records. `tests/CODES.md` defines these
-    /// requirement IDs.
+    /// After any sequence of creating, growing, altering and deleting topics, restarts and kills, the node hosts
+    /// exactly the partitions in its metadata, each with the right records.
     #[test]
     fn random_changes_survive_restarts(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

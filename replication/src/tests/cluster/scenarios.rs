@@ -122,8 +122,6 @@ fn a_snapshot_includes_producer_state() {
 }
 
 /// A replica loses power at various points while installing a snapshot. It installs a resent snapshot and catches up.
-///
-/// Proves: fault R08. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn an_interrupted_snapshot_is_resent() {
     on_virtual_time(async {
@@ -148,8 +146,6 @@ fn an_interrupted_snapshot_is_resent() {
 }
 
 /// A link that flaps five times a second causes no leader change, as long as both ends can reach the third node.
-///
-/// Proves: fault N03. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_flapping_link_deposes_nobody() {
     on_virtual_time(async {
@@ -380,8 +376,6 @@ fn one_full_disk_does_not_block_writes() {
 }
 
 /// A follower that cannot keep up does not stop the leader from deleting old segments. It catches up from snapshots.
-///
-/// Proves: fault R15. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn a_slow_follower_fills_no_disk() {
     on_virtual_time(async {
@@ -409,8 +403,6 @@ fn a_slow_follower_fills_no_disk() {
 
 /// Each sync takes ten seconds, first on a follower and then on the leader. Records are still acknowledged within five
 /// seconds, because the other two replicas have them.
-///
-/// Proves: fault D24. `tests/CODES.md` defines this requirement ID.
 #[test]
 fn one_hung_disk_does_not_block_writes() {
     on_virtual_time(async {
@@ -438,8 +430,6 @@ fn one_hung_disk_does_not_block_writes() {
 /// Three nodes join, and all replicas move to them under load. The original nodes are decommissioned. One original node
 /// is cut off from the network at the time, and learns later that it was decommissioned. Another restarts and is
 /// rejected.
-///
-/// Proves: fault R05, fault R07. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_cluster_moves_to_other_nodes() {
     on_virtual_time(async {
@@ -604,8 +594,6 @@ fn an_append_costs_one_request_for_each_follower() {
 
 /// A stale report of a Raft group's voters happens to match the target of a newer reassignment. Completing that
 /// reassignment now would remove the replicas that hold the records, so the stale report must not complete it.
-///
-/// Proves: fault R06, fault R09. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_stale_report_does_not_complete_a_newer_reassignment() {
     on_virtual_time(async {
@@ -726,8 +714,6 @@ impl Cluster {
 /// A node restarts from an old backup. In a partition with three replicas, the node's replica is replaced. With two
 /// replicas, the lost records are replicated to the node again. With one replica, the partition stays as it was in the
 /// backup.
-///
-/// Proves: fault D13, fault D19. `tests/CODES.md` defines these requirement IDs.
 #[test]
 fn a_node_that_lost_writes_rejoins() {
     for seed in 0..6 {

@@ -404,7 +404,6 @@ mod tests {
         sessions.finish(&fetch_context, &results, now_ms).1
     }
 
-    /// Proves: F15. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn incremental_response_has_only_changes_and_partitions_with_records_rotate() {
         let sessions = Sessions::new(10);
@@ -437,7 +436,6 @@ mod tests {
         );
     }
 
-    /// Proves: F14. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn unknown_session_wrong_epoch_and_topic_id_mismatch_return_errors() {
         let sessions = Sessions::new(10);
@@ -451,7 +449,6 @@ mod tests {
         assert_eq!(code(&request(id, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
     }
 
-    /// Proves: F15 (the epoch wraps to 1). `tests/CODES.md` defines this requirement ID.
     #[test]
     fn epochs_wrap_to_one() {
         let sessions = Sessions::new(10);
@@ -463,8 +460,6 @@ mod tests {
 
     /// A session tolerates a few unknown partitions, which may be created later. A session with many is not cached, to
     /// save memory.
-    ///
-    /// Proves: F14, F16. `tests/CODES.md` defines these requirement IDs.
     #[test]
     fn sessions_with_many_unknown_partitions_are_not_cached() {
         let sessions = Sessions::new(10);
@@ -505,7 +500,6 @@ mod tests {
         );
     }
 
-    /// Proves: F16. `tests/CODES.md` defines this requirement ID.
     #[test]
     fn full_cache_evicts_idle_or_smaller_sessions() {
         let sessions = Sessions::new(2);
