@@ -1,9 +1,11 @@
-//! The Alluvium binary: startup and the command line. [`server`] runs a broker inside another program.
+//! The Alluvium binary: it starts servers for the command line. [`server`] runs a broker inside another program.
 //!
 //! `broker/ARCHITECTURE.md` describes the crates, threads, request paths and invariants.
 
-mod cli;
-pub mod ephemeral;
+/// Temporary data directories.
+pub mod ephemeral {
+    pub use alluvium_service::launch::Ephemeral;
+}
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod server;
@@ -15,5 +17,5 @@ pub use alluvium_service::config;
 
 /// Runs the command line.
 pub fn main() -> std::process::ExitCode {
-    cli::main()
+    alluvium_cli::main(server::FOR_COMMANDS)
 }

@@ -14,20 +14,19 @@
 //! transfer leadership while clients are still connected to learn of it, finish in-flight requests, then write a
 //! checkpoint.
 
-pub(crate) mod fault_switch;
+mod fault_switch;
 mod guards;
 mod guests;
 mod log_lines;
 #[cfg(target_os = "linux")]
 mod memory;
 mod repeats;
-mod sockets;
 mod threads;
 
 use std::{
     io::Write as _,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -38,6 +37,7 @@ use alluvium_http::{
 };
 use alluvium_kafka::{KafkaBroker, api, connection};
 use alluvium_security::{log_limit::WarningLimiter, socket::listen, tls::Tls};
+pub use alluvium_service::launch::{Addresses, ServerOptions};
 use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
@@ -46,6 +46,7 @@ use alluvium_service::{
     broker::{Broker, Endpoint, node_options},
     clock::{CORRECTION_INTERVAL, Clock},
     config::{Config, Origin, Peers, log_filter},
+    launch::{Ephemeral, Sockets},
     limits::Limits,
     metrics,
     metrics::Metrics,
@@ -54,9 +55,7 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
-use replication::{
-    ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, metadata::BrokerInfo, supervise,
-};
+use replication::{ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, supervise};
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -65,12 +64,10 @@ use tokio::{
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-pub(crate) use self::sockets::Sockets;
 use self::{
     guards::{PortSecurity, warn_about_open_ports},
     threads::{BLOCKING_THREADS, Balancer, DISK_TIMEOUT, READER_NICE, RuntimeThread, reader_runtime},
 };
-use crate::ephemeral::Ephemeral;
 
 /// How long shutdown waits for connections to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,33 +77,6 @@ const QUEUE_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 
-/// Options for starting a server.
-#[derive(Clone, Debug)]
-pub struct ServerOptions {
-    /// The server configuration.
-    pub config: Config,
-    /// Whether to store data in a temporary directory that is removed on shutdown.
-    pub ephemeral: bool,
-    /// Whether the server prints its addresses as JSON, as the first line on stdout.
-    pub print_ready: bool,
-    /// The parent directory for ephemeral data directories.
-    pub temporary: PathBuf,
-    /// The file system implementation, real or simulated.
-    pub disk: Arc<dyn Disk>,
-}
-
-/// The addresses of a running server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
-    /// `host:port` that the first listener advertises to clients.
-    pub bootstrap: String,
-    /// The admin port, if there is one.
-    pub admin: Option<String>,
-    /// The URL of the HTTP API and console, if enabled.
-    pub http: Option<String>,
-    pub node_id: i32,
-}
-
 /// Runs a server until SIGTERM, SIGINT or SIGHUP stops it.
 ///
 /// # Errors
@@ -115,15 +85,26 @@ pub fn run(options: ServerOptions) -> anyhow::Result<()> {
     run_on(None, options)
 }
 
+/// The functions with which the command line runs a server.
+pub(crate) const FOR_COMMANDS: alluvium_cli::Server = alluvium_cli::Server {
+    run: |sockets, options, switch| {
+        if let Some(file) = switch {
+            fault_switch::FILE.get_or_init(|| file);
+        }
+        run_on(sockets, options)
+    },
+    run_until: |sockets, options, stop, ready| run_on_until(Some(sockets), options, Some(stop), ready),
+};
+
 /// Like `run`, but uses the pre-bound sockets in `given`, if any.
-pub(crate) fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result<()> {
+fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result<()> {
     sys::keep_free_memory();
     log_to_stderr(&options.config)?;
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");
     }
     loop {
-        match run_on_until(given.clone(), options.clone(), None, |_| {}) {
+        match run_on_until(given.clone(), options.clone(), None, Box::new(|_| {})) {
             Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
                 tracing::warn!("restarting this node to rejoin its cluster");
             }
@@ -142,15 +123,16 @@ pub fn run_until(
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    run_on_until(None, options, stop, ready)
+    run_on_until(None, options, stop, Box::new(ready))
 }
 
-/// Like `run_until`, but uses the pre-bound sockets in `given`, if any.
-pub(crate) fn run_on_until(
+/// Like `run_until`, but uses the pre-bound sockets in `given`, if any. It is not generic, so that the server is compiled
+/// once.
+fn run_on_until(
     given: Option<Arc<Sockets>>,
     options: ServerOptions,
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
-    ready: impl FnOnce(&Addresses),
+    ready: Box<dyn FnOnce(&Addresses) + '_>,
 ) -> anyhow::Result<()> {
     let ServerOptions { config, ephemeral, print_ready, temporary, disk } = options;
     let (config, ephemeral) = match ephemeral {
@@ -469,25 +451,6 @@ async fn wal_wipe_loop(node: Weak<Node>, interval_ms: Option<u64>) {
         // Any panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
     }
-}
-
-/// Options for opening a node only for recovery, with no listeners or peer connections.
-pub(crate) fn offline_options(
-    config: &Config,
-    node_id: i32,
-    disk: Arc<dyn Disk>,
-) -> prometheus::Result<NodeOptions> {
-    let clock = Clock::system();
-    let options = node_options(
-        config,
-        disk,
-        &clock,
-        &[],
-        Admin::new(clock.clone()).recovery_observer(),
-        &Limits::raise(),
-        metrics::fsync_seconds()?,
-    );
-    Ok(NodeOptions { broker: BrokerInfo { id: node_id, ..options.broker }, cluster_id: None, ..options })
 }
 
 /// Binds the peer listener.

@@ -25,6 +25,7 @@ mod jobs;
 mod keys;
 mod lag;
 mod lanes;
+pub mod launch;
 pub mod limits;
 pub mod metrics;
 mod monitoring;

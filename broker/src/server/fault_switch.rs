@@ -9,7 +9,7 @@ use std::{
 
 use replication::Node;
 
-pub(crate) static FILE: OnceLock<PathBuf> = OnceLock::new();
+pub(super) static FILE: OnceLock<PathBuf> = OnceLock::new();
 
 pub(super) async fn watch(node: Weak<Node>) {
     loop {

@@ -1,0 +1,130 @@
+//! `alluvium cluster`: cluster status, broker administration and replica placement.
+
+mod config;
+mod decommission;
+mod nodes;
+mod recover;
+mod release;
+mod status;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use alluvium_client::{
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{
+    ErrorCode,
+    messages::metadata::{MetadataPartition, MetadataResponse},
+};
+use clap::Subcommand;
+
+use super::Context;
+use crate::error::CommandError;
+
+#[derive(Subcommand)]
+pub(super) enum ClusterCommand {
+    /// Show the cluster ID and the state of each broker
+    Info,
+    /// Check brokers, the controller and partitions; exits with status 6 if a check fails
+    Health(status::HealthArgs),
+    /// Show and change settings of running brokers
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Turn maintenance mode on or off; a broker in maintenance gives up partition leadership
+    Maintenance(nodes::MaintenanceArgs),
+    /// Move a broker's replicas to other brokers, then remove it from the cluster
+    Decommission(decommission::DecommissionArgs),
+    /// Assign partitions to brokers; the balancer leaves these assignments alone
+    Reassign(nodes::ReassignArgs),
+    /// Let the balancer change explicit assignments again
+    Release(release::ReleaseArgs),
+    /// Recover partitions that have lost their majority by electing the best surviving replica
+    Recover(recover::RecoverArgs),
+    /// Show replica moves in progress
+    Moves,
+    /// Enable, disable or pause automatic replica balancing
+    Balance(nodes::BalanceArgs),
+    /// Show the voters and observers of the metadata quorum
+    Quorum,
+    /// Show feature levels, or raise one when all brokers run the new version
+    Features(nodes::FeaturesArgs),
+}
+
+impl ClusterCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Info => "cluster info",
+            Self::Health(_) => "cluster health",
+            Self::Config(command) => command.name(),
+            Self::Maintenance(_) => "cluster maintenance",
+            Self::Decommission(_) => "cluster decommission",
+            Self::Reassign(_) => "cluster reassign",
+            Self::Release(_) => "cluster release",
+            Self::Recover(_) => "cluster recover",
+            Self::Moves => "cluster moves",
+            Self::Balance(_) => "cluster balance",
+            Self::Quorum => "cluster quorum",
+            Self::Features(_) => "cluster features",
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Exit, CommandError> {
+    match command {
+        ClusterCommand::Info => status::info(context).await,
+        ClusterCommand::Health(arguments) => status::health(context, &arguments).await,
+        ClusterCommand::Config(command) => config::run(context, &command).await,
+        ClusterCommand::Maintenance(arguments) => nodes::maintenance(context, &arguments).await,
+        ClusterCommand::Decommission(arguments) => decommission::run(context, &arguments).await,
+        ClusterCommand::Reassign(arguments) => nodes::reassign(context, &arguments).await,
+        ClusterCommand::Release(arguments) => release::run(context, &arguments).await,
+        ClusterCommand::Recover(arguments) => recover::run(context, &arguments).await,
+        ClusterCommand::Moves => nodes::moves(context).await,
+        ClusterCommand::Balance(arguments) => nodes::balance(context, &arguments).await,
+        ClusterCommand::Quorum => nodes::quorum(context).await,
+        ClusterCommand::Features(arguments) => nodes::features(context, &arguments).await,
+    }
+}
+
+/// Base polling interval for `--watch` and `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Resolves `TOPIC[:PARTITION]` arguments to partition indexes, grouped by topic.
+fn selected(
+    response: &MetadataResponse,
+    arguments: &[String],
+) -> Result<BTreeMap<String, BTreeSet<i32>>, Failure> {
+    let mut selected: BTreeMap<String, BTreeSet<i32>> = BTreeMap::new();
+    for text in arguments {
+        let (name, index) =
+            text.split_once(':').map_or((&**text, None), |(name, index)| (name, Some(index.parse::<i32>())));
+        let index = index
+            .transpose()
+            .map_err(|_| Failure::usage(text, format!("'{text}' is not TOPIC or TOPIC:PARTITION")))?;
+        let topic = response.topics.iter().filter(|it| it.name.as_deref() == Some(name));
+        let indexes = topic.flat_map(|it| &it.partitions).map(|it| it.partition_index);
+        let indexes: Vec<i32> = indexes.filter(|it| index.is_none_or(|index| index == *it)).collect();
+        if indexes.is_empty() {
+            return Err(kafka_failure(
+                ErrorCode::UnknownTopicOrPartition.number(),
+                text,
+                &format!("'{text}'"),
+                None,
+            ));
+        }
+        selected.entry(name.to_owned()).or_default().extend(indexes);
+    }
+    Ok(selected)
+}
+
+/// Iterates over all partitions, each with its `topic-index` name.
+fn partitions(response: &MetadataResponse) -> impl Iterator<Item = (String, &MetadataPartition)> {
+    response.topics.iter().flat_map(|topic| {
+        let name = topic.name.as_deref().unwrap_or_default();
+        topic.partitions.iter().map(move |it| (format!("{name}-{}", it.partition_index), it))
+    })
+}

@@ -1,0 +1,224 @@
+//! `alluvium cluster config`: the settings of running brokers.
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::describe_configs::DescribeConfigsResourceResult as Setting;
+use clap::{Args, Subcommand};
+use log_store::config::closest;
+use serde_json::json;
+
+use super::super::{
+    Context,
+    notice::note,
+    output::{Column, Report},
+    topic::parse_changes,
+};
+use crate::error::CommandError;
+
+// Kafka's config source codes. The lowest code takes precedence.
+const NODE_SOURCE: i8 = 2;
+const CLUSTER_SOURCE: i8 = 3;
+const STATIC: i8 = 4;
+
+#[derive(Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Show each broker's settings, and where their values come from
+    Get(GetArgs),
+    /// Change settings without a restart
+    Set(SetArgs),
+    /// Remove dynamic settings, reverting to the cluster-wide, static or default value
+    Unset(UnsetArgs),
+}
+
+#[derive(Args)]
+pub(crate) struct GetArgs {
+    /// Settings [default: those that can be changed without a restart]
+    #[arg(value_name = "KEY")]
+    keys: Vec<String>,
+    /// Only this broker
+    #[arg(long, value_name = "ID")]
+    node: Option<i32>,
+    /// Also show the settings that need a restart
+    #[arg(long, conflicts_with = "keys")]
+    all: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct SetArgs {
+    /// Settings, such as replica.absence.max.ms=3600000
+    #[arg(required = true, value_name = "KEY=VALUE")]
+    settings: Vec<String>,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Args)]
+pub(crate) struct UnsetArgs {
+    /// Settings, such as replica.absence.max.ms
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Args)]
+struct Scope {
+    /// Change only this broker's value, which overrides the cluster-wide value
+    #[arg(long, value_name = "ID")]
+    node: Option<i32>,
+    /// Validate the change without applying it
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl ConfigCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Get(_) => "cluster config get",
+            Self::Set(_) => "cluster config set",
+            Self::Unset(_) => "cluster config unset",
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Exit, CommandError> {
+    match command {
+        ConfigCommand::Get(arguments) => get(context, command.name(), arguments).await,
+        ConfigCommand::Set(SetArgs { settings, scope }) => {
+            change(context, command.name(), &parse_changes(settings, "log.retention.ms=86400000")?, scope)
+                .await
+        }
+        ConfigCommand::Unset(UnsetArgs { keys, scope }) => {
+            let keys: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();
+            change(context, command.name(), &keys, scope).await
+        }
+    }
+}
+
+/// Fetches the settings of broker `node`, or of all live brokers if `None`, sorted by node ID.
+async fn describe(
+    client: &Client,
+    node: Option<i32>,
+) -> Result<Vec<(i32, Result<Vec<Setting>, Failure>)>, Failure> {
+    let brokers = client.metadata(Some(&[])).await?.brokers;
+    let mut nodes: Vec<_> =
+        node.map_or_else(|| brokers.iter().map(|it| it.node_id).collect(), |node| vec![node]);
+    nodes.sort_unstable();
+    let mut described = Vec::new();
+    for node in nodes {
+        described.push((node, client.broker_configs(node).await));
+    }
+    Ok(described)
+}
+
+/// Rejects a config key that none of the brokers in `described` knows. Broker versions differ during a rolling upgrade,
+/// so it is enough that one broker knows the key.
+fn check_keys<'a>(
+    mut keys: impl Iterator<Item = &'a str>,
+    described: &[(i32, Result<Vec<Setting>, Failure>)],
+) -> Result<(), Failure> {
+    let names = || described.iter().flat_map(|(_, settings)| settings.iter().flatten()).map(|it| &*it.name);
+    let unknown = keys.find(|key| names().next().is_some() && !names().any(|name| name == *key));
+    let Some(key) = unknown else { return Ok(()) };
+    let hint = closest(key, names())
+        .map_or("alluvium cluster config get".to_owned(), |name| log_store::config::did_you_mean(key, name));
+    Err(Failure::usage(key, format!("brokers have no setting '{key}'")).hint(hint))
+}
+
+async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let described = describe(&client, arguments.node).await?;
+    check_keys(arguments.keys.iter().map(String::as_str), &described)?;
+    let columns = [
+        Column::left("NAME", "name"),
+        Column::right("BROKER", "broker"),
+        Column::left("VALUE", "value"),
+        Column::left("SOURCE", "source"),
+        Column::left("READ-ONLY", "read_only").wide(),
+    ];
+    let (mut report, mut shown) = (Report::new(command, &columns), Vec::new());
+    for (node, settings) in described {
+        match settings {
+            Ok(settings) => shown.extend(settings.into_iter().map(|setting| (setting, node))),
+            Err(failure) => report.fail(failure),
+        }
+    }
+    shown.retain(|(setting, _)| match &arguments.keys[..] {
+        [] => arguments.all || !setting.read_only,
+        keys => keys.iter().any(|key| **key == *setting.name),
+    });
+    shown.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
+    for (setting, node) in shown {
+        let source = match setting.config_source {
+            NODE_SOURCE => "node",
+            CLUSTER_SOURCE => "cluster",
+            STATIC => "static",
+            _ => "default",
+        };
+        report.row(json!({
+            "name": &*setting.name,
+            "broker": node,
+            "value": setting.value.as_deref(),
+            "source": source,
+            "read_only": setting.read_only,
+        }));
+    }
+    report.print(&context.terminal)
+}
+
+/// Predicts a setting's effective value after a change. The change sets the override at config level `source` to
+/// `value`. If `value` is `None`, the change removes that override.
+fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> Option<&'a str> {
+    let others = setting.synonyms.iter().filter(|it| it.name == setting.name && it.source != source);
+    let values =
+        others.map(|it| (it.source, it.value.as_deref())).chain(value.map(|value| (source, Some(value))));
+    values.min_by_key(|(source, _)| *source)?.1
+}
+
+async fn change(
+    context: &Context,
+    command: &'static str,
+    changes: &[(&str, Option<&str>)],
+    scope: &Scope,
+) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    // An offline broker is not an error: it picks up the change when it returns.
+    let before = describe(&client, scope.node).await?;
+    check_keys(changes.iter().map(|(key, _)| *key), &before)?;
+    client.alter_brokers(scope.node, changes, scope.dry_run).await?;
+    let columns = [
+        Column::left("NAME", "name"),
+        Column::right("BROKER", "broker"),
+        Column::left("CURRENT", "current"),
+        Column::left("NEW", "new"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new(command, &columns);
+    let source = if scope.node.is_some() { NODE_SOURCE } else { CLUSTER_SOURCE };
+    for (key, value) in changes {
+        let result = match (value.is_some(), scope.dry_run) {
+            (true, false) => "set",
+            (true, true) => "would be set",
+            (false, false) => "unset",
+            (false, true) => "would be unset",
+        };
+        for (node, settings) in &before {
+            let setting = settings.iter().flatten().find(|setting| *setting.name == **key);
+            if setting.is_some_and(|it| it.config_source < source) {
+                note(format!(
+                    "broker {node} keeps its own value; to remove it: alluvium cluster config unset {key} --node {node}"
+                ));
+            }
+            report.row(json!({
+                "name": key,
+                "broker": node,
+                "current": setting.and_then(|it| it.value.as_deref()),
+                "new": setting.map_or(*value, |it| value_after(it, source, *value)),
+                "result": result,
+            }));
+        }
+    }
+    report.print(&context.terminal)
+}

@@ -1,0 +1,177 @@
+//! `alluvium cluster health` and `info`. Both show the status that a broker reports. For Apache Kafka and older
+//! Alluvium versions, they derive it from a Metadata response.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use alluvium_client::{
+    Client, bracketed,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::time::parse_duration;
+use alluvium_protocol::{
+    Str,
+    messages::{
+        describe_cluster::{DescribeClusterBroker, HealthCheck},
+        metadata::{MetadataPartition, MetadataResponse},
+    },
+};
+use alluvium_service::operations::cluster::operator::{CONTROLLER_CHECK, MAX_LISTED};
+use clap::Args;
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        output::{Column, Report},
+    },
+    POLL_INTERVAL, partitions,
+};
+use crate::error::CommandError;
+
+#[derive(Args)]
+pub(crate) struct HealthArgs {
+    /// Refresh every two seconds until interrupted
+    #[arg(short, long)]
+    watch: bool,
+    /// Wait until all checks pass; with --timeout, give up after that long without a controller
+    #[arg(long, conflicts_with = "watch")]
+    wait: bool,
+    /// Give up waiting after this time, such as 90s or 10m
+    #[arg(long, requires = "wait", value_name = "DURATION", value_parser = duration)]
+    max_wait: Option<Duration>,
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text)
+        .map(|ms| Duration::from_millis(ms.unsigned_abs()))
+        .ok_or("expected a number with a unit: 90s, 10m")
+}
+
+pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<Exit, CommandError> {
+    let [begun, mut noted, mut had_controller] = [tokio::time::Instant::now(); 3];
+    let timeout =
+        context.settings.has_timeout_flag.then(|| Duration::from_millis(context.settings.timeout_ms));
+    loop {
+        let checked = checks(context).await;
+        let is_healthy = checked.as_ref().is_ok_and(|checks| checks.iter().all(|check| check.failures == 0));
+        if checked
+            .as_ref()
+            .is_ok_and(|checks| checks.iter().all(|it| &*it.name != CONTROLLER_CHECK || it.failures == 0))
+        {
+            had_controller = tokio::time::Instant::now();
+        }
+        let gives_up = timeout.is_some_and(|it| had_controller.elapsed() >= it)
+            || arguments.max_wait.is_some_and(|it| begun.elapsed() >= it);
+        if arguments.wait && !is_healthy && !gives_up {
+            if noted.elapsed() >= 5 * POLL_INTERVAL {
+                noted = tokio::time::Instant::now();
+                crate::notice::note("the cluster is not healthy yet; without --wait, this command shows why");
+            }
+            tokio::time::sleep(POLL_INTERVAL / 4).await;
+            continue;
+        }
+        let printed = report(&checked?).print(&context.terminal)?;
+        if !arguments.watch {
+            return Ok(if is_healthy { printed } else { Exit::Unhealthy });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn checks(context: &Context) -> Result<Vec<HealthCheck>, Failure> {
+    let client = Client::connect(&context.settings).await?;
+    match client.cluster_health().await? {
+        Some(response) => Ok(response.health),
+        None => Ok(checks_of_metadata(&client.metadata(None).await?)),
+    }
+}
+
+fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
+    let online: BTreeSet<i32> = response.brokers.iter().map(|broker| broker.node_id).collect();
+    let missing: BTreeSet<i32> = partitions(response)
+        .flat_map(|(_, partition)| partition.replica_nodes.iter().copied())
+        .filter(|node| !online.contains(node))
+        .collect();
+    let named = |is_failing: &dyn Fn(&MetadataPartition) -> bool| -> Vec<String> {
+        partitions(response).filter(|(_, partition)| is_failing(partition)).map(|(name, _)| name).collect()
+    };
+    let rows = [
+        ("brokers that answer", missing.iter().map(i32::to_string).collect()),
+        ("partitions with a leader", named(&|partition| partition.leader_id < 0)),
+        (
+            "partitions with all replicas in sync",
+            named(&|partition| partition.isr_nodes.len() < partition.replica_nodes.len()),
+        ),
+    ];
+    let check = |(name, failures): (&'static str, Vec<String>)| HealthCheck {
+        name: Str::from_static(name),
+        failures: i32::try_from(failures.len()).unwrap_or(i32::MAX),
+        first: failures.into_iter().take(MAX_LISTED).map(Str::from).collect(),
+    };
+    rows.map(check).into()
+}
+
+fn report(checks: &[HealthCheck]) -> Report {
+    let columns = [
+        Column::left("CHECK", "check").labels(&[("brokers that answer", "brokers up")]),
+        Column::left("OK", "well").in_csv("well"),
+        Column::right("COUNT", "wrong").in_csv("wrong"),
+        Column::left("FAILING", "which").in_csv("which"),
+    ];
+    let mut report = Report::new("cluster health", &columns);
+    for HealthCheck { name, failures, first } in checks {
+        let mut failing = first.iter().map(|it| &**it).collect::<Vec<_>>().join(", ");
+        let more = usize::try_from(*failures).unwrap_or(0).saturating_sub(first.len());
+        if more > 0 && !first.is_empty() {
+            failing.push_str(&format!(" and {more} more"));
+        }
+        report.row(json!({ "check": &**name, "well": *failures == 0, "wrong": failures, "which": failing }));
+    }
+    report
+}
+
+pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let response = client.metadata(None).await?;
+    let mut report = Report::new(
+        "cluster info",
+        &[
+            Column::right("BROKER", "broker"),
+            Column::left("ADDRESS", "address"),
+            Column::left("CONTROLLER", "controller"),
+            Column::right("LEADERS", "leads").in_csv("leads"),
+            Column::left("CLUSTER-ID", "cluster_id"),
+            Column::left("RACK", "rack").wide(),
+            Column::left("STATE", "state"),
+        ],
+    );
+    let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
+        http_url: Default::default(),
+        broker_id: it.node_id,
+        host: it.host,
+        port: it.port,
+        rack: it.rack,
+        is_fenced: false,
+        state: Str::from_static("up"),
+    });
+    let mut brokers = client.cluster_health().await?.map_or_else(|| listed.collect(), |it| it.brokers);
+    brokers.sort_by_key(|broker| broker.broker_id);
+    for broker in brokers {
+        let leads = response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .filter(|partition| partition.leader_id == broker.broker_id)
+            .count();
+        report.row(json!({
+            "broker": broker.broker_id,
+            "address": (broker.port >= 0).then(|| format!("{}:{}", bracketed(&broker.host), broker.port)),
+            "controller": broker.broker_id == response.controller_id,
+            "leads": leads,
+            "cluster_id": response.cluster_id.as_deref(),
+            "rack": broker.rack.as_deref(),
+            "state": &*broker.state,
+        }));
+    }
+    report.print(&context.terminal)
+}

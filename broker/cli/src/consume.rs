@@ -1,0 +1,732 @@
+//! `alluvium consume`: prints records from an offset or time range, or as a member of a group.
+
+mod shared;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_client::{
+    BACKOFF, Client, TopicPartition,
+    connection::kafka_failure,
+    consumer::{FetchOptions, Fetched, Fetcher, TIMEOUT},
+    failure::{Exit, Failure, exit_of},
+    group_member::GroupMember,
+};
+use alluvium_formats::{
+    offset_spec::{Bound, OffsetSpec, timestamp_hint},
+    records::json::{ConsumedRecord, to_json},
+    time::{Rfc3339, UTC_ASSUMED},
+};
+use alluvium_protocol::ErrorCode;
+use alluvium_schemas::Notes;
+use clap::Args;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    Context,
+    http::UrlArgs,
+    interrupted,
+    notice::{note, waiting_for, warn},
+    output::{Column, OutputMode, RowStream, Terminal, count_of},
+    record_format::RecordFormat,
+    schema::codecs::Decoding,
+    topic::resolve_topics,
+};
+use crate::error::CommandError;
+
+#[derive(Args)]
+#[command(
+    after_help = "Offsets (-o): start | end | 10 | 10:20 | +10 | -5 (the last 5 of each partition) | :end | @2026-02-14 | \
+     @2026-02-14:1h | @-48h:-24h. With a range, the command exits at the end of the range or the current end of the \
+     log. A time range selects records by timestamp, even if they are out of order. Times without a zone are \
+     UTC.\nFormats (-f): %t topic, %p partition, %o offset, %d timestamp, %k key, %v value, %h headers, %T %K %V \
+     lengths, %H number of headers; %v{hex} %v{base64} %o{big64} %d{rfc3339} %h{%k=%v }; \\n \\t \\xNN."
+)]
+pub(super) struct ConsumeArgs {
+    /// Topics, or patterns such as 'orders.*'
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// Start position or range [default: start]; with a group, the start applies only to partitions whose committed
+    /// offset is missing or out of range
+    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
+    offset: Option<String>,
+    /// The same as -o start
+    #[arg(long, hide = true)]
+    from_beginning: bool,
+    /// Exit after N records
+    #[arg(short, long, value_name = "N")]
+    num: Option<u64>,
+    /// Exit on reaching the end offsets seen at startup
+    #[arg(short, long)]
+    exit: bool,
+    /// How to print each record
+    #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["jsonl", "hex"])]
+    format: Option<String>,
+    /// Text that --format prints for a null key or value; `produce --null` reads it back as null [default: empty]
+    #[arg(long, value_name = "TEXT")]
+    null: Option<String>,
+    /// Print one JSON object per line
+    #[arg(long, conflicts_with = "hex")]
+    jsonl: bool,
+    /// Print keys and values in hexadecimal
+    #[arg(long)]
+    hex: bool,
+    /// Print keys and values that name a schema of the registry as JSON text
+    #[arg(long, conflicts_with = "hex")]
+    decode: bool,
+    #[command(flatten)]
+    urls: UrlArgs,
+    /// Read as a member of this group, and commit what was printed
+    #[arg(short, long, value_name = "GROUP", conflicts_with = "partitions")]
+    group: Option<String>,
+    /// Consume as a member of this share group; with -e, exit when no record is available
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "partitions", "offset", "from_beginning", "isolation"])]
+    share_group: Option<String>,
+    /// Acknowledge printed records as processed [default]
+    #[arg(long, requires = "share_group", conflicts_with_all = ["release", "reject"])]
+    ack: bool,
+    /// Release printed records for redelivery, up to the group's delivery limit; requires -n
+    #[arg(long, requires_all = ["share_group", "num"], conflicts_with = "reject")]
+    release: bool,
+    /// Reject printed records; they go to the group's dead-letter topic, if it has one
+    #[arg(long, requires = "share_group")]
+    reject: bool,
+    /// Do not commit offsets
+    #[arg(long, requires = "group")]
+    no_commit: bool,
+    /// Only these partitions
+    #[arg(short, long, value_name = "N,..", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(0..))]
+    partitions: Vec<i32>,
+    /// Whether records of open and aborted transactions are shown
+    #[arg(long, default_value = "read_uncommitted", value_name = "LEVEL",
+          value_parser = clap::builder::PossibleValuesParser::new(["read_uncommitted", "read_committed"]))]
+    isolation: String,
+}
+
+/// How often a group's progress is committed.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The output format for records, with its buffer.
+enum Sink<'a> {
+    Rows(RowStream<'a>, bool),
+    Format(RecordFormat, Vec<u8>),
+    Jsonl(Vec<u8>),
+}
+
+impl Sink<'_> {
+    fn record(&mut self, record: &ConsumedRecord, notes: &Notes, human: bool) -> Result<(), CommandError> {
+        let to_json = |record| {
+            let mut row = to_json(record);
+            if *notes != Notes::default()
+                && let (Value::Object(row), Value::Object(notes)) = (&mut row, json!(notes))
+            {
+                row.extend(notes);
+            }
+            row
+        };
+        match self {
+            Sink::Rows(rows, hex) => {
+                let mut row = to_json(record);
+                if human && record.timestamp >= 0 {
+                    row["timestamp"] = Value::from(Rfc3339(record.timestamp).to_string());
+                }
+                if *hex {
+                    let digits = |bytes: Option<&[u8]>| {
+                        bytes.map(|bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+                    };
+                    row["key"] = Value::from(digits(record.key.as_deref()));
+                    row["value"] = Value::from(digits(record.value.as_deref()));
+                }
+                // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
+                for field in ["key", "value"].into_iter().filter(|_| human) {
+                    if row[field] == "" {
+                        row[field] = Value::from("\"\"");
+                    }
+                }
+                rows.row(&row)
+            }
+            Sink::Format(format, out) => {
+                format.write(record, out);
+                Ok(())
+            }
+            Sink::Jsonl(out) => {
+                serde_json::to_writer(&mut *out, &to_json(record)).map_err(io::Error::from)?;
+                out.push(b'\n');
+                Ok(())
+            }
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), CommandError> {
+        let shown = if matches!(self, Sink::Jsonl(_)) {
+            alluvium_formats::printable::json
+        } else {
+            alluvium_formats::printable::lines
+        };
+        match self {
+            Sink::Rows(rows, _) => rows.flush(),
+            Sink::Format(_, out) | Sink::Jsonl(out) => {
+                let mut stdout = io::stdout().lock();
+                match io::IsTerminal::is_terminal(&stdout) {
+                    true => stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?,
+                    false => stdout.write_all(out)?,
+                }
+                stdout.flush()?;
+                out.clear();
+                Ok(())
+            }
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exit, CommandError> {
+    let spec = spec_of(context, &arguments)?;
+    let format = match &arguments.format {
+        None => None,
+        Some(text) => Some(
+            RecordFormat::parse(text)
+                .map_err(|reason| Failure::usage("--format", format!("--format {text}: {reason}")))?
+                .with_null(arguments.null.as_deref()),
+        ),
+    };
+    let client = Client::connect(&context.settings).await?;
+    let (mut names, missing) = resolve_topics(&client, &arguments.topics).await?;
+    if let Some(failure) = missing.into_iter().next() {
+        return Err(failure.into());
+    }
+    names.sort();
+    let partitions = client.partitions(&names).await?;
+    for number in &arguments.partitions {
+        if !partitions.iter().any(|partition| partition.partition == *number) {
+            let message = format!("partition {number} of {}: no such partition", names.join(", "));
+            return Err(Failure::kafka(
+                ErrorCode::UnknownTopicOrPartition.number(),
+                number.to_string(),
+                message,
+            )
+            .hint("alluvium topic describe TOPIC")
+            .into());
+        }
+    }
+    let partitions: Vec<TopicPartition> = partitions
+        .into_iter()
+        .filter(|partition| {
+            arguments.partitions.is_empty() || arguments.partitions.contains(&partition.partition)
+        })
+        .collect();
+    let mut watermarks = BTreeMap::new();
+    let mut offline = Vec::new();
+    for (partition, response) in client.each_watermarks(&partitions).await? {
+        match response {
+            Ok(limits) => drop(watermarks.insert(partition, limits)),
+            Err(failure) => offline.push((partition, failure)),
+        }
+    }
+    if let (true, Some((_, failure))) = (watermarks.is_empty(), offline.first()) {
+        return Err(failure.clone().into());
+    }
+    let mut starts = client.resolve(spec.from, &watermarks).await?;
+    let times = match &arguments.group {
+        None => spec.times(),
+        // A committed offset marks all earlier records as consumed. A group must therefore read a contiguous range, and
+        // cannot filter by timestamp.
+        Some(_) => (None, None),
+    };
+    let mut stops = match (spec.to, arguments.exit, times) {
+        (None, false, _) => None,
+        // Timestamps may be out of order, so scan to the end of the log for records in the time range.
+        (_, _, (_, Some(_))) => Some(client.resolve(Bound::End, &watermarks).await?),
+        (to, _, _) => Some(client.resolve(to.unwrap_or(Bound::End), &watermarks).await?),
+    };
+    for (partition, (log_start, log_end)) in &watermarks {
+        if let Some(start) = starts.get_mut(partition) {
+            *start = (*start).clamp(*log_start, *log_end);
+        }
+        // A bounded read never goes past the partition's current end offset.
+        if let Some(stop) = stops.as_mut().and_then(|stops| stops.get_mut(partition)) {
+            *stop = (*stop).min(*log_end);
+        }
+    }
+    if let Bound::Offset(offset) = spec.from
+        && let Some((partition, (start, _))) = watermarks.iter().find(|(_, (start, _))| offset < *start)
+    {
+        note(format!("{partition} begins at offset {start}: earlier records have been deleted"));
+    }
+    if let Bound::Offset(offset) = spec.from
+        && (stops.is_some() || arguments.group.is_none())
+        && watermarks.values().all(|(_, end)| offset > *end)
+    {
+        let name = names.join(", ");
+        let message = format!("no partition of {name} has reached offset {offset} yet");
+        let hint = match timestamp_hint(offset) {
+            Some(time) => format!("-o {time}"),
+            None => "alluvium topic offsets TOPIC".to_owned(),
+        };
+        return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
+    }
+    let decoding = match arguments.decode {
+        true => Some(Decoding::connect(context, &arguments.urls).await?),
+        false => None,
+    };
+    let sink = match (format, arguments.jsonl) {
+        (Some(format), _) => Sink::Format(format, Vec::new()),
+        (None, true) => Sink::Jsonl(Vec::new()),
+        (None, false) => {
+            let columns = [
+                Column::left("TOPIC", "topic")
+                    .at_least(names.iter().map(|name| name.len()).max().unwrap_or(0)),
+                Column::right("PARTITION", "partition"),
+                Column::right("OFFSET", "offset").at_least(8),
+                Column::left("TIMESTAMP", "timestamp").at_least(24),
+                Column::left("KEY", "key").at_least(10),
+                Column::left("VALUE", "value"),
+                Column::left("HEADERS", "headers").wide(),
+            ];
+            Sink::Rows(RowStream::start("consume", &columns, &context.terminal)?, arguments.hex)
+        }
+    };
+    let mut reading = ConsumeState {
+        sink,
+        decoding,
+        terminal: &context.terminal,
+        from_offset: match (spec.from, &arguments.group) {
+            (Bound::Offset(offset), None) => offset,
+            _ => 0,
+        },
+        times,
+        silent_since: Some(Instant::now()),
+        left: arguments.num,
+        stops,
+        positions: BTreeMap::new(),
+        offline: BTreeSet::new(),
+        failures: Vec::new(),
+    };
+    for (partition, failure) in offline {
+        reading.skip_offline(&partition, failure);
+    }
+    let options = FetchOptions {
+        read_committed: arguments.isolation == "read_committed",
+        skip_unavailable: true,
+        ..Default::default()
+    };
+    if let Some(group) = &arguments.share_group {
+        return shared::consume(&client, group, &names, &arguments, reading).await;
+    }
+    match &arguments.group {
+        None => consume_partitions(client, reading, starts, options).await,
+        Some(group) => {
+            let membership = Membership {
+                member: GroupMember::new(Arc::clone(&client), group, names),
+                client,
+                group,
+                starts,
+                options,
+                commits: !arguments.no_commit,
+                committed: BTreeMap::new(),
+                printed: BTreeMap::new(),
+                unreachable_since: None,
+                ignores_offset: arguments.offset.is_some(),
+            };
+            consume_group(membership, reading).await
+        }
+    }
+}
+
+/// Parses `--offset` and `--from-beginning` into the range to read.
+fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Failure> {
+    let Some(text) = arguments.offset.as_ref().filter(|_| !arguments.from_beginning) else {
+        return Ok(OffsetSpec { from: Bound::Start, to: None });
+    };
+    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
+        Failure::usage("--offset", format!("--offset {text}: {reason}"))
+            .hint("start, end, 10, 10:20, +10, -5, :end, @2026-02-14:1h or @-48h:-24h")
+    })?;
+    if utc_assumed {
+        note(format!("--offset {text}: {UTC_ASSUMED}"));
+    }
+    if arguments.group.is_some() && spec.times().1.is_some() {
+        note(format!(
+            "--offset {text}: a group reads a contiguous offset range, from the first record in the time range up to \
+             the first one after it"
+        ));
+    }
+    Ok(spec)
+}
+
+/// The output sink, limits and progress of a `consume` run.
+struct ConsumeState<'a> {
+    sink: Sink<'a>,
+    decoding: Option<Decoding>,
+    terminal: &'a Terminal,
+    /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
+    /// end instead. Fetches may then return records below this offset, and those records are skipped.
+    from_offset: i64,
+    /// Timestamp filter: (inclusive start, exclusive end).
+    times: (Option<i64>, Option<i64>),
+    /// When the last record was printed; `None` once the user has been told that the scan is still running.
+    silent_since: Option<Instant>,
+    /// Records left before the `--num` limit.
+    left: Option<u64>,
+    /// Exclusive stop offset per partition; `None` for an unbounded read.
+    stops: Option<BTreeMap<TopicPartition, i64>>,
+    /// The next offset to process in each partition.
+    positions: BTreeMap<TopicPartition, i64>,
+    /// Offline partitions that have already been reported to the user.
+    offline: BTreeSet<TopicPartition>,
+    /// Failures that determine the exit status. Unused with `Sink::Rows`, which tracks its own.
+    failures: Vec<Failure>,
+}
+
+/// If a read of a time range prints nothing for this long, the command reports that it is still scanning for
+/// out-of-order records.
+const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
+impl ConsumeState<'_> {
+    /// Fetches the schemas that `print` needs for these records.
+    async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
+        match &mut self.decoding {
+            Some(decoding) => decoding.prepare(records).await,
+            None => Ok(()),
+        }
+    }
+
+    fn print(&mut self, record: &ConsumedRecord) -> Result<(), CommandError> {
+        let human = matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide);
+        match self.decoding.as_mut().map(|it| it.decode(record)) {
+            Some((decoded, notes)) => self.sink.record(&decoded, &notes, human),
+            None => self.sink.record(record, &Notes::default(), human),
+        }
+    }
+
+    /// Prints the fetched records that are within the requested offset and time range. Cancel-safe.
+    async fn take(&mut self, fetched: &Fetched) -> Result<(), CommandError> {
+        self.prepare(&fetched.records).await?;
+        if let Some(failure) = &fetched.offline {
+            self.skip_offline(&fetched.partition, failure.clone());
+            return Ok(());
+        }
+        if self.stops.is_some() && self.offline.contains(&fetched.partition) {
+            return Ok(());
+        }
+        let stop = self.stop_of(&fetched.partition);
+        for record in &fetched.records {
+            if self.left == Some(0) || stop.is_some_and(|stop| record.offset >= stop) {
+                break;
+            }
+            self.positions.insert(fetched.partition.clone(), record.offset + 1);
+            if !self.wants(record) {
+                continue;
+            }
+            self.print(record)?;
+            self.silent_since = self.silent_since.map(|_| Instant::now());
+            if let Some(left) = &mut self.left {
+                *left -= 1;
+            }
+        }
+        if self.left != Some(0) {
+            let reached = stop.map_or(fetched.next_offset, |stop| fetched.next_offset.min(stop));
+            let position = self.positions.entry(fetched.partition.clone()).or_insert(reached);
+            *position = (*position).max(reached);
+        }
+        if self.times.1.is_some()
+            && self.silent_since.is_some_and(|since| since.elapsed() >= SCAN_NOTICE_DELAY)
+            && !self.is_done()
+        {
+            note("scanning to the end of the log for late records in the time range; press Ctrl-C to stop");
+            self.silent_since = None;
+        }
+        self.sink.flush()
+    }
+
+    fn wants(&self, record: &ConsumedRecord) -> bool {
+        let (from, to) = self.times;
+        record.offset >= self.from_offset
+            && from.is_none_or(|from| record.timestamp >= from)
+            && to.is_none_or(|to| record.timestamp < to)
+    }
+
+    /// Reports an offline partition and continues with the others. A read that has stop offsets does not wait for the
+    /// offline partition: it finishes the others, then exits with an error.
+    fn skip_offline(&mut self, partition: &TopicPartition, failure: Failure) {
+        self.positions.remove(partition);
+        if !self.offline.insert(partition.clone()) {
+            return;
+        }
+        let message = format!("{}; continuing with the other partitions", failure.message);
+        let failure = failure.with_message(message);
+        match (&self.stops, &mut self.sink) {
+            (None, _) => warn(failure),
+            (Some(_), Sink::Rows(rows, _)) => rows.fail(failure),
+            (Some(_), _) => {
+                self.terminal.print_failure(&failure);
+                self.failures.push(failure);
+            }
+        }
+    }
+
+    /// The partition's stop offset; `None` for an unbounded read.
+    fn stop_of(&self, partition: &TopicPartition) -> Option<i64> {
+        self.stops.as_ref().map(|stops| stops.get(partition).copied().unwrap_or(0))
+    }
+
+    fn is_open(&self, partition: &TopicPartition, position: i64) -> bool {
+        self.stop_of(partition).is_none_or(|stop| position < stop)
+    }
+
+    /// Positions of the partitions that have not reached their stop offset.
+    fn open(&self) -> BTreeMap<TopicPartition, i64> {
+        let positions = self.positions.iter().map(|(partition, position)| (partition.clone(), *position));
+        positions.filter(|(partition, position)| self.is_open(partition, *position)).collect()
+    }
+
+    /// Whether `--num` is reached, or every partition being read has reached its stop offset.
+    fn is_done(&self) -> bool {
+        self.left == Some(0)
+            || self.stops.is_some()
+                && !self.positions.iter().any(|(partition, position)| self.is_open(partition, *position))
+    }
+
+    fn finish(self, exit: Exit) -> Result<Exit, CommandError> {
+        let printed = match self.sink {
+            Sink::Rows(rows, _) => rows.finish()?,
+            _ => exit_of(&self.failures),
+        };
+        Ok(if exit == Exit::Success { printed } else { exit })
+    }
+
+    /// Finishes the output and reports a fatal error.
+    fn fail(self, failure: Failure) -> Result<Exit, CommandError> {
+        match self.sink {
+            Sink::Rows(mut rows, _) => {
+                rows.fail(failure);
+                rows.finish()
+            }
+            _ => Err(failure.into()),
+        }
+    }
+}
+
+async fn consume_partitions(
+    client: Arc<Client>,
+    mut reading: ConsumeState<'_>,
+    starts: BTreeMap<TopicPartition, i64>,
+    options: FetchOptions,
+) -> Result<Exit, CommandError> {
+    reading.positions = starts;
+    reading.sink.flush()?;
+    if reading.is_done() {
+        return reading.finish(Exit::Success);
+    }
+    let mut fetcher = Fetcher::start(client, reading.open(), options);
+    let mut interrupt = std::pin::pin!(interrupted());
+    loop {
+        tokio::select! {
+            fetched = fetcher.next() => match fetched {
+                Some(Ok(fetched)) => {
+                    match reading.take(&fetched).await {
+                        Err(CommandError::Failure(failure)) => return reading.fail(failure),
+                        taken => taken?,
+                    }
+                    if reading.is_done() {
+                        return reading.finish(Exit::Success);
+                    }
+                }
+                Some(Err(failure)) => return reading.fail(failure),
+                None => return reading.finish(Exit::Success),
+            },
+            () = &mut interrupt => return reading.finish(Exit::Interrupted),
+        }
+    }
+}
+
+/// Consumes as a group member. On exit, including errors and interrupts, commits the printed records and leaves the
+/// group.
+async fn consume_group(
+    mut membership: Membership<'_>,
+    mut reading: ConsumeState<'_>,
+) -> Result<Exit, CommandError> {
+    reading.sink.flush()?;
+    let ended = tokio::select! {
+        ended = membership.read(&mut reading) => ended,
+        () = interrupted() => Ok(Exit::Interrupted),
+    };
+    let committed = match ended {
+        // Do not commit: the last records may not have reached the process reading stdout.
+        Err(CommandError::OutputClosed | CommandError::Output(_)) => Ok(true),
+        _ => membership.commit(&reading.positions).await,
+    };
+    let group = membership.group;
+    membership.member.leave().await;
+    match (ended, committed) {
+        (Ok(exit), Ok(true)) => reading.finish(exit),
+        (Ok(_), Ok(false)) => {
+            let what = format!("group '{group}': the last records were not committed");
+            reading.fail(kafka_failure(ErrorCode::RebalanceInProgress.number(), group, &what, None))
+        }
+        (Err(CommandError::Failure(failure)), _) | (Ok(_), Err(failure)) => reading.fail(failure),
+        (Err(error), _) => Err(error),
+    }
+}
+
+/// Group membership and per-partition offsets for `consume --group`.
+struct Membership<'a> {
+    client: Arc<Client>,
+    group: &'a str,
+    member: GroupMember,
+    /// Start offsets for partitions without a committed offset.
+    starts: BTreeMap<TopicPartition, i64>,
+    options: FetchOptions,
+    /// False with `--no-commit`.
+    commits: bool,
+    /// The group's committed offsets, as last seen by this member.
+    committed: BTreeMap<TopicPartition, i64>,
+    /// For each partition that this process has ever owned, the offset after the last record that it printed.
+    printed: BTreeMap<TopicPartition, i64>,
+    /// Start of the current outage, if no broker is reachable.
+    unreachable_since: Option<Instant>,
+    /// True if `--offset` was given and the user has not yet been warned that committed offsets override it.
+    ignores_offset: bool,
+}
+
+/// The start offset of each readable partition, and the errors of offline partitions.
+type StartPositions = (BTreeMap<TopicPartition, i64>, Vec<(TopicPartition, Failure)>);
+
+impl Membership<'_> {
+    /// Joins the group and consumes, rejoining after each rebalance, until all requested records are printed.
+    /// Cancel-safe.
+    async fn read(&mut self, reading: &mut ConsumeState<'_>) -> Result<Exit, CommandError> {
+        loop {
+            let others = format!(
+                "group '{}': other members are rejoining, or the coordinator is unavailable",
+                self.group
+            );
+            let owned = waiting_for(others, self.member.join()).await?;
+            let offline;
+            (reading.positions, offline) = loop {
+                let placed = self.start_positions(&owned).await;
+                match self.tolerate_outage(placed)? {
+                    Some(placed) => break placed,
+                    None => tokio::time::sleep(BACKOFF).await,
+                }
+            };
+            for (partition, failure) in offline {
+                reading.skip_offline(&partition, failure);
+            }
+            if reading.is_done() || self.read_owned(reading).await? {
+                return Ok(Exit::Success);
+            }
+            let committed = self.commit(&reading.positions).await;
+            self.tolerate_outage(committed)?;
+            self.printed.append(&mut reading.positions.clone());
+        }
+    }
+
+    /// Turns unreachable-broker errors into `Ok(None)` for up to `TIMEOUT`, long enough for a broker to restart.
+    fn tolerate_outage<T>(&mut self, response: Result<T, Failure>) -> Result<Option<T>, Failure> {
+        match response {
+            Ok(response) => {
+                self.unreachable_since = None;
+                Ok(Some(response))
+            }
+            Err(failure) if failure.exit() == Exit::Unreachable => {
+                let since = *self.unreachable_since.get_or_insert_with(Instant::now);
+                if since.elapsed() < TIMEOUT { Ok(None) } else { Err(failure) }
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Chooses each partition's start offset. A partition resumes after its last printed or committed record, whichever
+    /// is later. If there is no such record, `--offset` sets the start.
+    async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
+        self.committed = self.client.committed(self.group).await?;
+        let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());
+        let mut resumed = 0;
+        for (partition, limits) in self.client.each_watermarks(owned).await? {
+            let (start, end) = match limits {
+                Ok(limits) => limits,
+                Err(failure) if failure.exit() == Exit::Failed => {
+                    offline.push((partition, failure));
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+            let known = self.committed.get(&partition).max(self.printed.get(&partition)).copied();
+            let fresh = self.starts.get(&partition).copied().unwrap_or(start).clamp(start, end);
+            let position = match known {
+                Some(known) if (start..=end).contains(&known) => {
+                    resumed += usize::from(known != fresh);
+                    known
+                }
+                // The committed offset is out of range, so reset it as `auto.offset.reset` would.
+                Some(known) => {
+                    let group = self.group;
+                    warn(format!(
+                        "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
+                    ));
+                    fresh
+                }
+                None => fresh,
+            };
+            positions.insert(partition, position);
+        }
+        if resumed > 0 && std::mem::replace(&mut self.ignores_offset, false) {
+            let group = self.group;
+            warn(format!(
+                "group '{group}' resumes from its committed offsets in {}; -o is for partitions without a commit. To \
+                 move it: alluvium group seek {group} --to PLACE",
+                count_of(resumed, "partition")
+            ));
+        }
+        self.ignores_offset = false;
+        Ok((positions, offline))
+    }
+
+    /// Consumes the assigned partitions. Returns `true` when done, or `false` if the member must rejoin.
+    async fn read_owned(&mut self, reading: &mut ConsumeState<'_>) -> Result<bool, CommandError> {
+        let mut fetcher = Fetcher::start(Arc::clone(&self.client), reading.open(), self.options);
+        let mut next_commit = Instant::now() + COMMIT_INTERVAL;
+        loop {
+            tokio::select! {
+                Some(fetched) = fetcher.next() => {
+                    reading.take(&fetched?).await?;
+                    if reading.is_done() {
+                        return Ok(true);
+                    }
+                }
+                rejoin_needed = self.member.rejoin_needed() => {
+                    rejoin_needed?;
+                    return Ok(false);
+                }
+                () = tokio::time::sleep_until(next_commit) => {
+                    let committed = self.commit(&reading.positions).await;
+                    self.tolerate_outage(committed)?;
+                    next_commit = Instant::now() + COMMIT_INTERVAL;
+                }
+            }
+        }
+    }
+
+    /// Commits the positions that changed since the last commit. Returns `false` if the group has rebalanced without
+    /// this member.
+    async fn commit(&mut self, positions: &BTreeMap<TopicPartition, i64>) -> Result<bool, Failure> {
+        if !self.commits {
+            return Ok(true);
+        }
+        let changes: BTreeMap<TopicPartition, i64> = positions
+            .iter()
+            .filter(|(partition, position)| self.committed.get(*partition) != Some(*position))
+            .map(|(partition, position)| (partition.clone(), *position))
+            .collect();
+        let taken = self.member.commit(&changes).await?;
+        if taken {
+            self.committed.extend(changes);
+        }
+        Ok(taken)
+    }
+}

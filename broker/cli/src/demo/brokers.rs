@@ -1,0 +1,294 @@
+//! The demo's brokers. They run as threads, or with `--chaos` as child processes that can be killed.
+
+use std::{
+    io::{BufRead, BufReader},
+    net::TcpListener,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+    sync::Arc,
+    thread::JoinHandle,
+};
+
+use alluvium_client::failure::Exit;
+use alluvium_service::{
+    config::Config,
+    launch::{Addresses, Ephemeral, ServerOptions, Sockets},
+};
+use serde_json::Value;
+use tokio::{sync::oneshot, task::JoinSet};
+
+use super::{DemoArgs, Failure, ports};
+use crate::Server;
+
+/// WAL file size when the data directory is temporary.
+const WAL_FILE_BYTES: &str = "4194304";
+
+/// Broker settings as (name, value) pairs.
+type Set = Vec<(&'static str, String)>;
+
+pub(super) struct Brokers {
+    members: Vec<Member>,
+    /// Removes the temporary data when the demo ends.
+    _temporary: Option<Ephemeral>,
+}
+
+struct Member {
+    set: Set,
+    handle: BrokerHandle,
+}
+
+enum BrokerHandle {
+    Thread { stop: oneshot::Sender<()>, thread: JoinHandle<anyhow::Result<()>> },
+    Process(Process),
+    Ended,
+}
+
+/// A broker in a child process.
+struct Process {
+    child: Child,
+    /// Reads the child's standard error to its end, and returns the error that the child exited with.
+    error: JoinHandle<Option<String>>,
+    /// Kept so that the ports stay reserved while the broker is down.
+    sockets: Arc<Sockets>,
+    /// The child process's standard input. The child stops when this stream closes. That happens whenever the demo
+    /// exits, even if the demo is killed with SIGKILL.
+    _stdin: UnixStream,
+    /// The task that rejects connections once the child has exited. Dropping this field aborts the task.
+    _rejecting: JoinSet<std::io::Result<()>>,
+}
+
+fn address(listener: &TcpListener) -> Result<String, Failure> {
+    listener
+        .local_addr()
+        .map(|address| address.to_string())
+        .map_err(|error| failed("cannot get the listener's address", error))
+}
+
+fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
+    Failure::local(Exit::Failed, "SERVER", "broker", format!("{what}: {error}"))
+}
+
+impl Brokers {
+    /// Starts the brokers. Each returned receiver yields a broker's addresses once that broker is ready for clients.
+    pub(super) fn start(
+        server: Server,
+        arguments: &DemoArgs,
+    ) -> Result<(Self, Vec<oneshot::Receiver<Addresses>>), Failure> {
+        let temporary = match &arguments.keep {
+            Some(_) => None,
+            None => {
+                let made = Ephemeral::create(&std::env::temp_dir());
+                Some(made.map_err(|error| failed("cannot create a temporary directory", error))?)
+            }
+        };
+        let folder = match (&arguments.keep, &temporary) {
+            (Some(folder), _) => folder.clone(),
+            (None, Some(temporary)) => temporary.data_dir(),
+            (None, None) => PathBuf::new(),
+        };
+        // If the data directory comes from an earlier single-broker demo, start one broker and ignore `--nodes`.
+        let count = if folder.join("meta.toml").is_file() { 1 } else { arguments.nodes };
+        let sockets =
+            ports::bind(arguments.port, count).map_err(|error| failed("the broker did not start", error))?;
+        let peers = sockets.iter().map(|sockets| address(&sockets.peer)).collect::<Result<Vec<_>, _>>()?;
+        let mut brokers = Self { members: Vec::new(), _temporary: temporary };
+        let mut ready = Vec::new();
+        for (index, sockets) in sockets.into_iter().enumerate() {
+            let data = if count == 1 { folder.clone() } else { folder.join(format!("broker-{}", index + 1)) };
+            let mut set: Set = vec![
+                ("node.id", (index + 1).to_string()),
+                ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
+                ("admin.listen", address(&sockets.admin)?),
+                ("http.listen", address(&sockets.http)?),
+                ("amqp.listen", address(&sockets.amqp)?),
+                ("mqtt.listen", address(&sockets.mqtt)?),
+                ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
+                ("log.dir", data.display().to_string()),
+                ("group.initial.rebalance.delay.ms", "0".to_owned()),
+                // The demo has few partitions, so it can afford per-partition metrics.
+                ("metrics.partition.level", "all".to_owned()),
+            ];
+            if count > 1 {
+                set.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
+            }
+            if arguments.keep.is_none() {
+                set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
+            }
+            let (handle, ready_receiver) = match arguments.chaos {
+                true => process(&set, Arc::new(sockets))?,
+                false => thread(server, &set, Arc::new(sockets))?,
+            };
+            ready.push(ready_receiver);
+            brokers.members.push(Member { set, handle });
+        }
+        Ok((brokers, ready))
+    }
+
+    /// Each broker's URL for `amqp` or `mqtt`.
+    pub(super) fn urls(&self, protocol: &str) -> Vec<String> {
+        let settings = self.members.iter().flat_map(|member| &member.set);
+        settings
+            .filter(|(name, _)| name.strip_suffix(".listen") == Some(protocol))
+            .map(|(_, address)| format!("{protocol}://{address}"))
+            .collect()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Kills a broker, as `kill -9` does.
+    pub(super) fn kill(&mut self, index: usize) {
+        if let BrokerHandle::Process(Process { child, .. }) = &mut self.members[index].handle {
+            // The child may have exited already.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Restarts a killed broker on the same sockets, and waits until it serves clients.
+    pub(super) async fn restart(&mut self, index: usize) -> Result<(), Failure> {
+        let member = &mut self.members[index];
+        let BrokerHandle::Process(killed) = &member.handle else { return Ok(()) };
+        let (handle, ready) = process(&member.set, Arc::clone(&killed.sockets))?;
+        member.handle = handle;
+        ready.await.map(drop).map_err(|_| failed("a broker did not restart", self.reason(index)))
+    }
+
+    /// Returns the startup error of a broker that has exited.
+    pub(super) fn reason(&mut self, index: usize) -> String {
+        let error = match std::mem::replace(&mut self.members[index].handle, BrokerHandle::Ended) {
+            BrokerHandle::Process(Process { mut child, error, .. }) => {
+                let _ = child.wait();
+                error.join().ok().flatten()
+            }
+            handle => handle.join().err(),
+        };
+        error.unwrap_or_else(|| "it exited before it was ready".to_owned())
+    }
+
+    /// Stops all brokers.
+    pub(super) fn stop(mut self, exit: Exit) -> Exit {
+        let mut handles = Vec::new();
+        for member in &mut self.members {
+            handles.push(match std::mem::replace(&mut member.handle, BrokerHandle::Ended) {
+                BrokerHandle::Thread { stop, thread } => {
+                    // The broker may have stopped already.
+                    let _ = stop.send(());
+                    BrokerHandle::Thread { stop: oneshot::channel().0, thread }
+                }
+                handle => handle,
+            });
+        }
+        let mut exit = exit;
+        for handle in handles {
+            if let Err(reason) = handle.join() {
+                eprintln!("error: a broker did not stop cleanly: {reason}");
+                exit = Exit::Failed;
+            }
+        }
+        exit
+    }
+}
+
+impl BrokerHandle {
+    fn join(self) -> Result<(), String> {
+        match self {
+            Self::Ended => Ok(()),
+            Self::Thread { thread, .. } => match thread.join() {
+                Ok(ended) => ended.map_err(|error| format!("{error:#}")),
+                Err(_) => Err("the broker thread panicked".to_owned()),
+            },
+            // Killing is safe: the data is either temporary or recovered on the next start.
+            Self::Process(Process { mut child, .. }) => {
+                child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| error.to_string())
+            }
+        }
+    }
+}
+
+fn thread(
+    server: Server,
+    set: &Set,
+    sockets: Arc<Sockets>,
+) -> Result<(BrokerHandle, oneshot::Receiver<Addresses>), Failure> {
+    let set: Vec<_> = set.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let options = ServerOptions {
+        config: Config::with(&set).map_err(|error| Failure::usage("demo", error.to_string()))?,
+        ephemeral: false,
+        print_ready: false,
+        temporary: std::env::temp_dir(),
+        disk: Arc::new(log_store::disk::RealDisk),
+    };
+    let (stop, stopped) = oneshot::channel();
+    let (ready_sender, ready) = oneshot::channel();
+    let thread = std::thread::Builder::new()
+        .name("broker".to_owned())
+        .spawn(move || {
+            let on_ready = |addresses: &Addresses| {
+                // Ignore a failed send: the receiver is dropped if the demo was interrupted.
+                let _ = ready_sender.send(addresses.clone());
+            };
+            (server.run_until)(sockets, options, stopped, Box::new(on_ready))
+        })
+        .map_err(|error| failed("cannot spawn a thread", error))?;
+    Ok((BrokerHandle::Thread { stop, thread }, ready))
+}
+
+/// Starts a broker in a child process that exits when the demo does.
+fn process(
+    set: &Set,
+    sockets: Arc<Sockets>,
+) -> Result<(BrokerHandle, oneshot::Receiver<Addresses>), Failure> {
+    let program =
+        std::env::current_exe().map_err(|error| failed("cannot locate the current executable", error))?;
+    let (stdin, child_stdin) =
+        UnixStream::pair().map_err(|error| failed("cannot create a socket pair", error))?;
+    sockets.send(&stdin).map_err(|error| failed("could not pass the sockets", error))?;
+    let mut child = Command::new(program)
+        .args(["server", "--sockets-from-stdin", "--until-stdin-ends", "--print-ready", "json"])
+        .args(set.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
+        .stdin(OwnedFd::from(child_stdin))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| failed("cannot spawn a process", error))?;
+    let stderr = child.stderr.take();
+    let error = std::thread::spawn(move || {
+        let lines = BufReader::new(stderr?).split(b'\n').map_while(Result::ok);
+        lines
+            .filter_map(|line| Some(String::from_utf8_lossy(line.strip_prefix(b"error: ")?).into_owned()))
+            .last()
+    });
+    let (ready_sender, ready) = oneshot::channel();
+    let (alive, exited) = oneshot::channel::<()>();
+    if let Some(stdout) = child.stdout.take() {
+        std::thread::spawn(move || {
+            let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
+            // A broker that fails to start prints nothing; the receiver then sees `ready_sender` dropped.
+            if let Some(addresses) = lines.next().as_deref().and_then(parse_ready_line) {
+                let _ = ready_sender.send(addresses);
+            }
+            // The pipe closes when the child exits, whoever killed it.
+            lines.for_each(drop);
+            drop(alive);
+        });
+    }
+    let (mut rejecting, reserved) = (JoinSet::new(), Arc::clone(&sockets));
+    rejecting.spawn(async move {
+        let _ = exited.await;
+        ports::reject_connections(&reserved).await
+    });
+    Ok((
+        BrokerHandle::Process(Process { child, error, sockets, _stdin: stdin, _rejecting: rejecting }),
+        ready,
+    ))
+}
+
+fn parse_ready_line(line: &str) -> Option<Addresses> {
+    let ready: Value = serde_json::from_str(line).ok()?;
+    let text = |name: &str| ready[name].as_str().map(str::to_owned);
+    let node_id = i32::try_from(ready["node_id"].as_i64()?).ok()?;
+    Some(Addresses { http: text("http"), bootstrap: text("bootstrap")?, admin: text("admin"), node_id })
+}

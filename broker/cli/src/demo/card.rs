@@ -1,0 +1,187 @@
+//! The summary ("card") that the demo prints at startup: what is running, and commands to paste. It fits in 80 columns.
+
+use std::path::{Path, PathBuf};
+
+use alluvium_service::launch::Addresses;
+
+use super::{
+    DemoArgs, KILL_INTERVAL, PARTITIONS, TOPIC,
+    queue::{DEAD_LETTER_TOPIC, GROUP, JOB_TOPIC},
+};
+use crate::{Context, output::process_env};
+
+const COLUMNS: usize = 80;
+
+pub(super) fn card(
+    context: &Context,
+    arguments: &DemoArgs,
+    addresses: &[Addresses],
+    urls: &[Vec<String>; 2],
+) -> String {
+    let program = match (std::env::current_exe(), std::env::current_dir()) {
+        (Ok(executable), Ok(folder)) => {
+            program(&executable, &process_env("PATH").unwrap_or_default(), &folder)
+        }
+        _ => "alluvium".to_owned(),
+    };
+    // An environment variable or config file may point the CLI at another broker. The printed example commands then
+    // need `-B` to reach the demo.
+    let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
+    [summary(arguments, addresses, urls), commands(&program, is_default, &addresses[0]), footer(arguments)]
+        .join("\n")
+}
+
+fn summary(arguments: &DemoArgs, addresses: &[Addresses], [amqp, mqtt]: &[Vec<String>; 2]) -> String {
+    let bootstrap: Vec<_> = addresses.iter().map(|node| node.bootstrap.as_str()).collect();
+    let http: Vec<_> = addresses.iter().filter_map(|node| node.http.as_deref()).collect();
+    let (brokers, durable) = match addresses.len() {
+        1 => ("one broker".to_owned(), "on disk"),
+        count => (format!("{count} brokers"), "on a majority of disks"),
+    };
+    let data = match &arguments.keep {
+        Some(path) => format!("kept in {}", path.display()),
+        None => "temporary, removed on exit".to_owned(),
+    };
+    let rate = arguments.rate;
+    let rows = [
+        ("Alluvium:", format!("{brokers} at {}", bootstrap.join(", "))),
+        ("Console:", http.first().copied().unwrap_or("none").to_owned()),
+        ("HTTP API:", http.join(", ")),
+        ("AMQP:", amqp.join(", ")),
+        ("MQTT:", mqtt.join(", ")),
+        ("Metrics:", format!("http://{}/metrics", addresses[0].admin.as_deref().unwrap_or("none"))),
+        ("Data:", format!("{data}; acknowledged once {durable}")),
+        ("Topic:", format!("{TOPIC}, {PARTITIONS} partitions, {rate} records/s")),
+        ("Groups:", "dashboard (at the tail), replay (rereads all), analytics (too slow)".to_owned()),
+        ("Queue:", format!("{JOB_TOPIC}, share group {GROUP}; rejected jobs go to {DEAD_LETTER_TOPIC}")),
+    ];
+    rows.iter().map(|(label, text)| wrap(&format!("{label:>9} "), text.split(' '), 10, "")).collect()
+}
+
+fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
+    let bootstrap = &first.bootstrap;
+    let option = (!is_default).then(|| format!("-B {bootstrap}"));
+    let ours = |arguments: &str| {
+        wrap("  ", [program].into_iter().chain(arguments.split(' ')).chain(option.as_deref()), 6, " \\")
+    };
+    let other = |words: &[&str]| wrap("  ", words.iter().copied(), 6, " \\");
+    let http = first.http.as_deref().unwrap_or_default();
+    [
+        ours(&format!("consume {TOPIC} -o -5 -n 5")),
+        ours("group lag dashboard"),
+        ours(&format!(r#"produce {TOPIC} '{{"hello":"world"}}' -k me"#)),
+        ours(&format!("queue describe {GROUP}")),
+        ours(&format!("consume {DEAD_LETTER_TOPIC} -n 1 --jsonl")),
+        other(&["curl", &format!("'{http}/v1/topics/{TOPIC}/records?offset=-1&limit=3'")]),
+        other(&[&format!("kcat -b {bootstrap} -t {TOPIC} -C -o -5 -c 5")]),
+        // The shell removes a backslash and newline inside double quotes too, so Python sees one line.
+        other(&[
+            "python3 -c \"from confluent_kafka import Consumer;",
+            &format!("c = Consumer({{'bootstrap.servers': '{bootstrap}',"),
+            "'group.id': 'me'});",
+            &format!("c.subscribe(['{TOPIC}']);"),
+            "[print(m.value().decode()) for m in iter(lambda: c.poll(10), None)]\"",
+        ]),
+    ]
+    .concat()
+}
+
+fn footer(arguments: &DemoArgs) -> String {
+    let seconds = KILL_INTERVAL.as_secs();
+    let chaos = match arguments.chaos {
+        true => format!("--chaos kills a broker every {seconds} seconds; lost records are counted below."),
+        false => format!("Run with --chaos to kill a broker every {seconds} seconds and count lost records."),
+    };
+    format!("  {chaos}\n  Ctrl-C stops the demo.\n")
+}
+
+/// Word-wraps `words`, starting the first line with `prefix`. Later lines are indented by `indent`, and every line but
+/// the last ends with `continuation`.
+///
+/// A word is never split, so a path that is longer than a line exceeds [`COLUMNS`].
+fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, continuation: &str) -> String {
+    let mut words = words.peekable();
+    let (mut text, mut line) = (String::new(), format!("{prefix}{}", words.next().unwrap_or_default()));
+    while let Some(word) = words.next() {
+        let reserved = if words.peek().is_some() { continuation.len() } else { 0 };
+        if line.chars().count() + 1 + word.chars().count() + reserved <= COLUMNS {
+            line = format!("{line} {word}");
+        } else {
+            text += &format!("{line}{continuation}\n");
+            line = format!("{:indent$}{word}", "");
+        }
+    }
+    format!("{text}{line}\n")
+}
+
+/// Returns the shell command that runs `executable`. `path` is the value of the PATH variable. If searching `path`
+/// finds this executable, the command is `alluvium`. Otherwise the command is the executable's file path, which is
+/// relative if the file is inside `folder`.
+fn program(executable: &Path, path: &str, folder: &Path) -> String {
+    let on_path =
+        std::env::split_paths(path).map(|folder| folder.join("alluvium")).find(|file| file.is_file());
+    let same = |file: PathBuf| file.canonicalize().ok() == executable.canonicalize().ok();
+    if on_path.is_some_and(same) {
+        return "alluvium".to_owned();
+    }
+    let below = executable.strip_prefix(folder).ok();
+    let name = match below {
+        Some(below) if below.components().count() == 1 => format!("./{}", below.display()),
+        Some(below) => below.display().to_string(),
+        None => executable.display().to_string(),
+    };
+    let plain = |character: char| character.is_alphanumeric() || "/._-+@".contains(character);
+    match name.chars().all(plain) {
+        true => name,
+        false => format!("'{}'", name.replace('\'', "'\\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_card_fits_with_any_number_of_brokers_and_long_paths() {
+        let node = |node_id| Addresses {
+            bootstrap: format!("127.0.0.1:6000{node_id}"),
+            admin: Some(format!("127.0.0.1:6100{node_id}")),
+            http: Some(format!("http://127.0.0.1:6200{node_id}")),
+            node_id,
+        };
+        for (nodes, length) in (1..=7).flat_map(|nodes| (1..=69).map(move |length| (nodes, length))) {
+            let addresses: Vec<_> = (1..=i32::from(nodes)).map(node).collect();
+            let path = "p".repeat(length);
+            let (keep, chaos) = (Some(PathBuf::from(&path)), nodes > 3);
+            let arguments = DemoArgs { rate: u64::MAX, keep, port: None, nodes, chaos, print_ready: None };
+            let card = summary(
+                &arguments,
+                &addresses,
+                &["amqp", "mqtt"].map(|it| vec![format!("{it}://127.0.0.1:63001"); nodes.into()]),
+            ) + &commands(&path, false, &addresses[0])
+                + &footer(&arguments);
+            assert!(card.lines().all(|line| line.len() <= COLUMNS), "{card}");
+            assert!(addresses.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
+            assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 5, "{card}");
+        }
+    }
+
+    #[test]
+    fn the_program_is_named_as_a_shell_finds_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let root = folder.path().canonicalize().expect("its path");
+        let (bin, other) = (root.join("bin"), root.join("it's mine"));
+        for folder in [&bin, &other] {
+            std::fs::create_dir(folder).expect("a folder");
+            std::fs::write(folder.join("alluvium"), "").expect("a file");
+        }
+        let ours = bin.join("alluvium");
+        let named = |path: &Path, from: &Path| program(&ours, &path.display().to_string(), from);
+        assert_eq!(named(&bin, &root), "alluvium");
+        assert_eq!(named(&other, &root), "bin/alluvium");
+        assert_eq!(named(&root, &bin), "./alluvium");
+        assert_eq!(named(&root, &other), ours.display().to_string());
+        let named = program(&other.join("alluvium"), "", &root);
+        assert_eq!(named, r"'it'\''s mine/alluvium'");
+    }
+}

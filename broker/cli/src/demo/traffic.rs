@@ -1,0 +1,219 @@
+//! The traffic on the topic `orders`: one producer and three consumer groups.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use alluvium_client::{
+    Client, TopicPartition,
+    consumer::{FetchOptions, Fetcher},
+    failure::Failure,
+    group_member::GroupMember,
+    lock,
+    producer::{Producer, ProducerOptions},
+};
+use alluvium_formats::records::json::ProducedRecord;
+use alluvium_service::clock::{Clock, entropy};
+use bytes::Bytes;
+use serde_json::json;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::{Counters, PARTITIONS, TOPIC};
+use crate::settings::Settings;
+
+/// Generates a random sample order.
+fn order(number: u64, now_ms: i64) -> ProducedRecord {
+    const ITEMS: [(&str, u64); 6] = [
+        ("espresso", 250),
+        ("flat white", 420),
+        ("croissant", 310),
+        ("bagel", 480),
+        ("orange juice", 390),
+        ("beans 250 g", 1190),
+    ];
+    const CITIES: [&str; 5] = ["Lisbon", "Kyoto", "Nairobi", "Tallinn", "Valparaiso"];
+    let random = entropy();
+    let pick = |shift: u32, sides: u64| usize::try_from((random >> shift) % sides).unwrap_or(0);
+    let (item, price) = ITEMS[pick(0, 6)];
+    let quantity = 1 + (random >> 8) % 4;
+    let customer = format!("customer-{:03}", (random >> 16) % 400);
+    let value = json!({
+        "order": number,
+        "customer": customer,
+        "item": item,
+        "quantity": quantity,
+        "cents": price * quantity,
+        "city": CITIES[pick(32, 5)],
+    });
+    ProducedRecord {
+        key: Some(Bytes::from(customer)),
+        value: Some(Bytes::from(value.to_string())),
+        timestamp: Some(now_ms),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counters: Arc<Counters>) {
+    let result = async {
+        let (mut producer, mut deliveries) =
+            Producer::new(client, TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
+        let began = Instant::now();
+        let mut number = 0_u64;
+        loop {
+            #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
+            let due = began + Duration::from_secs_f64(number as f64 / rate as f64);
+            tokio::select! {
+                () = tokio::time::sleep_until(due) => {
+                    producer.send(order(number, clock.now_ms()), number).await?;
+                    number += 1;
+                }
+                Some(delivery) = deliveries.recv() => {
+                    let offset = delivery.result?;
+                    lock(&counters.tally).acknowledged(delivery.token, (delivery.partition, offset));
+                    counters.produced.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// Runs a member of the `dashboard` group, which tails the topic. Static membership lets it rejoin immediately when a
+/// demo with `--keep` restarts.
+pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member =
+            GroupMember::new(Arc::clone(&client), "dashboard", vec![TOPIC.into()]).with_instance_id(name);
+        loop {
+            let mut positions =
+                member.join().await?.into_iter().map(|partition| (partition, 0)).collect::<BTreeMap<_, _>>();
+            let committed = client.committed("dashboard").await?;
+            for (partition, position) in &mut positions {
+                *position = committed.get(partition).copied().unwrap_or(0);
+            }
+            let mut fetcher = Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+            let mut next_commit = Instant::now() + Duration::from_secs(1);
+            loop {
+                tokio::select! {
+                    Some(fetched) = fetcher.next() => {
+                        let fetched = fetched?;
+                        counters.dashboard.fetch_add(fetched.count, Ordering::Relaxed);
+                        lock(&counters.positions).insert(fetched.partition.clone(), fetched.next_offset);
+                        positions.insert(fetched.partition, fetched.next_offset);
+                    }
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
+                        break;
+                    }
+                    () = tokio::time::sleep_until(next_commit) => {
+                        next_commit = Instant::now() + Duration::from_secs(1);
+                        member.commit(&positions).await?;
+                    }
+                }
+            }
+            member.commit(&positions).await?;
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// Runs the `replay` group, which repeatedly reads the topic from start to end and commits.
+pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member =
+            GroupMember::new(Arc::clone(&client), "replay", vec![TOPIC.into()]).with_instance_id("replay-1");
+        loop {
+            let owned = member.join().await?;
+            loop {
+                let watermarks = client.watermarks(&owned).await?;
+                let mut positions: BTreeMap<TopicPartition, i64> =
+                    watermarks.iter().map(|(partition, (start, _))| (partition.clone(), *start)).collect();
+                let behind = |positions: &BTreeMap<TopicPartition, i64>| {
+                    watermarks.iter().any(|(partition, (_, end))| {
+                        positions.get(partition).is_some_and(|position| position < end)
+                    })
+                };
+                let mut fetcher =
+                    Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+                while behind(&positions) {
+                    let Some(fetched) = fetcher.next().await else { break };
+                    let fetched = fetched?;
+                    counters.replayed.fetch_add(fetched.count, Ordering::Relaxed);
+                    positions.insert(fetched.partition, fetched.next_offset);
+                }
+                drop(fetcher);
+                member.commit(&positions).await?;
+                counters.replays.fetch_add(1, Ordering::Relaxed);
+                tokio::select! {
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
+                        break;
+                    }
+                    () = tokio::time::sleep(Duration::from_secs(5)) => {}
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// `analytics` reads at half of the producer's rate for this many seconds, and then catches up at three times that rate.
+const SLOW_SECONDS: u64 = 180;
+
+/// Runs the `analytics` group, which is too slow for a while, so that the console has lag to show.
+pub(super) async fn analytics(settings: Settings, rate: u64, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member = GroupMember::new(Arc::clone(&client), "analytics", vec![TOPIC.into()])
+            .with_instance_id("analytics-1");
+        let (mut seconds, mut ticks) = (0, tokio::time::interval(Duration::from_secs(1)));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            let (owned, committed) = (member.join().await?, client.committed("analytics").await?);
+            let mut positions: BTreeMap<_, _> =
+                owned.into_iter().map(|it| (it.clone(), committed.get(&it).copied().unwrap_or(0))).collect();
+            let mut fetcher = Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+            // The group fetches ahead, and commits what it has processed.
+            let mut fetched = positions.clone();
+            loop {
+                tokio::select! {
+                    Some(records) = fetcher.next() => {
+                        let records = records?;
+                        fetched.insert(records.partition, records.next_offset);
+                    }
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
+                        break;
+                    }
+                    _ = ticks.tick() => {
+                        let is_slow = seconds % (SLOW_SECONDS * 4 / 3) < SLOW_SECONDS;
+                        let pace = if is_slow { rate / 2 } else { rate.saturating_mul(3) };
+                        let share = i64::try_from(pace).unwrap_or(i64::MAX) / i64::from(PARTITIONS);
+                        for (partition, position) in &mut positions {
+                            *position = fetched[partition].min(position.saturating_add(share.max(1)));
+                        }
+                        seconds += 1;
+                        member.commit(&positions).await?;
+                    }
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}

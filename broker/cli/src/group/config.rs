@@ -1,0 +1,101 @@
+//! `alluvium group config`: manages a group's settings. The group does not have to exist yet.
+
+use alluvium_client::{
+    Client,
+    connection::succeeded,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::{
+    describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
+    incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
+};
+use clap::Args;
+use serde_json::json;
+
+use crate::{
+    Context,
+    error::CommandError,
+    output::{Column, Report},
+};
+
+/// Kafka's codes for the GROUP resource type and the DYNAMIC_GROUP_CONFIG source.
+const GROUP: i8 = 32;
+const SET_ON_GROUP: i8 = 8;
+
+#[derive(Args)]
+pub(crate) struct ConfigArgs {
+    /// The group
+    group: String,
+    /// Settings to change; NAME= resets a setting to its default
+    #[arg(value_name = "NAME=VALUE", value_parser = change)]
+    changes: Vec<AlterableConfig>,
+}
+
+fn change(text: &str) -> Result<AlterableConfig, &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok(AlterableConfig {
+        name: name.into(),
+        config_operation: value.is_empty().into(),
+        value: Some(value.into()),
+    })
+}
+
+pub(crate) async fn settings_of(
+    client: &Client,
+    group: &str,
+) -> Result<Vec<DescribeConfigsResourceResult>, Failure> {
+    let resources = vec![DescribeConfigsResource {
+        resource_type: GROUP,
+        resource_name: group.into(),
+        configuration_keys: None,
+    }];
+    let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
+    let result = client.request(&request).await?.results.pop().unwrap_or_default();
+    succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())
+        .map(|()| result.configs)
+}
+
+pub(super) async fn run(
+    context: &Context,
+    ConfigArgs { group, changes }: ConfigArgs,
+) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut settings = settings_of(&client, &group).await?;
+    if !changes.is_empty() {
+        // Brokers silently ignore the deletion of an unknown setting, so check for it here.
+        if let Some(unknown) = changes
+            .iter()
+            .find(|change| change.config_operation != 0 && settings.iter().all(|it| it.name != change.name))
+        {
+            return Err(
+                Failure::usage(&*unknown.name, format!("groups have no setting '{}'", unknown.name)).into()
+            );
+        }
+        let resources = vec![AlterConfigsResource {
+            resource_type: GROUP,
+            resource_name: group.as_str().into(),
+            configs: changes.clone(),
+        }];
+        for result in client
+            .request_admin(&IncrementalAlterConfigsRequest { resources, validate_only: false })
+            .await?
+            .responses
+        {
+            succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
+        }
+        settings = settings_of(&client, &group).await?;
+        settings.retain(|it| changes.iter().any(|change| change.name == it.name));
+    }
+    let columns = [
+        Column::left("SETTING", "setting"),
+        Column::left("VALUE", "value"),
+        Column::left("SOURCE", "source").in_csv("from"),
+        Column::left("DESCRIPTION", "meaning").in_csv("meaning").wide(),
+    ];
+    let mut report = Report::new("group config", &columns);
+    for it in settings {
+        let source = if it.config_source == SET_ON_GROUP { "group" } else { "default" };
+        report.row(json!({"setting": *it.name, "value": it.value.as_deref(), "source": source, "meaning": it.documentation.as_deref()}));
+    }
+    report.print(&context.terminal)
+}

@@ -1,0 +1,450 @@
+//! The command line: one file per command.
+//!
+//! ```text
+//! arguments -> Arguments (clap) -> Settings (flags, -X, environment, files) -> a command -> Report -> stdout, exit code
+//! ```
+//! Conventions for all commands: data on stdout and everything else on stderr; `-O` chooses how results are
+//! printed and never changes the exit code; a failed item is a row of `errors` and makes the exit code non-zero;
+//! nothing is changed before the whole command line has been checked.
+//!
+//! Reading order: `error`, `output`, `settings`, the `alluvium_client` crate, then any command.
+
+mod acl;
+mod api;
+mod asyncapi;
+mod bench;
+mod bundle;
+mod certificates;
+mod cluster;
+mod complete;
+mod confirmation;
+mod consume;
+mod csv_input;
+mod demo;
+mod doctor;
+mod dump;
+mod error;
+mod exchange;
+mod generate;
+mod group;
+mod http;
+mod job;
+mod notice;
+mod output;
+mod produce;
+mod queue;
+mod quota;
+mod record_format;
+mod recover;
+mod schema;
+mod seek;
+mod server;
+mod settings;
+mod topic;
+mod transactions;
+mod user;
+mod work;
+
+use std::{ffi::OsString, future::Future, process::ExitCode};
+
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_service::{
+    clock::Clock,
+    config::{Sources, config_files, unknown_variables},
+};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+
+pub use self::server::Server;
+use self::{
+    error::CommandError,
+    output::{OutputMode, Terminal, process_env},
+    settings::{GlobalArgs, Settings},
+};
+
+/// A Kafka-compatible commit log: broker, client and tools in one program.
+#[derive(Parser)]
+#[command(name = "alluvium", version, max_term_width = 100, after_help = EXIT_CODES)]
+struct Arguments {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
+ in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
+ environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists and KEY=VALUE \
+ pairs. Each server setting has its own variable.";
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run a broker
+    Server(server::ServerArgs),
+    /// Run a local demo cluster with sample traffic
+    Demo(demo::DemoArgs),
+    /// List, create, describe and delete topics
+    #[command(subcommand, visible_alias = "t")]
+    Topic(topic::TopicCommand),
+    /// Write records to a topic
+    #[command(visible_alias = "p")]
+    Produce(produce::ProduceArgs),
+    /// Read records from topics
+    #[command(visible_alias = "c")]
+    Consume(consume::ConsumeArgs),
+    /// List, describe and delete consumer groups, and reset their offsets
+    #[command(subcommand, visible_alias = "g")]
+    Group(group::GroupCommand),
+    #[command(subcommand)]
+    Queue(queue::QueueCommand),
+    #[command(subcommand)]
+    Job(job::JobCommand),
+    #[command(subcommand)]
+    Exchange(exchange::ExchangeCommand),
+    Work(work::WorkArgs),
+    #[command(subcommand)]
+    Schema(schema::SchemaCommand),
+    Asyncapi(asyncapi::AsyncapiArgs),
+    /// List, describe and abort transactions
+    #[command(subcommand)]
+    Transaction(transactions::TransactionCommand),
+    /// Describe and manage the cluster
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Create, list and delete users who authenticate with a password
+    #[command(subcommand)]
+    User(user::UserCommand),
+    /// Create, list, delete and check ACLs
+    #[command(subcommand)]
+    Acl(acl::AclCommand),
+    /// Limit the rates of users, clients and addresses
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
+    /// Benchmark any Kafka-compatible broker
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
+    /// Print the files of a stopped broker
+    #[command(subcommand)]
+    Dump(dump::DumpCommand),
+    /// Check and repair a stopped broker's data directory
+    Doctor(doctor::DoctorArgs),
+    /// Recover a stopped broker after a majority of its cluster is permanently lost
+    Recover(recover::RecoverArgs),
+    /// Collect diagnostics for a bug report into one archive
+    Bundle(bundle::BundleArgs),
+    /// Show the Kafka APIs that a broker supports
+    #[command(subcommand)]
+    Api(api::ApiCommand),
+    /// Generate shell completions, manual pages and test certificates
+    #[command(subcommand)]
+    Generate(generate::GenerateCommand),
+    /// Reset a group's offsets (the same as `group seek`)
+    #[command(hide = true)]
+    ResetOffsets(seek::SeekArgs),
+}
+
+/// Global state passed to every command.
+struct Context {
+    settings: Settings,
+    terminal: Terminal,
+    clock: Clock,
+    server: Server,
+}
+
+/// Runs the command that the process's arguments name.
+pub fn main(server: Server) -> ExitCode {
+    clap_complete::CompleteEnv::with_factory(|| complete::with_candidates(command_line())).complete();
+    let exit = run(std::env::args_os(), server);
+    ExitCode::from(exit as u8)
+}
+
+/// The clap command tree, with an environment variable attached to each long option.
+fn command_line() -> clap::Command {
+    with_variables(Arguments::command())
+}
+
+/// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
+/// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
+/// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
+const WITHOUT_VARIABLE: [(&str, &str); 4] =
+    [("set", "KEY=VALUE"), ("config", "KEY=VALUE"), ("partitions", "N,.."), ("port", "PORT")];
+
+/// The environment variable name for a long option.
+fn variable(long: &str) -> String {
+    format!("ALLUVIUM_{}", long.replace('-', "_").to_uppercase())
+}
+
+/// Whether clap should read this option from the environment. `Settings` and the server configuration read some
+/// variables themselves, to apply their own precedence rules.
+fn has_variable(command: &clap::Command, arg: &clap::Arg) -> bool {
+    let Some(long) = arg.get_long() else { return false };
+    let name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
+    let settled =
+        command.get_name() == "server" && server::SETTING_FLAGS.iter().any(|(flag, _)| *flag == long);
+    !settled
+        && !arg.is_hide_set()
+        && !arg.is_global_set()
+        && !matches!(long, "help" | "version")
+        && !WITHOUT_VARIABLE.contains(&(long, name))
+}
+
+/// Recursively attaches environment variables to the options that have one.
+fn with_variables(mut command: clap::Command) -> clap::Command {
+    let own: Vec<clap::Id> = command
+        .get_arguments()
+        .filter(|arg| has_variable(&command, arg))
+        .map(|arg| arg.get_id().clone())
+        .collect();
+    for id in own {
+        command = command.mut_arg(id, |arg| {
+            let variable = variable(arg.get_long().unwrap_or_default());
+            arg.env(variable).hide_env(true)
+        });
+    }
+    command.mut_subcommands(with_variables)
+}
+
+fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
+    let parsed = command_line()
+        .try_get_matches_from(arguments)
+        .and_then(|matches| Arguments::from_arg_matches(&matches));
+    let parsed = match parsed {
+        Ok(parsed) => parsed,
+        Err(error) => {
+            // Ignore write errors: the stream may be closed.
+            let _ = error.print();
+            return if error.use_stderr() { Exit::Usage } else { Exit::Success };
+        }
+    };
+    if !matches!(parsed.command, Command::Server(_))
+        && let Ok(sources) = Sources::from_environment()
+    {
+        let mut sources = Sources { known_variables: server::variables(&command_line()), ..sources };
+        sources.known_variables.extend(work::VARIABLES.map(str::to_owned));
+        // Warn about misspelled environment variables, which could send the command to the wrong broker.
+        let misspelt = unknown_variables(&sources).into_iter().filter(|it| it.suggestion.is_some());
+        misspelt.for_each(notice::warn);
+    }
+    // The server does not read client settings from configuration files.
+    let files = match parsed.command {
+        Command::Server(_) => Vec::new(),
+        _ => config_files(&process_env),
+    };
+    let settings = match Settings::gather(&parsed.global, &process_env, &files) {
+        Ok(settings) => settings,
+        Err(failure) => {
+            let terminal = Terminal::new(OutputMode::Table, Default::default(), &process_env);
+            terminal.print_failure(&failure);
+            return failure.exit();
+        }
+    };
+    let terminal = Terminal {
+        escapes_formulas: parsed.global.escape_formulas,
+        ..Terminal::new(settings.output, settings.color, &process_env)
+    };
+    if let Command::Server(arguments) = parsed.command {
+        return server::run(server, arguments, &terminal);
+    }
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            let failure = Failure::local(Exit::Failed, "SYSTEM", "runtime", format!("cannot start: {error}"));
+            terminal.print_failure(&failure);
+            return failure.exit();
+        }
+    };
+    let exit = runtime.block_on(async {
+        let context = Context { settings, terminal, clock: Clock::system(), server };
+        dispatch(&context, parsed.command).await
+    });
+    // Do not wait for a thread that is still blocked on standard input.
+    runtime.shutdown_background();
+    exit
+}
+
+async fn dispatch(context: &Context, command: Command) -> Exit {
+    let (name, result) = match command {
+        Command::Server(_) => unreachable!("the server command is handled before this runtime starts"),
+        Command::Demo(arguments) => ("demo", demo::run(context, arguments).await),
+        Command::Topic(command) => (command.name(), interruptible(topic::run(context, command)).await),
+        Command::Produce(arguments) => ("produce", produce::run(context, arguments).await),
+        Command::Consume(arguments) => ("consume", consume::run(context, arguments).await),
+        Command::Group(command) => (command.name(), group::run(context, command).await),
+        Command::ResetOffsets(arguments) => {
+            ("group seek", group::run(context, group::GroupCommand::Seek(arguments)).await)
+        }
+        Command::Cluster(command) => (command.name(), interruptible(cluster::run(context, command)).await),
+        Command::Transaction(command) => {
+            (command.name(), interruptible(transactions::run(context, command)).await)
+        }
+        Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
+        Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
+        Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
+        Command::Exchange(command) => (command.name(), interruptible(exchange::run(context, command)).await),
+        Command::Schema(command) => (command.name(), interruptible(schema::run(context, command)).await),
+        Command::Asyncapi(arguments) => ("asyncapi", interruptible(asyncapi::run(context, arguments)).await),
+        Command::Job(command) => (command.name(), interruptible(job::run(context, command)).await),
+        Command::Work(arguments) => ("work", work::run(context, arguments).await),
+        Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
+        Command::Bench(command) => (command.name(), bench::run(context, command).await),
+        Command::Dump(command) => (command.name(), dump::run(context, command)),
+        Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),
+        Command::Recover(arguments) => ("recover", recover::run(context, &arguments).await),
+        Command::Bundle(arguments) => ("bundle", interruptible(bundle::run(context, arguments)).await),
+        Command::Api(command) => (command.name(), interruptible(api::run(context, command)).await),
+        Command::Generate(command) => (command.name(), generate::run(context, command)),
+    };
+    match result {
+        Ok(exit) => exit,
+        Err(error) => context.terminal.end(name, &error),
+    }
+}
+
+/// Runs a command that is safe to cancel at any point, and cancels it on Ctrl-C or SIGTERM.
+async fn interruptible(
+    command: impl Future<Output = Result<Exit, CommandError>>,
+) -> Result<Exit, CommandError> {
+    tokio::select! {
+        result = command => result,
+        () = interrupted() => Ok(Exit::Interrupted),
+    }
+}
+
+/// Waits for Ctrl-C or SIGTERM. A second signal during the graceful shutdown exits immediately.
+async fn interrupted() {
+    use tokio::signal::unix::{SignalKind, signal};
+    match (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) {
+        (Ok(mut interrupt), Ok(mut terminate)) => {
+            let mut once = async move || {
+                tokio::select! {
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                }
+            };
+            once().await;
+            tokio::spawn(async move {
+                once().await;
+                std::process::exit(Exit::Interrupted as i32);
+            });
+        }
+        // If the handlers cannot be installed, the default signal action terminates the process.
+        _ => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_line_is_sound() {
+        command_line().debug_assert();
+    }
+
+    #[test]
+    fn help_lists_exactly_the_public_commands() {
+        let names: Vec<String> = command_line()
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(|command| command.get_name().to_owned())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                "server",
+                "demo",
+                "topic",
+                "produce",
+                "consume",
+                "group",
+                "queue",
+                "job",
+                "exchange",
+                "work",
+                "schema",
+                "asyncapi",
+                "transaction",
+                "cluster",
+                "user",
+                "acl",
+                "quota",
+                "bench",
+                "dump",
+                "doctor",
+                "recover",
+                "bundle",
+                "api",
+                "generate"
+            ]
+        );
+    }
+
+    /// All options of all commands: (command, option).
+    fn options() -> Vec<(String, clap::Arg)> {
+        fn walk(command: &clap::Command, path: &str, options: &mut Vec<(String, clap::Arg)>) {
+            let path = format!("{path} {}", command.get_name());
+            let own = command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_long().is_some());
+            options.extend(own.map(|arg| (path.clone(), arg.clone())));
+            command.get_subcommands().for_each(|command| walk(command, &path, options));
+        }
+        let mut options = Vec::new();
+        walk(&command_line(), "", &mut options);
+        options.retain(|(_, arg)| {
+            !arg.is_hide_set() && !matches!(arg.get_long(), Some("help" | "version") | None)
+        });
+        options
+    }
+
+    fn value_name(arg: &clap::Arg) -> Option<String> {
+        arg.get_action().takes_values().then(|| format!("{:?}", arg.get_value_names()))
+    }
+
+    #[test]
+    fn each_long_option_has_a_variable() {
+        for (command, arg) in options() {
+            let long = arg.get_long().unwrap();
+            let settled =
+                command.ends_with(" server") && server::SETTING_FLAGS.iter().any(|(flag, _)| *flag == long);
+            let without = WITHOUT_VARIABLE.iter().any(|(name, value)| {
+                *name == long && value_name(&arg).is_some_and(|names| names.contains(value))
+            });
+            let wanted = (!settled && !without).then(|| variable(long));
+            assert_eq!(arg.get_env().and_then(|name| name.to_str()), wanted.as_deref(), "{command} --{long}");
+        }
+        let globals = command_line();
+        for arg in globals.get_arguments().filter(|arg| arg.is_global_set()) {
+            if let Some(long) = arg.get_long() {
+                let known =
+                    alluvium_service::config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
+                let own = arg.get_env().and_then(|name| name.to_str());
+                assert_eq!(known.map(|setting| setting.variable).or(own), Some(&*variable(long)));
+            }
+        }
+    }
+
+    #[test]
+    fn options_of_different_meaning_share_no_variable() {
+        let setting_of = || Some("a setting".to_owned());
+        let mut taken: std::collections::BTreeMap<String, (String, Option<String>)> =
+            alluvium_service::config::SETTINGS
+                .iter()
+                .map(|setting| {
+                    (
+                        alluvium_service::config::environment_name(setting.name),
+                        (setting.name.to_owned(), setting_of()),
+                    )
+                })
+                .chain(
+                    alluvium_service::config::CLIENT_SETTINGS.iter().map(|setting| {
+                        (setting.variable.to_owned(), (setting.name.to_owned(), setting_of()))
+                    }),
+                )
+                .collect();
+        for (command, arg) in options() {
+            let Some(variable) = arg.get_env().and_then(|name| name.to_str()) else { continue };
+            let names = value_name(&arg);
+            let (other, known) =
+                taken.entry(variable.to_owned()).or_insert_with(|| (command.clone(), names.clone()));
+            assert_eq!(*known, names, "{variable} means one thing to {other} and another to {command}");
+        }
+    }
+}

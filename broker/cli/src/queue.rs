@@ -1,0 +1,198 @@
+//! `alluvium queue`: creates and purges queues, shows and resets share group offsets, and redrives dead-letter records.
+
+mod named;
+mod redrive;
+
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::offset_spec::OffsetSpec;
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{
+        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+        describe_share_group_offsets::ResponsePartition,
+    },
+};
+use alluvium_service::operations::queues::redrive::Selection;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::{
+    Context,
+    output::{Column, OutputMode, Report},
+};
+use crate::error::CommandError;
+
+const COUNTS: [Column; 5] = [
+    Column::right("READY", "ready"),
+    Column::right("IN-FLIGHT", "in_flight"),
+    Column::right("DELAYED", "delayed"),
+    Column::right("DEAD-LETTERED", "dead_lettered"),
+    Column::right("OLDEST-MS", "oldest_age_ms"),
+];
+
+/// Create, inspect, reset and purge queues, and redrive dead-letter records
+#[derive(Subcommand)]
+#[command(
+    after_help = "`consume --share-group` receives records; `group config` and `group delete` work for queues, too."
+)]
+pub(super) enum QueueCommand {
+    /// Create a queue with its topic and dead-letter topic, or change its settings
+    Create(named::CreateArgs),
+    /// Drop the records that wait in a queue, or cancel its pending jobs
+    Purge(named::PurgeArgs),
+    /// List queues with their record counts by state
+    List,
+    /// Show each partition's start offset and record counts by state
+    Describe {
+        /// The share group
+        group: String,
+    },
+    /// Reset the start offsets of a queue that has no members; creates the queue if needed
+    Seek {
+        /// The share group
+        group: String,
+        /// The topic
+        topic: String,
+        /// start, end, 10, -5 (the last 5 of each partition), @2026-02-14 or @-1h
+        #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
+        to: String,
+    },
+    /// Send dead-letter records back to their source partitions, skipping those already redriven
+    Redrive {
+        /// The share group
+        group: String,
+        /// Only the records at these positions in the dead-letter topic
+        #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
+        letters: Vec<String>,
+        /// Only records with this text in their key, value or headers
+        #[arg(long, value_name = "TEXT")]
+        filter: Option<String>,
+    },
+}
+
+impl QueueCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "queue create",
+            Self::Purge(_) => "queue purge",
+            Self::List => "queue list",
+            Self::Describe { .. } => "queue describe",
+            Self::Seek { .. } => "queue seek",
+            Self::Redrive { .. } => "queue redrive",
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit, CommandError> {
+    let command = match command {
+        QueueCommand::Create(arguments) => return named::create(context, arguments).await,
+        QueueCommand::Purge(arguments) => return named::purge(context, arguments).await,
+        other => other,
+    };
+    let client = Client::connect(&context.settings).await?;
+    let (QueueCommand::Describe { group }
+    | QueueCommand::Seek { group, .. }
+    | QueueCommand::Redrive { group, .. }) = &command
+    else {
+        return list(context, &client).await;
+    };
+    if let QueueCommand::Seek { topic, to, .. } = &command {
+        seek(context, &client, group, topic, to).await?;
+    }
+    let queues = client.share_group_offsets(group, true).await?;
+    if queues.is_empty() {
+        return Err(kafka_failure(
+            ErrorCode::GroupIdNotFound.number(),
+            group,
+            &format!("share group '{group}'"),
+            None,
+        )
+        .into());
+    }
+    if let QueueCommand::Redrive { letters, filter, .. } = &command {
+        let selection =
+            Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
+        return redrive::run(
+            context,
+            &client,
+            group,
+            queues.into_keys().map(|it| it.topic).collect(),
+            &selection,
+        )
+        .await;
+    }
+    let mut columns = vec![
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("START", "start"),
+        Column::right("BACKLOG", "unfinished").in_csv("unfinished"),
+    ];
+    // Omit the `COUNTS` columns from CSV, because scripts depend on its column count.
+    columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
+    let mut report = Report::new(command.name(), &columns);
+    for (TopicPartition { topic, partition }, it) in queues {
+        let row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
+        report.row(with_counts(row, &[&it]));
+    }
+    report.print(&context.terminal)
+}
+
+async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> {
+    let names =
+        [Column::left("GROUP", "group"), Column::left("TOPIC", "topic"), Column::left("STATE", "state")];
+    let mut report = Report::new("queue list", &[&names[..], &COUNTS].concat());
+    let (groups, failures) = client.groups().await?;
+    failures.into_iter().for_each(|failure| report.fail(failure));
+    for (group, (_, listed)) in groups.into_iter().filter(|(_, (_, it))| *it.protocol_type == *"share") {
+        let queues = client
+            .share_group_offsets(&group, true)
+            .await
+            .map_err(|failure| report.fail(failure))
+            .unwrap_or_default();
+        for of_topic in Vec::from_iter(&queues).chunk_by(|one, next| one.0.topic == next.0.topic) {
+            let row = json!({"group": group, "topic": *of_topic[0].0.topic, "state": &*listed.group_state});
+            report.row(with_counts(row, &Vec::from_iter(of_topic.iter().map(|it| it.1))));
+        }
+    }
+    report.print(&context.terminal)
+}
+
+/// Adds record counts, summed over `partitions`, to a row. A sum is null if any partition's leader did not respond.
+fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
+    let sum = |of: fn(&ResponsePartition) -> i64| {
+        partitions.iter().map(|it| Some(of(it)).filter(|it| *it >= 0)).sum::<Option<i64>>()
+    };
+    row["unfinished"] = sum(|it| it.lag).into();
+    row["ready"] = sum(|it| it.ready).into();
+    row["in_flight"] = sum(|it| it.in_flight).into();
+    row["delayed"] = sum(|it| it.delayed).into();
+    row["dead_lettered"] = sum(|it| it.dead_lettered).into();
+    row["oldest_age_ms"] = partitions.iter().map(|it| it.oldest_age_ms).max().filter(|ms| *ms >= 0).into();
+    row
+}
+
+async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: &str) -> Result<(), Failure> {
+    let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(to, context.clock.now_ms()) else {
+        return Err(Failure::usage("--to", format!("--to {to}: not a valid offset or time"))
+            .hint("start, end, 10, -5, @2026-02-14 or @-1h"));
+    };
+    let limits = client.watermarks(&client.partitions(&[topic.into()]).await?).await?;
+    let start = |(it, offset): (TopicPartition, i64)| RequestPartition {
+        partition_index: it.partition,
+        start_offset: offset.clamp(limits[&it].0, limits[&it].1),
+    };
+    let partitions = client.resolve(from, &limits).await?.into_iter().map(start).collect();
+    let request = AlterShareGroupOffsetsRequest {
+        group_id: group.into(),
+        topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
+    };
+    let moved = client.request_coordinator(group, &request, |response| {
+        let mut codes = response.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code);
+        codes.find(|code| *code != 0).unwrap_or(response.error_code)
+    });
+    moved.await.map(drop)
+}

@@ -1,0 +1,112 @@
+//! `alluvium queue create` and `queue purge`.
+
+use alluvium_client::failure::{Exit, Failure};
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    Context,
+    confirmation::Consent,
+    error::CommandError,
+    http::{Api, Request, UrlArgs, encoded, failure},
+    output::{Column, Report},
+};
+
+#[derive(Args)]
+pub(crate) struct CreateArgs {
+    /// The name of the queue's topic and share group
+    name: String,
+    /// Hold jobs, which have a status, a history and a result
+    #[arg(long)]
+    jobs: bool,
+    /// The number of partitions of a new queue [default: 1]
+    #[arg(short, long, value_name = "N")]
+    partitions: Option<i32>,
+    /// Delivery attempts per record, or 0 for no limit [default: 5]
+    #[arg(long, value_name = "N")]
+    attempts: Option<u16>,
+    /// The delay before the first retry, which doubles with each attempt [default: 1s for jobs, otherwise none]
+    #[arg(long, value_name = "DURATION")]
+    backoff: Option<String>,
+    /// How long a record stays locked for its consumer, up to 12h [default: 30s]
+    #[arg(long, value_name = "DURATION")]
+    lock: Option<String>,
+    /// Dead-letter a record that is still waiting after this long
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<String>,
+    /// Reject appends to a partition that has this many unfinished records
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max_records: Option<i64>,
+    /// With key, deliver the records of each key one at a time, in order
+    #[arg(long, value_name = "ORDER", value_parser = ["none", "key"])]
+    order: Option<String>,
+    /// Do not create the dead-letter topic NAME.dead
+    #[arg(long)]
+    no_dead_letters: bool,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, CommandError> {
+    let body = json!({
+        "jobs": it.jobs, "partitions": it.partitions, "dead_letters": !it.no_dead_letters, "attempts": it.attempts,
+        "backoff": it.backoff, "lock": it.lock, "ttl": it.ttl, "max_records": it.max_records, "order": it.order,
+    });
+    let request = Request::new(Method::PUT, format!("queues/{}", encoded(&it.name))).body(body.to_string());
+    let columns = [
+        Column::left("QUEUE", "name").in_csv("name"),
+        Column::left("JOBS", "jobs"),
+        Column::right("PARTITIONS", "partitions"),
+        Column::left("DEAD-LETTERS", "dead_letters").in_csv("dead_letters"),
+    ];
+    let mut report = Report::new("queue create", &columns);
+    report.row(Api::connect(context, &it.urls).await?.call(&it.name, request).await?);
+    report.print(&context.terminal)
+}
+
+#[derive(Args)]
+pub(crate) struct PurgeArgs {
+    /// The share group
+    group: String,
+    /// The topic [default: the one that is named like the group]
+    topic: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, CommandError> {
+    let api = Api::connect(context, &it.urls).await?;
+    let mut row = json!({"queue": it.group, "purged": null, "result": "would be purged"});
+    if it.consent.allows("Purge", vec![it.group.clone()], "queue").await? {
+        let (mut purged, mut cursor) = (0, Some("start".to_owned()));
+        while let Some(from) = cursor {
+            let step = purge_step(&api, &it, &from).await?;
+            purged += step["purged"].as_u64().unwrap_or_default();
+            cursor = step["next"].as_str().map(str::to_owned);
+        }
+        (row["purged"], row["result"]) = (purged.into(), "purged".into());
+    }
+    let columns =
+        [Column::left("QUEUE", "queue"), Column::right("PURGED", "purged"), Column::left("RESULT", "result")];
+    let mut report = Report::new("queue purge", &columns);
+    report.row(row);
+    report.print(&context.terminal)
+}
+
+async fn purge_step(api: &Api, it: &PurgeArgs, cursor: &str) -> Result<Value, Failure> {
+    let request = || {
+        Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
+            .with("topic", it.topic.as_ref())
+    };
+    let lacks_cursors =
+        |body: &Value| body["message"].as_str().is_some_and(|it| it.contains("unknown field"));
+    match api.send(&request().with("cursor", Some(cursor))).await? {
+        (200..300, body) => Ok(body),
+        // An older broker purges everything in one request.
+        (400, body) if lacks_cursors(&body) => api.call(&it.group, request()).await,
+        (status, body) => Err(failure(&it.group, status, &body)),
+    }
+}

@@ -1,0 +1,131 @@
+//! `alluvium quota`: manages per-broker quotas for users, client IDs and IP addresses.
+
+use alluvium_client::{Client, connection::succeeded, failure::Exit};
+use alluvium_protocol::{
+    Str,
+    messages::{
+        alter_client_quotas::{AlterClientQuotasRequest, OpData, QuotaAlteration},
+        describe_client_quotas::{DescribeClientQuotasRequest, EntityData},
+    },
+};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::{
+    Context,
+    output::{Column, Report},
+};
+use crate::error::CommandError;
+
+/// Denotes the default entity, whose quota applies to every name without its own.
+const DEFAULT: &str = "*";
+
+#[derive(Subcommand)]
+#[command(
+    after_help = "For users and client IDs: producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate.\nFor \
+ addresses: connection_creation_rate. All rates are per second and per broker.\n\nalluvium quota set --for-user ann \
+ producer_byte_rate=1048576"
+)]
+pub(super) enum QuotaCommand {
+    /// Set quotas
+    Set {
+        #[command(flatten)]
+        entity: Entity,
+        /// Quotas with their values
+        #[arg(required = true, value_name = "QUOTA=NUMBER", value_parser = with_value)]
+        quotas: Vec<OpData>,
+    },
+    /// Remove quotas
+    Unset {
+        #[command(flatten)]
+        entity: Entity,
+        /// Quota names
+        #[arg(required = true, value_name = "QUOTA")]
+        quotas: Vec<String>,
+    },
+    /// List the quotas
+    List,
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+pub(super) struct Entity {
+    /// User name, or * for the default user quota
+    #[arg(long, value_name = "USER")]
+    for_user: Option<String>,
+    /// Client ID, or * for the default; with --for-user, only that user's clients with this ID
+    #[arg(long, value_name = "ID")]
+    for_client: Option<String>,
+    /// IP address, or * for the default
+    #[arg(long, value_name = "IP", conflicts_with_all = ["for_user", "for_client"])]
+    for_ip: Option<String>,
+}
+
+fn with_value(text: &str) -> Result<OpData, String> {
+    let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
+    let value =
+        value.trim().parse().map_err(|_| format!("'{value}' is not a number (units are not supported)"))?;
+    Ok(OpData { key: Str::from(key.trim()), value, remove: false })
+}
+
+impl QuotaCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Set { .. } => "quota set",
+            Self::Unset { .. } => "quota unset",
+            Self::List => "quota list",
+        }
+    }
+}
+
+fn row(entity: &[EntityData], quota: &str, value: Option<f64>) -> Value {
+    let name = |kind: &str| {
+        Some(entity.iter().find(|part| &*part.entity_type == kind)?.entity_name.as_deref().unwrap_or(DEFAULT))
+    };
+    let value =
+        value.map(|value| if value == value as i64 as f64 { json!(value as i64) } else { json!(value) });
+    json!({"user": name("user"), "client_id": name("client-id"), "ip": name("ip"), "quota": quota, "value": value})
+}
+
+pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let columns = [
+        Column::left("USER", "user"),
+        Column::left("CLIENT-ID", "client_id"),
+        Column::left("IP", "ip"),
+        Column::left("QUOTA", "quota"),
+        Column::right("VALUE", "value"),
+    ];
+    let mut report = Report::new(command.name(), &columns);
+    let (Entity { for_user, for_client, for_ip }, ops) = match command {
+        QuotaCommand::Set { entity, quotas } => (entity, quotas),
+        QuotaCommand::Unset { entity, quotas } => (
+            entity,
+            quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true }).collect(),
+        ),
+        QuotaCommand::List => {
+            let response = client.request(&DescribeClientQuotasRequest::default()).await?;
+            succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
+            for entry in response.entries.iter().flatten() {
+                entry.values.iter().for_each(|it| report.row(row(&entry.entity, &it.key, Some(it.value))));
+            }
+            return report.print(&context.terminal);
+        }
+    };
+    let parts = [("user", for_user), ("client-id", for_client), ("ip", for_ip)].into_iter().filter_map(
+        |(kind, name)| {
+            Some(EntityData {
+                entity_type: kind.into(),
+                entity_name: Some(name?).filter(|name| name != DEFAULT).map(Str::from),
+            })
+        },
+    );
+    let entity: Vec<_> = parts.collect();
+    ops.iter().for_each(|it| report.row(row(&entity, &it.key, (!it.remove).then_some(it.value))));
+    let request =
+        AlterClientQuotasRequest { entries: vec![QuotaAlteration { entity, ops }], validate_only: false };
+    for result in client.request_admin(&request).await?.entries {
+        succeeded(result.error_code, "quotas", result.error_message.as_deref())?;
+    }
+    report.print(&context.terminal)
+}

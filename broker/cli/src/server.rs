@@ -1,0 +1,316 @@
+//! `alluvium server`: builds the broker configuration from flags and starts the broker.
+
+use std::{
+    io::{self, Write as _},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_service::{
+    config::{Config, ConfigError, Sources, environment_name},
+    launch::{Addresses, ServerOptions, Sockets},
+};
+use log_store::disk::{
+    RealDisk,
+    overlay::{OverlayDisk, OverlayFaults},
+};
+use rustix::process::{Signal, getpid, kill_process};
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use super::{
+    error::CommandError,
+    output::{Column, OutputMode, Report, Terminal},
+    variable,
+};
+
+/// The functions that run a broker. The binary supplies them, so that this crate does not depend on the front ends.
+#[derive(Clone, Copy)]
+pub struct Server {
+    /// Sets up logging, and runs a broker until a signal stops it. The path is the fault switch of
+    /// `--simulate-power-cuts`.
+    pub run: fn(Option<Arc<Sockets>>, ServerOptions, Option<PathBuf>) -> anyhow::Result<()>,
+    /// Runs a broker until the receiver completes.
+    pub run_until: fn(Arc<Sockets>, ServerOptions, oneshot::Receiver<()>, OnReady) -> anyhow::Result<()>,
+}
+
+/// Called once the broker serves clients.
+type OnReady = Box<dyn FnOnce(&Addresses)>;
+
+/// Flags of `alluvium server`. Settings without a flag can be given with `--set` or in the configuration file.
+#[derive(clap::Args)]
+#[command(after_help = "Without arguments it serves 127.0.0.1:9092 and keeps its data in ./alluvium-data.")]
+pub(super) struct ServerArgs {
+    /// Configuration file [default: ./alluvium.toml, ~/.config/alluvium/alluvium.toml and /etc/alluvium/alluvium.toml,
+    /// if they exist, in that order of precedence]
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Data directory [default: ./alluvium-data]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Node ID of this broker [default: 1]
+    #[arg(long, value_name = "N")]
+    node_id: Option<String>,
+    /// Listener for client connections; may be repeated [default: PLAINTEXT://127.0.0.1:9092]
+    #[arg(long, value_name = "NAME://HOST:PORT")]
+    listen: Vec<String>,
+    /// Address advertised to clients, if it differs from --listen; may be repeated
+    #[arg(long, value_name = "NAME://HOST:PORT")]
+    advertise: Vec<String>,
+    /// Listen on 127.0.0.1 at this port; 0 picks a free port
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    /// Listen address for other cluster nodes; keep it on a private network
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_listen: Option<String>,
+    /// Address advertised to other nodes, if it differs from --peer-listen
+    #[arg(long, value_name = "HOST:PORT")]
+    peer_advertise: Option<String>,
+    /// The --peer-listen addresses of the cluster's initial nodes; may include this node
+    #[arg(long, value_name = "HOST:PORT,...")]
+    seeds: Option<String>,
+    /// Listen address for /metrics, /livez, /readyz and /healthz; empty to disable [default: 127.0.0.1:9644]
+    #[arg(long, value_name = "HOST:PORT")]
+    admin_listen: Option<String>,
+    /// Keep the data in a temporary directory and remove it on exit; ports default to free ones
+    #[arg(long)]
+    ephemeral: bool,
+    /// Print one line on stdout once clients can connect
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    print_ready: Option<ReadyFormat>,
+    /// Check the configuration and exit
+    #[arg(long)]
+    check_config: bool,
+    /// Set any setting, such as --set log.retention.hours=24; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// For parent processes: shut down gracefully when standard input closes
+    #[arg(long, hide = true)]
+    until_stdin_ends: bool,
+    /// For the demo: receive the listening sockets on standard input, which is a Unix socket
+    #[arg(long, hide = true)]
+    sockets_from_stdin: bool,
+    /// For crash tests: killing this process simulates a power cut ("seed=7,fail-sync=40,slow-sync=20,switch=FILE", all
+    /// optional)
+    #[arg(long, hide = true, value_name = "FAULTS", value_parser = OverlayFaults::parse)]
+    simulate_power_cuts: Option<OverlayFaults>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ReadyFormat {
+    /// {"bootstrap", "admin", "http", "pid", "node_id"}
+    Json,
+}
+
+/// Flags that map to a setting, as (flag, setting). The environment variables for these flags must follow the
+/// configuration loader's precedence rules, so the loader reads them instead of clap.
+pub(super) const SETTING_FLAGS: [(&str, &str); 8] = [
+    ("data-dir", "log.dir"),
+    ("node-id", "node.id"),
+    ("listen", "listeners"),
+    ("advertise", "advertised.listeners"),
+    ("admin-listen", "admin.listen"),
+    ("peer-listen", "peer.listen"),
+    ("peer-advertise", "peer.advertise"),
+    ("seeds", "peer.seeds"),
+];
+
+pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Exit {
+    match start(server, arguments, terminal) {
+        Ok(exit) => exit,
+        Err(error) => terminal.end("server", &error),
+    }
+}
+
+/// Prints every setting with its origin: as TOML in table mode, otherwise as rows.
+fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandError> {
+    if terminal.mode != OutputMode::Table {
+        let columns = [
+            Column::left("SETTING", "setting"),
+            Column::left("VALUE", "value"),
+            Column::left("SOURCE", "origin").in_csv("from"),
+        ];
+        let mut report = Report::new("server", &columns);
+        for (name, value, origin) in config.shown() {
+            report.row(json!({ "setting": name, "value": value, "origin": origin.to_string() }));
+        }
+        return report.print(terminal);
+    }
+    let mut out = io::stdout().lock();
+    for (name, value, origin) in config.shown() {
+        // Quote the key: in TOML, dots in a bare key would create nested tables.
+        writeln!(out, "\"{name}\" = {value:?}  # {origin}")?;
+    }
+    out.flush()?;
+    Ok(Exit::Success)
+}
+
+fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
+    let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
+    if arguments.check_config {
+        // Print the warnings here, since no server will start and log them.
+        config.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        return print_config(&config, terminal);
+    }
+    let sockets = arguments.sockets_from_stdin.then(|| Sockets::receive(io::stdin())).transpose();
+    let sockets = sockets.map_err(|error| {
+        Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
+    })?;
+    let fault_switch = arguments.simulate_power_cuts.as_ref().and_then(|it| it.switch.clone());
+    let options = ServerOptions {
+        config,
+        ephemeral: arguments.ephemeral,
+        print_ready: arguments.print_ready.is_some(),
+        temporary: std::env::temp_dir(),
+        disk: match arguments.simulate_power_cuts {
+            Some(faults) => Arc::new(OverlayDisk::new(faults)),
+            None => Arc::new(RealDisk),
+        },
+    };
+    if arguments.until_stdin_ends {
+        std::thread::spawn(|| {
+            // Block until EOF, which comes when the parent process exits.
+            let _ = io::copy(&mut io::stdin(), &mut io::sink());
+            let _ = kill_process(getpid(), Signal::TERM);
+        });
+    }
+    (server.run)(sockets.map(Arc::new), options, fault_switch)
+        .map(|()| Exit::Success)
+        .map_err(|error| Failure::local(Exit::Failed, "SERVER", "server", format!("{error:#}")).into())
+}
+
+/// Loads the configuration from the flags and `sources`.
+fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
+    for (one, other, both) in [
+        ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
+        ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
+    ] {
+        if both {
+            return Err(Failure::usage(one, format!("{one} and {other} cannot be used together")));
+        }
+    }
+    for (flag, setting) in SETTING_FLAGS {
+        let variable = variable(flag);
+        if let Some(value) = sources.environment.get(&variable).cloned() {
+            sources.variables.push((variable, setting, value));
+        }
+    }
+    sources.file.clone_from(&arguments.config);
+    sources.known_variables = variables(&super::command_line());
+    for pair in &arguments.set {
+        let (name, value) = pair.split_once('=').ok_or_else(|| {
+            Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
+                .hint("--set log.retention.hours=24")
+        })?;
+        sources.set.push((name.to_owned(), value.to_owned()));
+    }
+    if arguments.ephemeral && arguments.config.is_none() {
+        // Insert the defaults first, so that an explicit `--set` overrides them. Flags always take precedence.
+        sources.set.splice(0..0, ephemeral_defaults(&sources));
+    }
+    let mut flag = |name: &'static str, setting: &'static str, value: Option<String>| {
+        if let Some(value) = value {
+            sources.flags.push((name, setting, value));
+        }
+    };
+    let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+    flag("--data-dir", "log.dir", arguments.data_dir.clone());
+    flag("--node-id", "node.id", arguments.node_id.clone());
+    flag("--listen", "listeners", list(&arguments.listen));
+    flag("--port", "listeners", arguments.port.map(|port| format!("PLAINTEXT://127.0.0.1:{port}")));
+    flag("--advertise", "advertised.listeners", list(&arguments.advertise));
+    flag("--admin-listen", "admin.listen", arguments.admin_listen.clone());
+    flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
+    flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
+    flag("--seeds", "peer.seeds", arguments.seeds.clone());
+    Config::load(&sources).map_err(|error| reject(&error))
+}
+
+/// The environment variable names of all long options, including those of subcommands.
+pub(super) fn variables(command: &clap::Command) -> Vec<String> {
+    let own = command.get_arguments().filter_map(|argument| argument.get_long().map(variable));
+    own.chain(command.get_subcommands().flat_map(variables)).collect()
+}
+
+/// Default listeners for `--ephemeral`, unless set in the environment. They use port 0, so that many brokers can run at
+/// once.
+fn ephemeral_defaults(sources: &Sources) -> Vec<(String, String)> {
+    let by_variable = |name: &str| {
+        sources.environment.contains_key(&environment_name(name))
+            || sources.variables.iter().any(|(_, setting, _)| *setting == name)
+    };
+    [("listeners", "PLAINTEXT://127.0.0.1:0"), ("admin.listen", "127.0.0.1:0")]
+        .into_iter()
+        .filter(|(name, _)| !by_variable(name))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+fn reject(error: &ConfigError) -> Failure {
+    let failure = Failure::usage("configuration", error.to_string());
+    match error {
+        ConfigError::Unknown { .. } => failure.hint("deploy/alluvium.toml lists every setting"),
+        _ => failure,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    fn loaded(flags: &[&str], environment: &[(&str, &str)]) -> Result<Config, Failure> {
+        #[derive(Parser)]
+        struct Only {
+            #[command(flatten)]
+            server: ServerArgs,
+        }
+        let only = Only::try_parse_from(["alluvium"].iter().chain(flags)).unwrap();
+        let environment =
+            environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        load(&only.server, Sources { environment, ..Sources::default() })
+    }
+
+    #[test]
+    fn setting_flags_have_variables_that_set_overrides() {
+        for (flag, setting) in SETTING_FLAGS {
+            let (value, other) = match setting {
+                "node.id" => ("7", "8"),
+                "log.dir" => ("/a", "/b"),
+                _ => ("127.0.0.1:9999", "127.0.0.1:1"),
+            };
+            let name = variable(flag);
+            // The other `peer.*` settings require `peer.listen`.
+            let listens = ("ALLUVIUM_PEER_LISTEN", "127.0.0.1:9998");
+            let listens = if setting == "peer.listen" { ("HOME", "/") } else { listens };
+            let config = loaded(&[], &[listens, (&name, value)]).unwrap();
+            let (given, origin) = &config.values[setting];
+            assert!(given.ends_with(value), "{flag}: {given}");
+            assert_eq!(origin.to_string(), format!("environment variable {name}"));
+            let config =
+                loaded(&["--set", &format!("{setting}={other}")], &[listens, (&name, value)]).unwrap();
+            assert_eq!(config.values[setting].0, other, "{flag}");
+            let own = environment_name(setting);
+            if own != name {
+                let config = loaded(&[], &[listens, (&name, value), (&own, other)]).unwrap();
+                assert_eq!(config.values[setting].0, other, "{flag}");
+            }
+        }
+    }
+
+    #[test]
+    fn ephemeral_uses_free_ports_unless_configured() {
+        let port = |flags: &[&str], environment: &[(&str, &str)]| {
+            loaded(&[&["--ephemeral"], flags].concat(), environment).unwrap().listeners[0].port
+        };
+        assert_eq!(port(&[], &[]), 0);
+        let variable = [("ALLUVIUM_LISTEN", "127.0.0.1:2"), ("ALLUVIUM_PORT", "tcp://10.0.0.1:9092")];
+        assert_eq!(port(&[], &variable), 2);
+        assert_eq!(port(&["--set", "listeners=127.0.0.1:3"], &variable), 3);
+        assert_eq!(port(&["--port", "4"], &variable), 4);
+        let failure = loaded(&["--ephemeral", "--data-dir", "x"], &[]).unwrap_err();
+        assert_eq!(failure.exit(), Exit::Usage);
+    }
+}

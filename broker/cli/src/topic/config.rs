@@ -1,0 +1,295 @@
+//! `alluvium topic config`: shows and changes topic configs.
+
+use std::sync::Arc;
+
+use alluvium_client::{
+    Client,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
+use alluvium_service::operations::configs::Source;
+use clap::{Args, Subcommand};
+use log_store::config::{SettingError, TopicSetting, closest, extra_settings};
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        output::{Column, Report},
+    },
+    DescribeArgs,
+    named::resolve_topics,
+};
+use crate::error::CommandError;
+
+#[derive(Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Show topic settings
+    Get(GetArgs),
+    /// Set topic-level overrides
+    Set(SetArgs),
+    /// Remove topic-level overrides, reverting to the broker defaults
+    Unset(UnsetArgs),
+}
+
+#[derive(Args)]
+pub(crate) struct GetArgs {
+    /// A topic, or a pattern such as 'orders.*'
+    #[arg(value_name = "TOPIC")]
+    topic: String,
+    /// Settings [default: all]
+    #[arg(value_name = "KEY")]
+    keys: Vec<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct SetArgs {
+    /// A topic, or a pattern such as 'orders.*'
+    #[arg(value_name = "TOPIC")]
+    topic: String,
+    /// Settings, such as retention.ms=86400000
+    #[arg(required = true, value_name = "KEY=VALUE")]
+    settings: Vec<String>,
+    /// Validate the change without applying it
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct UnsetArgs {
+    /// A topic, or a pattern such as 'orders.*'
+    #[arg(value_name = "TOPIC")]
+    topic: String,
+    /// Settings, such as retention.ms
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+    /// Validate the change without applying it
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl ConfigCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Get(_) => "topic config get",
+            Self::Set(_) => "topic config set",
+            Self::Unset(_) => "topic config unset",
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Exit, CommandError> {
+    let name = command.name();
+    match command {
+        ConfigCommand::Get(arguments) => {
+            show(context, name, std::slice::from_ref(&arguments.topic), &arguments.keys).await
+        }
+        ConfigCommand::Set(arguments) => {
+            let pairs = parse_changes(&arguments.settings, "retention.ms=-1")?;
+            change(context, name, &arguments.topic, &pairs, arguments.dry_run).await
+        }
+        ConfigCommand::Unset(arguments) => {
+            let keys: Vec<_> = arguments.keys.iter().map(|key| (key.as_str(), None)).collect();
+            change(context, name, &arguments.topic, &keys, arguments.dry_run).await
+        }
+    }
+}
+
+/// Parses `KEY=VALUE` arguments. `example` is used as the hint in errors.
+pub(crate) fn parse_changes<'a>(
+    pairs: &'a [String],
+    example: &str,
+) -> Result<Vec<(&'a str, Option<&'a str>)>, Failure> {
+    let changes = pairs.iter().map(|pair| match pair.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key, Some(value))),
+        _ => Err(Failure::usage(pair, format!("'{pair}' is not KEY=VALUE")).hint(example)),
+    });
+    changes.collect()
+}
+
+/// `alluvium topic describe --configs`
+pub(super) async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {
+    show(context, "topic describe", &arguments.topics, &[]).await
+}
+
+async fn show(
+    context: &Context,
+    command: &'static str,
+    topics: &[String],
+    keys: &[String],
+) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new(
+        command,
+        &[
+            Column::left("TOPIC", "topic"),
+            Column::left("NAME", "name"),
+            Column::left("VALUE", "value"),
+            Column::left("SOURCE", "source"),
+        ],
+    );
+    for (topic, settings) in
+        settings_of(&client, topics, &Vec::from_iter(keys.iter().map(String::as_str)), &mut report).await?
+    {
+        for key in keys {
+            if !settings.iter().any(|setting| *setting.name == **key) {
+                report.fail(unknown(&topic, key, &settings));
+            }
+        }
+        for setting in &settings {
+            if !keys.is_empty() && !keys.iter().any(|key| **key == *setting.name) {
+                continue;
+            }
+            report.row(json!({
+                "topic": &*topic,
+                "name": &*setting.name,
+                "value": setting.value.as_deref(),
+                "source": source(setting.config_source),
+            }));
+        }
+    }
+    report.print(&context.terminal)
+}
+
+/// Fetches the configs of the matching topics, sorted by config name. Per-topic errors are added to `report`.
+async fn settings_of(
+    client: &Client,
+    topics: &[String],
+    keys: &[&str],
+    report: &mut Report,
+) -> Result<Vec<(Arc<str>, Vec<DescribeConfigsResourceResult>)>, Failure> {
+    let (topics, missing) = resolve_topics(client, topics).await?;
+    missing.into_iter().for_each(|failure| report.fail(failure));
+    let mut found = Vec::new();
+    for DescribeConfigsResult { error_code, error_message, resource_name: topic, mut configs, .. } in
+        client.settings_of(&topics).await?
+    {
+        if error_code != 0 {
+            let what = format!("settings of topic '{topic}'");
+            report.fail(kafka_failure(error_code, &topic, &what, error_message.as_deref()));
+            continue;
+        }
+        // A broker lists Alluvium's own settings only where they are set.
+        for setting in extra_settings().filter(|it| keys.contains(&it.name)) {
+            if configs.iter().all(|it| *it.name != *setting.name) {
+                let (name, value) = (setting.name.into(), Some(setting.default.into()));
+                configs.push(DescribeConfigsResourceResult {
+                    name,
+                    value,
+                    config_source: Source::Default as i8,
+                    ..Default::default()
+                });
+            }
+        }
+        configs.sort_by(|left, right| left.name.cmp(&right.name));
+        found.push((Arc::from(&*topic), configs));
+    }
+    Ok(found)
+}
+
+fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -> Failure {
+    let failure = Failure::usage(key, format!("topic '{topic}' has no setting '{key}'"));
+    // If `key` is a broker config, suggest its topic-level equivalent instead of the closest spelling.
+    if let Err(of_broker @ SettingError::BrokerSetting { .. }) = TopicSetting::find(key) {
+        return failure.hint(of_broker.to_string());
+    }
+    match closest(key.trim_start_matches("log."), settings.iter().map(|setting| &*setting.name)) {
+        Some(name) => failure.hint(log_store::config::did_you_mean(key, name)),
+        None => failure.hint(format!("alluvium topic config get {topic}")),
+    }
+}
+
+/// The display name of a Kafka config source code.
+fn source(number: i8) -> &'static str {
+    match number {
+        DYNAMIC_TOPIC_CONFIG => "topic",
+        // DYNAMIC_BROKER_CONFIG, DYNAMIC_DEFAULT_BROKER_CONFIG, STATIC_BROKER_CONFIG
+        2..=4 => "broker",
+        5 => "default",
+        _ => "unknown",
+    }
+}
+
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+
+/// The value that would apply without a topic-level override. Returns `None` if the broker does not report that value.
+/// This happens when the broker default uses another unit, such as `log.retention.hours` for `retention.ms`.
+fn inherited(setting: &DescribeConfigsResourceResult) -> Option<&str> {
+    match setting.config_source {
+        DYNAMIC_TOPIC_CONFIG => {
+            setting.synonyms.iter().find(|other| other.source != DYNAMIC_TOPIC_CONFIG)?.value.as_deref()
+        }
+        _ => setting.value.as_deref(),
+    }
+}
+
+/// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
+async fn change(
+    context: &Context,
+    command: &'static str,
+    topic: &String,
+    changes: &[(&str, Option<&str>)],
+    dry_run: bool,
+) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new(
+        command,
+        &[
+            Column::left("TOPIC", "topic"),
+            Column::left("NAME", "name"),
+            Column::left("CURRENT", "now").in_csv("now"),
+            Column::left("NEW", "then").in_csv("then"),
+            Column::left("RESULT", "result"),
+        ],
+    );
+    let keys = Vec::from_iter(changes.iter().map(|(key, _)| &**key));
+    let mut before = settings_of(&client, std::slice::from_ref(topic), &keys, &mut report).await?;
+    // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
+    before.retain(|(topic, settings)| {
+        let invalid = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
+        invalid.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));
+        invalid.is_none()
+    });
+    let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
+    let responses = match topics.is_empty() {
+        true => Vec::new(),
+        false => client.change_settings(&topics, changes, dry_run).await?,
+    };
+    let after = match dry_run || changes.iter().all(|(_, value)| value.is_some()) {
+        true => Vec::new(),
+        false => client.settings_of(&topics).await?,
+    };
+    let effective = |topic: &str, key: &str| {
+        let settings = &after.iter().find(|result| *result.resource_name == *topic)?.configs;
+        settings.iter().find(|setting| *setting.name == *key).and_then(inherited)
+    };
+    let result = match (changes.iter().all(|(_, value)| value.is_some()), dry_run) {
+        (true, false) => "set",
+        (true, true) => "would be set",
+        (false, false) => "unset",
+        (false, true) => "would be unset",
+    };
+    for (topic, settings) in before {
+        let response = responses.iter().find(|response| *response.resource_name == *topic);
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
+            let what = format!("settings of topic '{topic}' were not changed");
+            report.fail(kafka_failure(response.error_code, &topic, &what, response.error_message.as_deref()));
+            continue;
+        }
+        if let Some(notice) = response.and_then(|response| response.error_message.as_deref()) {
+            context.terminal.warn(&format!("topic '{topic}': {notice}"));
+        }
+        for (key, value) in changes {
+            let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
+            report.row(json!({
+                "topic": &*topic,
+                "name": key,
+                "now": setting.value.as_deref(),
+                "then": value.or_else(|| effective(&topic, key)).or_else(|| inherited(setting)),
+                "result": result,
+            }));
+        }
+    }
+    report.print(&context.terminal)
+}

@@ -1,0 +1,129 @@
+//! `alluvium topic delete`: deletes topics after confirmation.
+
+use std::sync::Arc;
+
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::kafka_failure,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{ErrorCode, messages::metadata::MetadataTopic};
+use clap::Args;
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        confirmation::confirm,
+        output::{Column, Report, count_of},
+    },
+    named::resolve_topics,
+};
+use crate::error::CommandError;
+
+#[derive(Args)]
+pub(crate) struct DeleteArgs {
+    /// Topics, or patterns such as 'orders.*'
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would be deleted and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+struct TopicToDelete {
+    name: Arc<str>,
+    partitions: usize,
+    /// The number of records in the topic. `None` if a partition is unavailable, which does not prevent deleting the
+    /// topic.
+    records: Option<i64>,
+}
+
+impl TopicToDelete {
+    async fn new(client: &Client, topic: &MetadataTopic) -> Result<Self, Failure> {
+        let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
+        let partitions: Vec<TopicPartition> = topic
+            .partitions
+            .iter()
+            .map(|partition| TopicPartition {
+                topic: Arc::clone(&name),
+                partition: partition.partition_index,
+            })
+            .collect();
+        let watermarks = client.each_watermarks(&partitions).await?.into_values();
+        let records = watermarks.map(|watermarks| watermarks.ok().map(|(start, end)| end - start)).sum();
+        Ok(Self { name, partitions: partitions.len(), records })
+    }
+}
+
+/// Formats a record count for a confirmation prompt.
+pub(super) fn records_of(records: Option<i64>) -> String {
+    records.map_or("an unknown number of records".to_owned(), |records| match records {
+        1 => "1 record".to_owned(),
+        _ => format!("{records} records"),
+    })
+}
+
+pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new(
+        "topic delete",
+        &[
+            Column::left("NAME", "name"),
+            Column::right("PARTITIONS", "partitions"),
+            Column::right("RECORDS", "records"),
+            Column::left("RESULT", "result"),
+        ],
+    );
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
+    missing.into_iter().for_each(|failure| report.fail(failure));
+    let mut to_delete = Vec::new();
+    for topic in client.metadata(Some(&topics)).await?.topics {
+        if topic.error_code == 0 {
+            to_delete.push(TopicToDelete::new(&client, &topic).await?);
+            continue;
+        }
+        let name = topic.name.as_deref().unwrap_or_default();
+        report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}' was not deleted"), None));
+    }
+    if !to_delete.is_empty() && !client.may_delete_topics().await? {
+        let message = "no topic was deleted: delete.topic.enable is false";
+        return Err(Failure::kafka(
+            ErrorCode::TopicDeletionDisabled.number(),
+            "delete.topic.enable",
+            message,
+        )
+        .into());
+    }
+    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+        let list = to_delete.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));
+        let question = format!(
+            "Delete {} with {}? They cannot be restored.",
+            count_of(to_delete.len(), "topic"),
+            records_of(to_delete.iter().map(|topic| topic.records).sum()),
+        );
+        confirm(list.collect(), question, "topics").await?;
+    }
+    let mut responses = Vec::new();
+    if !arguments.dry_run && !to_delete.is_empty() {
+        responses = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
+    }
+    for TopicToDelete { name, partitions, records } in to_delete {
+        let response = responses.iter().find(|response| response.name.as_deref() == Some(&name));
+        if let Some(response) = response.filter(|response| response.error_code != 0) {
+            let what = format!("topic '{name}' was not deleted");
+            report.fail(kafka_failure(response.error_code, &name, &what, response.error_message.as_deref()));
+            continue;
+        }
+        report.row(json!({
+            "name": &*name,
+            "partitions": partitions,
+            "records": records,
+            "result": if arguments.dry_run { "would be deleted" } else { "deleted" },
+        }));
+    }
+    report.print(&context.terminal)
+}
