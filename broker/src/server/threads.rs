@@ -1,7 +1,7 @@
 //! The server's threads, each with a runtime of its own.
 //!
 //! A task stays on the worker that it was spawned on. One work-stealing runtime would cost about the same CPU time (see
-//! `tests/bench/README.md`), but a partition's tasks could then run at the same time, and on any core.
+//! `broker/ARCHITECTURE.md`), but a partition's tasks could then run at the same time, and on any core.
 
 use std::{
     io,
