@@ -1,5 +1,7 @@
 //! Runs the example commands in `README.md` and in the demo's banner verbatim, and checks that they behave as
-//! documented.
+//! documented. `pages` runs those that need the default ports.
+
+mod pages;
 
 use std::{
     fs::{Permissions, create_dir, write},
@@ -21,7 +23,7 @@ const REAL_DATA: &str = "in another terminal:\n";
 /// The lines of the README code block that follows `sentence`.
 fn block(sentence: &str) -> Vec<&'static str> {
     let (_, behind) = README.split_once(sentence).expect(sentence);
-    behind.split("```").nth(1).expect("a block").lines().filter(|line| !line.is_empty()).collect()
+    behind.split("```").nth(1).expect("a block").lines().skip(1).collect()
 }
 
 /// A temporary directory whose `bin` holds the programs that the examples run.
@@ -81,8 +83,7 @@ fn run_ok(folder: &Path, broker: Option<&str>, line: &str) -> CliOutput {
     ran
 }
 
-/// Every client example in the README and the demo's banner works against the demo: `kcat`, Python, Kafka's console
-/// consumer and `alluvium`.
+/// Every client example in the demo's banner works against the demo: `alluvium`, `curl`, `kcat` and Python.
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_client_lines_work_against_the_demo() {
@@ -96,33 +97,24 @@ fn the_client_lines_work_against_the_demo() {
         let ran = run_with(&bootstrap, "topic offsets orders -O json", "");
         rows(&ran).iter().all(|row| row["records"].as_i64() >= Some(5))
     });
-    let of_readme = block(CLIENTS);
-    let of_readme =
-        of_readme.iter().map(|line| (line.replace("127.0.0.1:9092", &bootstrap), Some(bootstrap.as_str())));
     // The commands that the demo prints at startup already include the broker address.
-    let of_banner = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&banner, program));
-    let of_banner = of_banner.into_iter().flatten().map(|line| (line, None));
-    let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_banner).collect();
-    assert_eq!(lines.len(), 4 + 8, "{lines:?}");
+    let lines =
+        ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&banner, program)).concat();
+    assert_eq!(lines.len(), 8, "{lines:?}");
 
-    for (line, broker) in lines {
+    for line in lines {
         provide(folder.path(), &line);
         if line.contains("Consumer(") {
             // This consumer never exits on its own.
-            let mut running = start(folder.path(), broker, &format!("exec {line}"));
+            let mut running = start(folder.path(), None, &format!("exec {line}"));
             let event: serde_json::Value = serde_json::from_str(&running.line()).expect("an event");
             assert!(event["order"].is_u64(), "{line}: {event}");
             continue;
         }
-        let ran = run_ok(folder.path(), broker, &line);
+        let ran = run_ok(folder.path(), None, &line);
         let printed: Vec<&str> = ran.stdout.lines().collect();
         match line.split(' ').take(2).collect::<Vec<_>>()[..] {
-            ["python3", _] => {
-                assert_eq!(printed, ["0"], "{line}: nothing is left to send");
-                let values = run_with(&bootstrap, "consume orders -e -f %v\\n", "").stdout;
-                assert_eq!(values.lines().filter(|value| *value == "hello").count(), 1, "{line}");
-            }
-            ["kcat" | "kafka-console-consumer", _] => assert_eq!(printed.len(), 5, "{line}: {ran:?}"),
+            ["kcat", _] => assert_eq!(printed.len(), 5, "{line}: {ran:?}"),
             ["curl", _] => assert!(ran.stdout.contains(r#""topic":"orders""#), "{line}: {ran:?}"),
             ["alluvium", "queue"] => assert!(ran.stdout.contains("emails"), "{line}: {ran:?}"),
             ["alluvium", "consume"] if line.contains("emails.dead") => {
@@ -186,7 +178,7 @@ fn the_lines_for_real_data_work() {
     assert_eq!((records.len(), records.iter().sum::<i64>()), (12, 300), "{ran:?}");
 }
 
-/// Every README line that starts with a program in `programs` is in one of the code blocks that the tests above
+/// Every README line that starts with a program in `programs` is in one of the code blocks that these tests
 /// execute.
 #[test]
 fn no_line_of_readme_is_left_out() {

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use super::setup::{WithTls, alluvium};
 use crate::support::{
-    broker::program,
     nodes::Nodes,
     toolchain::{self, run, run_checked},
 };
@@ -84,21 +83,4 @@ fn generated_go_client() {
 fn tls_with_a_password() {
     let broker = WithTls::start(&["topic:ann*"]);
     python_scenario("tls", &[broker.http.clone(), broker.ca.clone()]);
-}
-
-#[test]
-#[ignore = ".ci/run interop"]
-fn the_examples_of_the_manual_work() {
-    let (grpcurl, mut python) = (toolchain::grpcurl(), python());
-    let (nodes, addresses) = start();
-    let manual = include_str!("../../broker/GRPC.md").replace("127.0.0.1:8082", &addresses[0]);
-    let example = |language: &str| {
-        manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
-    };
-    let commands = r#"grpcurl() { "$GRPCURL" "$@"; }; alluvium() { "$PROGRAM" -B "$BOOTSTRAP" "$@"; }"#;
-    let mut shell = Command::new("sh");
-    shell.env("GRPCURL", grpcurl).env("PROGRAM", program()).env("BOOTSTRAP", &nodes.cluster.bootstrap[0]);
-    let printed = run_checked(shell.arg("-ec").arg(format!("{commands}\n{}", example("sh"))), "").stdout;
-    assert!(printed.contains(r#""value": "aGVsbG8=""#) && printed.ends_with("hello\n"), "{printed}");
-    assert_eq!(run_checked(&mut python, example("python")).stdout, "b'HELLO'\n");
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use super::setup::WithTls;
 use crate::support::{
-    broker::{Broker, program},
+    broker::Broker,
     nodes::Nodes,
     ports::free_addresses,
     toolchain::{self, run_checked},
@@ -52,24 +52,4 @@ fn tls_with_a_password() {
         "tls",
         &[format!("mqtts://{}", broker.mqtt), format!("https://{}", broker.http), broker.ca.clone()],
     );
-}
-
-#[test]
-#[ignore = ".ci/run interop"]
-fn the_example_of_the_manual_works() {
-    let (nodes, urls) = Nodes::start("mqtt");
-    let manual = include_str!("../../broker/MQTT.md");
-    let example = manual.split("```").find_map(|block| block.strip_prefix("sh")).expect("an example");
-    let is_redirected = |line: &str| !line.contains("mosquitto_") || line.contains("-p 1883");
-    assert!(example.lines().all(is_redirected), "the example must use the test's node: {example}");
-    let port = urls[0].rsplit(':').next().expect("a port");
-    let example = example.replace("-p 1883", &format!("-h 127.0.0.1 -p {port}"));
-    let commands = r#"alluvium() { "$PROGRAM" -B "$BOOTSTRAP" "$@"; }"#;
-    let mut shell = Command::new("sh");
-    shell.env("PROGRAM", program()).env("BOOTSTRAP", &nodes.cluster.bootstrap[1]);
-    // mosquitto's clients read default options from this directory.
-    shell.env("XDG_CONFIG_HOME", "/dev/null");
-    let printed = run_checked(shell.arg("-ec").arg(format!("{commands}\n{example}")), "").stdout;
-    let consumed = printed.strip_prefix("sensors/7/temperature 21.5\n").unwrap_or_default();
-    assert!(consumed.contains("sensors/7/temperature") && consumed.ends_with("21.5\n"), "{printed}");
 }

@@ -86,15 +86,3 @@ fn boto3_uses_tls() {
     python.env("AWS_CA_BUNDLE", &broker.ca);
     run_script(python, "sqs_client.py", &["signatures", &format!("https://{}", broker.http)]);
 }
-
-#[test]
-#[ignore = ".ci/run interop"]
-fn the_example_of_the_manual_works() {
-    let (nodes, urls) = Nodes::start("http");
-    let manual = include_str!("../../broker/SQS.md").replace("http://127.0.0.1:8082", &urls[0]);
-    let example = manual.split("```").find_map(|block| block.strip_prefix("python")).expect("an example");
-    assert!(example.contains(urls[0].as_str()), "the example must use the test's node: {example}");
-    assert_eq!(run_checked(&mut python("any", "any"), example).stdout, "order 1042\n");
-    let consumed = alluvium(&nodes.cluster.bootstrap[1], "consume billing -o start -n 1");
-    assert!(consumed.contains("order 1042"), "{consumed}");
-}

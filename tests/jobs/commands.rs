@@ -18,7 +18,7 @@ use crate::support::{
     broker::{Broker, program},
     http::{each, ok},
     ports::free_addresses,
-    toolchain::{self, run_checked},
+    toolchain::run_checked,
     wait::{eventually, wait_for},
 };
 
@@ -47,25 +47,11 @@ fn run_example(broker: &Broker, heading: &str, after: &str) -> String {
 
 #[test]
 fn the_invoice_worker_of_the_manual_works() {
-    let printed = run_example(&start(), "## A worker", "trap 'kill $!; wait' EXIT");
+    let printed = run_example(&start(), "## A worker", "trap 'kill $! || true; wait' EXIT");
     assert!(
         printed.contains("\ninvoice for order 1042\n")
             && printed.contains("exit code 1: the tax service is down"),
         "{printed}"
-    );
-}
-
-#[test]
-#[ignore = ".ci/run interop"]
-fn the_account_of_the_manual_works() {
-    let broker = start();
-    run_example(&broker, "## An event-sourced account", "");
-    let script =
-        MANUAL.split("```python\n").nth(1).and_then(|it| it.split("```").next()).expect("an example");
-    let script = script.replace("http://127.0.0.1:8082", &broker.http);
-    assert_eq!(
-        run_checked(Command::new(toolchain::requests()).args(["-c", &script]), "").stdout,
-        "3 withdrawals, balance 10\n"
     );
 }
 

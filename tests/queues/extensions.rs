@@ -92,6 +92,7 @@ fn dead_letters_are_stored_and_redriven() {
 fn the_commands_of_the_manual_work() {
     let broker = start(&[]);
     let script = include_str!("../../broker/QUEUES.md").split("```").nth(1).expect("commands");
+    let script = script.strip_prefix("sh").expect("a shell example");
     let script = format!("alluvium() {{ \"$0\" \"$@\" --brokers {}; }}{script}", broker.bootstrap);
     let printed = run_checked(Command::new("sh").args(["-ec", &script]).arg(program()), "").stdout;
     assert_eq!(printed.matches("resize cat.png").count(), 3, "{printed}");

@@ -99,15 +99,10 @@ def celery_task(collector, http, amqp):
 
 
 def manual(_, example):
-    """Runs a shell script whose last command, `alluvium work`, replaces the shell."""
-    shell = subprocess.Popen(["sh", "-ec", example], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    try:
-        expect_of_broker(shell, "tasks")
-    finally:
-        shell.terminate()
-        printed = shell.communicate(timeout=30)[0]
-        print(printed)
-    assert TRACEPARENT in printed
+    """Runs a shell script that starts a broker and stops it again."""
+    shell = subprocess.Popen(["sh", "-ec", example])
+    assert shell.wait() == 0
+    expect_of_broker(shell, "tasks")
 
 
 def main():
