@@ -11,6 +11,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
 };
+use log_store::RecordBatch;
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 
 use super::{
@@ -27,7 +28,7 @@ pub struct FetchOptions {
     pub partition_bytes: i32,
     /// Use the `read_committed` isolation level.
     pub read_committed: bool,
-    /// Whether records are decoded, or only counted from the batches' headers.
+    /// Whether records are decoded, or returned as batches and counted from their headers.
     pub decode: bool,
     /// Keep reading the other partitions when one is offline (reported in `Fetched::offline`), and print warnings about
     /// outages.
@@ -52,6 +53,8 @@ pub struct Fetched {
     pub partition: TopicPartition,
     /// Empty if `FetchOptions::decode` is false.
     pub records: Vec<ConsumedRecord>,
+    /// The batches, if `FetchOptions::decode` is false. The first may begin before the requested offset.
+    pub batches: Vec<RecordBatch>,
     /// Number of records, even if they were not decoded.
     pub count: u64,
     /// Total size of the fetched batches.
@@ -95,7 +98,15 @@ struct Offline {
 impl Fetched {
     /// Reports that a partition cannot be read.
     fn offline(partition: TopicPartition, failure: Failure) -> Self {
-        Self { partition, records: Vec::new(), count: 0, bytes: 0, next_offset: -1, offline: Some(failure) }
+        Self {
+            partition,
+            records: Vec::new(),
+            batches: Vec::new(),
+            count: 0,
+            bytes: 0,
+            next_offset: -1,
+            offline: Some(failure),
+        }
     }
 }
 
@@ -469,13 +480,14 @@ fn take(
     let mut fetched = Fetched {
         partition,
         records: Vec::new(),
+        batches: Vec::new(),
         count: 0,
         bytes: bytes.len(),
         next_offset: position,
         offline: None,
     };
     for (batch, is_visible) in records::batches(bytes, aborted).map_err(corrupt)? {
-        let Fetched { partition: place, records, count, next_offset, .. } = &mut fetched;
+        let Fetched { partition: place, records, batches, count, next_offset, .. } = &mut fetched;
         if is_visible && options.decode {
             records::for_each(&batch, |record| {
                 if record.offset >= *next_offset {
@@ -486,6 +498,7 @@ fn take(
             .map_err(corrupt)?;
         } else if is_visible && batch.next_offset() > *next_offset {
             *count += u64::try_from(batch.record_count()).unwrap_or(0);
+            batches.push(batch.clone());
         }
         *next_offset = batch.next_offset().max(*next_offset);
     }
