@@ -34,7 +34,7 @@ export function exchangesPage(page) {
     load: async (selection, signal) => ({ ...selected(await readExchanges(signal), selection, (it) => it.name, orders), data: null }),
     columns: () => columns,
     key: (it) => JSON.stringify([it.vhost, it.name]),
-    empty: () => empty("No exchanges yet", "AMQP clients declare them. To accept such clients, set", h("code", {}, "amqp.listen=127.0.0.1:5672")),
+    empty: () => empty("No exchanges yet", "An exchange appears when an AMQP client declares it. Such clients connect to the address in the setting", h("code", {}, "amqp.listen")),
   });
   return { content: list.content };
 }
