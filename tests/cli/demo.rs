@@ -1,4 +1,4 @@
-//! Tests of `demo`: the commands in its startup banner work, and it cleans up on exit.
+//! Tests of `demo`: its burst, its traffic, the commands in its startup banner, and its cleanup.
 
 use std::{
     io::{self, Read, Write},
@@ -34,8 +34,13 @@ fn spawn_in(folder: &Path, command: &mut Command) -> Running {
     Running::of(child)
 }
 
-/// Starts a demo on free ports. Returns the process, the first line of its banner and its bootstrap address.
+/// Starts a demo on free ports, without the burst. Returns the process, the first line of its banner and its bootstrap
+/// address.
 pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
+    start_with_burst(folder, &[&["--no-burst"], more].concat())
+}
+
+fn start_with_burst(folder: &Path, more: &[&str]) -> (Running, String, String) {
     let mut demo = spawn(folder, &[&["--port", "0"], more].concat());
     let first = demo.line();
     let bootstrap =
@@ -116,6 +121,43 @@ fn queue_advances(bootstrap: &str) {
     eventually("the worker finishes a new job", || {
         query_rows(bootstrap, "queue describe mailers").iter().any(|row| row["start"].as_i64() > end)
     });
+}
+
+/// Waits until the number at `pointer` in the response for `url` has grown.
+fn grows(url: &str, pointer: &str) {
+    let mut first = None;
+    eventually(&format!("{pointer} of {url} grows"), || {
+        let number = get(url).ok().and_then(|response| response.pointer(pointer)?.as_i64());
+        number.is_some_and(|number| number > *first.get_or_insert(number))
+    });
+}
+
+/// Waits for a new payment, job, AMQP message and MQTT message.
+fn other_traffic_advances(http: &str) {
+    std::thread::scope(|scope| {
+        for topic in ["card-payments", "sales-reports", "parcels.all", "mqtt"] {
+            let url = format!("{http}/v1/topics/{topic}/records?offset=-1");
+            scope.spawn(move || grows(&url, "/records/0/offset"));
+        }
+    });
+}
+
+/// The names of the burst's topics and groups.
+fn names_of_burst(bootstrap: &str) -> Vec<String> {
+    let listed = ["topic", "group"].map(|kind| {
+        let ran = run_with(bootstrap, &format!("{kind} list -O name --timeout 60s"), "");
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran.stdout
+    });
+    listed.concat().lines().filter(|name| name.starts_with("demo-burst")).map(str::to_owned).collect()
+}
+
+/// The directories of the burst's partitions on all three brokers.
+fn files_of_burst(keep: &Path) -> Vec<String> {
+    let entries =
+        (1..=3).flat_map(|node| std::fs::read_dir(keep.join(format!("broker-{node}"))).expect("its data"));
+    let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
+    names.filter(|name| name.starts_with("demo-burst")).collect()
 }
 
 fn stop(demo: Running) {
@@ -216,6 +258,99 @@ fn demo_banner_and_queue_work() {
     stop(demo);
 }
 
+/// The demo begins by writing a million events and replaying them twice, while the console responds. It then deletes
+/// the burst's topic, groups and files.
+#[test]
+fn the_burst_is_counted_and_its_space_is_given_back() {
+    let folder = folder();
+    let keep = folder.path().join("data");
+    let (mut demo, first, bootstrap) =
+        start_with_burst(folder.path(), &["--keep", keep.to_str().expect("a path")]);
+    let console = demo.line();
+    let console = console.trim().strip_prefix("Console: ").expect("the console's address");
+    get(&format!("{console}/v1/cluster")).expect("a response during the burst");
+
+    let banner = read_banner(&mut demo, &first);
+    for part in [
+        "Wrote: 1,000,000 events",
+        "to 3 replicas with acks=all",
+        "Replayed: 2 consumer groups x 1,000,000 events",
+        "Checked: each group read every event once and in order",
+    ] {
+        assert!(banner.contains(part), "{part}: {banner}");
+    }
+    assert_eq!(banner.matches(" events/s").count(), 2, "{banner}");
+    assert_eq!(names_of_burst(&bootstrap), [""; 0]);
+    assert_eq!(files_of_burst(&keep), [""; 0]);
+    stop(demo);
+}
+
+/// The topic of a burst is deleted after Ctrl-C, or by the next run after a kill. A user's topic with a similar name
+/// stays.
+#[test]
+fn an_unfinished_burst_leaves_nothing_behind() {
+    const OF_USER: &str = "demo-burst-0123456789abcdef";
+    let folder = folder();
+    let keep = folder.path().join("data");
+    let arguments = ["--keep", keep.to_str().expect("a path")];
+    let begin_burst = || {
+        let (demo, ..) = start_with_burst(folder.path(), &arguments);
+        eventually("the burst's topic", || !files_of_burst(&keep).is_empty());
+        demo
+    };
+    stop(begin_burst());
+    assert_eq!(files_of_burst(&keep), [""; 0]);
+
+    drop(begin_burst());
+    let (demo, _, bootstrap) = start(folder.path(), &arguments);
+    assert_eq!(names_of_burst(&bootstrap), [""; 0]);
+    assert_eq!(files_of_burst(&keep), [""; 0]);
+    assert_eq!(run_with(&bootstrap, &format!("topic create {OF_USER}"), "").code, 0);
+    stop(demo);
+
+    let (demo, _, bootstrap) = start(folder.path(), &arguments);
+    assert_eq!(names_of_burst(&bootstrap), [OF_USER]);
+    stop(demo);
+}
+
+/// With `--no-burst`, the demo goes straight to its traffic, which gives each page of the console something to show.
+/// The banner names every protocol, and shows a message that was published over MQTT and read over Kafka.
+#[test]
+fn every_page_of_the_console_has_data() {
+    let folder = folder();
+    let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "20"]);
+    let banner = read_banner(&mut demo, &first);
+    assert!(!banner.contains("Wrote:") && !banner.contains("events/s"), "{banner}");
+    for name in ["Kafka at", "gRPC", "SQS", "schema registry", "amqp://", "mqtt://", "Admin: http://"] {
+        assert!(banner.contains(name), "{name}: {banner}");
+    }
+    let message = run_with(&bootstrap, "consume mqtt -o start -n 1 -f %v", "").stdout;
+    assert!(message.contains("celsius") && banner.matches(&message).count() == 2, "{message}: {banner}");
+
+    let http = http_urls(&banner)[0];
+    for (path, pointer) in [
+        ("stats/topics", "/topics/0"),
+        ("subjects", "/subjects/0"),
+        ("topics/card-payments/records?decode=true", "/records/0/value_schema_id"),
+        ("stats/groups?queues=false", "/groups/0"),
+        ("stats/groups?queues=true", "/groups/0"),
+        ("jobs", "/queues/0"),
+        ("jobs/sales-reports?state=completed", "/jobs/0"),
+        ("jobs/sales-reports/schedules", "/schedules/0"),
+        ("exchanges", "/exchanges/0/bindings/1"),
+        ("stats/cluster", "/brokers/2"),
+        ("users", "/users/0"),
+        ("quotas", "/quotas/0"),
+        ("events", "/events/0"),
+    ] {
+        let url = format!("{http}/v1/{path}");
+        eventually(&format!("{pointer} in {url}"), || {
+            get(&url).is_ok_and(|it| it.pointer(pointer).is_some())
+        });
+    }
+    stop(demo);
+}
+
 /// Two demos that compete for the default ports both start, each on ports of its own.
 #[test]
 fn two_demos_start_at_the_same_time() {
@@ -276,8 +411,8 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
 }
 
 /// `demo --chaos` survives a broker kill and restart with no lost or duplicated records. CLI commands wait for the new
-/// leader or group coordinator. The broker keeps its ports, and the demo's queue worker keeps finishing jobs
-/// afterwards.
+/// leader or group coordinator. The broker keeps its ports, and the demo's queue worker and its other
+/// clients continue afterwards.
 #[test]
 fn demo_survives_its_chaos() {
     let folder = folder();
@@ -305,5 +440,6 @@ fn demo_survives_its_chaos() {
     assert!(counted.contains("0 lost, 0 duplicated of "), "{counted}");
     assert_http_is_served(&urls);
     queue_advances(&bootstrap);
+    other_traffic_advances(urls[0]);
     stop(demo);
 }

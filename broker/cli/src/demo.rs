@@ -1,30 +1,49 @@
-//! `alluvium demo`: runs a local cluster with sample traffic, and prints a summary with example commands (the "card")
-//! and a status line.
+//! `alluvium demo`: runs a local cluster, measures a burst of a million events, and then keeps sample traffic running.
+//! It prints a summary with example commands (the "card") and a status line.
 //!
 //! ```text
-//! ports -> brokers    threads, or child processes with --chaos
-//! traffic             producer -> orders -> group dashboard (two members at the tail)
-//!                                        -> group replay (rereads everything)
-//!                                        -> group analytics (falls behind, then catches up)
-//! tally                                  -> with --chaos, a consumer that counts lost and duplicated records
-//! queue               producer -> emails -> share group mailers -> emails.dead
-//! card, status        the output
+//! ports, storage -> brokers    threads, or child processes with --chaos
+//! burst        producer -> a temporary topic -> two groups
+//! traffic      producer -> orders -> group dashboard (two members at the tail)
+//!                                 -> group replay (rereads everything)
+//!                                 -> group analytics (falls behind, then catches up)
+//! tally                           -> with --chaos, a consumer that counts lost and duplicated records
+//! queue        producer -> emails -> share group mailers -> emails.dead
+//! payments     HTTP -> card-payments, which has a schema
+//! reports      HTTP and a schedule -> job queue sales-reports -> worker
+//! parcels      AMQP -> exchange logistics -> two queues -> consumer
+//! device       MQTT -> mqtt
+//! user         a user with a quota
+//! api, amqp, mqtt, failover    the clients for these protocols
+//! card, status                 the output
 //! ```
+//! The names differ from those in the manual's examples, so that users can run these against the demo.
 
+mod amqp;
+mod api;
 mod brokers;
+mod burst;
 mod card;
+mod device;
+mod failover;
+mod mqtt;
+mod parcels;
+mod payments;
 mod ports;
 mod queue;
+mod reports;
 mod status;
+mod storage;
 mod tally;
 mod traffic;
+mod user;
 
 use std::{
     collections::BTreeMap,
     io::{self, IsTerminal, Write},
     path::PathBuf,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -41,8 +60,9 @@ use brokers::Brokers;
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde_json::json;
+use storage::Storage;
 use tally::Tally;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, task::JoinSet};
 use traffic::{analytics, dashboard, produce, replay};
 
 use super::{Context, interrupted, settings::Settings};
@@ -53,10 +73,12 @@ const PARTITIONS: i32 = 6;
 /// The minimum timeout for the demo's clients. The demo exits when a client times out, and a failover on a busy machine
 /// can take longer than the CLI's default timeout.
 const MIN_TIMEOUT_MS: u64 = 60_000;
+/// How long an interrupted burst may take to delete its topic. After that, the next run deletes it.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
 pub(super) struct DemoArgs {
-    /// Records per second
+    /// Records per second in the topic orders
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
     /// Keep the data in this directory [default: a temporary one that is removed at the end]
@@ -72,7 +94,10 @@ pub(super) struct DemoArgs {
     /// Kill and restart one broker every 20 seconds, and count lost records
     #[arg(long)]
     chaos: bool,
-    /// Instead of the summary, print one line of JSON once the first record has been consumed
+    /// Skip the initial burst, which writes and replays a million events
+    #[arg(long)]
+    no_burst: bool,
+    /// Instead of the burst and the summary, print one line of JSON once the first record has been consumed
     #[arg(long, value_enum, value_name = "FORMAT")]
     print_ready: Option<ReadyFormat>,
 }
@@ -81,6 +106,14 @@ pub(super) struct DemoArgs {
 enum ReadyFormat {
     /// {"bootstrap", "brokers", "admin", "http", "http_urls", "amqp_urls", "mqtt_urls", "pid", "topic", "queue"}
     Json,
+}
+
+/// The brokers' addresses. Each list has one entry per broker.
+struct Endpoints {
+    brokers: Vec<Addresses>,
+    http: Vec<String>,
+    amqp: Vec<String>,
+    mqtt: Vec<String>,
 }
 
 /// State shared by the demo's tasks, shown in the status line.
@@ -92,6 +125,11 @@ struct Counters {
     replays: AtomicU64,
     /// Jobs that the queue's worker has processed.
     jobs: AtomicU64,
+    payments: AtomicU64,
+    /// Attempts that the job queue's worker has made.
+    reports: AtomicU64,
+    parcels: AtomicU64,
+    round_trip: OnceLock<device::RoundTrip>,
     /// Next offset of the `dashboard` group in each partition.
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
     /// Counts lost and duplicated records for `--chaos`.
@@ -115,7 +153,6 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         addresses = try_join_all(ready) => addresses,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
     };
-    let urls = ["amqp", "mqtt"].map(|it| brokers.urls(it));
     let addresses = match addresses {
         Ok(addresses) => addresses,
         Err(index) => {
@@ -124,18 +161,41 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
             return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
         }
     };
+    let settings = Settings {
+        brokers: addresses.iter().map(|broker| broker.bootstrap.clone()).collect(),
+        client_id: "demo".to_owned(),
+        tls: None,
+        credentials: None,
+        timeout_ms: context.settings.timeout_ms.max(MIN_TIMEOUT_MS),
+        ..context.settings.clone()
+    };
+    let endpoints = Arc::new(Endpoints {
+        http: addresses.iter().filter_map(|broker| broker.http.clone()).collect(),
+        amqp: brokers.urls("amqp"),
+        mqtt: brokers.urls("mqtt"),
+        brokers: addresses,
+    });
+    let storage = brokers.storage.clone();
     let counters = Arc::new(Counters::default());
     let result = tokio::select! {
-        // Check for Ctrl-C first. It also stops the child processes, and their exit must not be reported as a failure.
+        // Check for a signal first. If the child processes got it too, their exit must not be reported as a failure.
         biased;
         () = interrupted() => Ok(Exit::Interrupted),
-        result = run_workload(context, &arguments, (&addresses, &urls), &counters) => result,
-        result = run_chaos(&mut brokers, &addresses, &counters), if arguments.chaos => result,
+        result = run_workload(context, &arguments, &settings, &endpoints, &storage, &counters) => result,
+        result = run_chaos(&mut brokers, &endpoints.brokers, &counters), if arguments.chaos => result,
     };
     if io::stdout().is_terminal() {
         println!();
     }
     eprintln!("stopping");
+    if arguments.keep.is_some() {
+        let deleted = tokio::time::timeout(CLEANUP_TIMEOUT, burst::delete(&settings, &storage)).await;
+        if !matches!(deleted, Ok(Ok(()))) {
+            context
+                .terminal
+                .warn("the burst's topic could not be deleted; the next run with --keep deletes it");
+        }
+    }
     match result {
         Ok(exit) => Ok(brokers.stop(exit)),
         Err(error) => {
@@ -172,81 +232,106 @@ async fn run_chaos(
 async fn run_workload(
     context: &Context,
     arguments: &DemoArgs,
-    (addresses, other_urls): (&[Addresses], &[Vec<String>; 2]),
+    settings: &Settings,
+    endpoints: &Arc<Endpoints>,
+    storage: &Storage,
     counters: &Arc<Counters>,
 ) -> Result<Exit, CommandError> {
-    let settings = Settings {
-        brokers: addresses.iter().map(|broker| broker.bootstrap.clone()).collect(),
-        client_id: "demo".to_owned(),
-        tls: None,
-        credentials: None,
-        timeout_ms: context.settings.timeout_ms.max(MIN_TIMEOUT_MS),
-        ..context.settings.clone()
-    };
-    let client = Client::connect(&settings).await?;
-    create_topic(&client, TOPIC, PARTITIONS).await?;
-    let urls: Vec<_> = addresses.iter().filter_map(|broker| broker.http.clone()).collect();
-    let mut tasks = tokio::task::JoinSet::new();
-    for member in ["dashboard-1", "dashboard-2"] {
-        let settings = Settings { client_id: member.to_owned(), ..settings.clone() };
-        tasks.spawn(dashboard(member, settings, Arc::clone(counters)));
+    // An earlier run with `--keep` may have been killed during its burst.
+    burst::delete(settings, storage).await?;
+    let has_burst = !arguments.no_burst && arguments.print_ready.is_none();
+    if has_burst {
+        writeln!(io::stdout(), "{}", card::heading(endpoints))?;
+        burst::run(settings, &context.clock, storage).await?;
     }
-    tasks.spawn(replay(
-        Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
-        Arc::clone(counters),
-    ));
-    tasks.spawn(analytics(
-        Settings { client_id: "analytics-1".to_owned(), ..settings.clone() },
-        arguments.rate,
-        Arc::clone(counters),
-    ));
-    // Each demo run numbers its sample orders from 0. With `--keep`, the topic may still hold orders from an earlier
-    // run. Record the end offsets, so that the check for lost records can skip those orders.
-    let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
-    let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
-    tasks.spawn(produce(Arc::clone(&client), context.clock.clone(), arguments.rate, Arc::clone(counters)));
+
+    let client = Client::connect(settings).await?;
+    let mut tasks = start_orders(context, arguments, settings, &client, counters).await?;
     tasks.spawn({
-        let (client, urls) = (Arc::clone(&client), urls.clone());
-        let (clock, counters) = (context.clock.clone(), Arc::clone(counters));
-        async move {
-            if let Err(failure) = queue::run(client, urls, clock, &counters).await {
-                lock(&counters.failure).get_or_insert(failure);
-            }
-        }
+        let client = Arc::clone(&client);
+        let endpoints = Arc::clone(endpoints);
+        let clock = context.clock.clone();
+        let counters = Arc::clone(counters);
+        async move { counters.note(queue::run(client, &endpoints.http, clock, &counters).await) }
     });
-    if arguments.chaos {
-        let (client, counters) = (Arc::clone(&client), Arc::clone(counters));
-        tasks.spawn(async move {
-            if let Err(failure) = tally::compare(client, ends, Arc::clone(&counters)).await {
-                lock(&counters.failure).get_or_insert(failure);
-            }
-        });
-    }
-    // The example commands printed below need the group `dashboard` and the queue to exist.
-    while [&counters.dashboard, &counters.jobs].iter().any(|count| count.load(Ordering::Relaxed) == 0) {
-        fail_if_failed(counters)?;
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    // The summary's example commands need the group `dashboard` and the queue to exist.
+    counters.wait_until(|| have_begun(&[&counters.dashboard, &counters.jobs])).await?;
+    // The JSON line names none of the remaining traffic, so it does not wait for it.
     if arguments.print_ready.is_some() {
-        let line = json!({
-            "bootstrap": addresses[0].bootstrap,
-            "brokers": addresses.iter().map(|broker| &broker.bootstrap).collect::<Vec<_>>(),
-            "admin": addresses[0].admin,
-            "http": addresses[0].http,
-            "pid": std::process::id(),
-            "topic": TOPIC,
-            "http_urls": urls,
-            "amqp_urls": other_urls[0],
-            "mqtt_urls": other_urls[1],
-            "queue": {"topic": queue::JOB_TOPIC, "group": queue::GROUP, "dead_letter_topic": queue::DEAD_LETTER_TOPIC},
-        });
-        writeln!(io::stdout(), "{line}")?;
-    } else {
-        writeln!(io::stdout(), "{}", card::card(context, arguments, addresses, other_urls))?;
+        writeln!(io::stdout(), "{}", ready_line(endpoints))?;
+    }
+    tasks.spawn(run_other_traffic(Arc::clone(&client), Arc::clone(endpoints), Arc::clone(counters)));
+    if arguments.print_ready.is_none() {
+        let others = [&counters.payments, &counters.reports, &counters.parcels];
+        counters.wait_until(|| have_begun(&others) && counters.round_trip.get().is_some()).await?;
+        let heading = if has_burst { "\n".to_owned() } else { card::heading(endpoints) };
+        let card = card::card(context, arguments, endpoints, storage, counters.round_trip.get());
+        writeln!(io::stdout(), "{heading}{card}")?;
     }
     io::stdout().flush()?;
     counters.ready.notify_one();
     status::show(&client, counters, arguments).await
+}
+
+/// Creates the topic `orders`, and starts its producer and consumers.
+async fn start_orders(
+    context: &Context,
+    arguments: &DemoArgs,
+    settings: &Settings,
+    client: &Arc<Client>,
+    counters: &Arc<Counters>,
+) -> Result<JoinSet<()>, Failure> {
+    create_topic(client, TOPIC, PARTITIONS).await?;
+    let named = |client_id: &str| Settings { client_id: client_id.to_owned(), ..settings.clone() };
+    let mut tasks = JoinSet::new();
+    for member in ["dashboard-1", "dashboard-2"] {
+        tasks.spawn(dashboard(member, named(member), Arc::clone(counters)));
+    }
+    tasks.spawn(replay(named("replay-1"), Arc::clone(counters)));
+    tasks.spawn(analytics(named("analytics-1"), arguments.rate, Arc::clone(counters)));
+    // Each demo run numbers its sample orders from 0. With `--keep`, the topic may still hold orders from an earlier
+    // run. Record the end offsets, so that the check for lost records can skip those orders.
+    let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
+    let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
+    tasks.spawn(produce(Arc::clone(client), context.clock.clone(), arguments.rate, Arc::clone(counters)));
+    if arguments.chaos {
+        let comparison = tally::compare(Arc::clone(client), ends, Arc::clone(counters));
+        let counters = Arc::clone(counters);
+        tasks.spawn(async move { counters.note(comparison.await) });
+    }
+    Ok(tasks)
+}
+
+/// Runs the traffic that fills the console's remaining pages.
+async fn run_other_traffic(client: Arc<Client>, endpoints: Arc<Endpoints>, counters: Arc<Counters>) {
+    let device = async {
+        let round_trip = device::round_trip(&client, &endpoints.mqtt).await?;
+        counters.round_trip.get_or_init(|| round_trip);
+        device::run(&endpoints.mqtt).await
+    };
+    counters.note(tokio::try_join!(
+        user::create(&endpoints.http),
+        payments::run(&endpoints.http, &counters),
+        reports::run(&endpoints.http, &counters),
+        parcels::run(&endpoints.amqp, &counters),
+        device,
+    ));
+}
+
+fn ready_line(endpoints: &Endpoints) -> serde_json::Value {
+    let first = &endpoints.brokers[0];
+    json!({
+        "bootstrap": first.bootstrap,
+        "brokers": endpoints.brokers.iter().map(|broker| &broker.bootstrap).collect::<Vec<_>>(),
+        "admin": first.admin,
+        "http": first.http,
+        "pid": std::process::id(),
+        "topic": TOPIC,
+        "http_urls": endpoints.http,
+        "amqp_urls": endpoints.amqp,
+        "mqtt_urls": endpoints.mqtt,
+        "queue": {"topic": queue::JOB_TOPIC, "group": queue::GROUP, "dead_letter_topic": queue::DEAD_LETTER_TOPIC},
+    })
 }
 
 /// Creates a topic unless it already exists from an earlier run (`--keep`).
@@ -257,9 +342,27 @@ async fn create_topic(client: &Client, name: &str, partitions: i32) -> Result<()
     }
 }
 
-fn fail_if_failed(counters: &Counters) -> Result<(), Failure> {
-    match lock(&counters.failure).take() {
-        Some(failure) => Err(failure),
-        None => Ok(()),
+fn have_begun(counts: &[&AtomicU64]) -> bool {
+    counts.iter().all(|count| count.load(Ordering::Relaxed) > 0)
+}
+
+impl Counters {
+    /// Records a task's failure, which ends the demo.
+    fn note<T>(&self, result: Result<T, Failure>) {
+        if let Err(failure) = result {
+            lock(&self.failure).get_or_insert(failure);
+        }
+    }
+
+    fn fail_if_failed(&self) -> Result<(), Failure> {
+        lock(&self.failure).take().map_or(Ok(()), Err)
+    }
+
+    async fn wait_until(&self, condition: impl Fn() -> bool) -> Result<(), Failure> {
+        while !condition() {
+            self.fail_if_failed()?;
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
     }
 }

@@ -2,12 +2,16 @@
 
 use std::{
     io::{BufRead, BufReader},
-    net::TcpListener,
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    net::{Shutdown, TcpListener},
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::CommandExt},
+    },
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::Arc,
     thread::JoinHandle,
+    time::{Duration, Instant},
 };
 
 use alluvium_client::failure::Exit;
@@ -18,19 +22,22 @@ use alluvium_service::{
 use serde_json::Value;
 use tokio::{sync::oneshot, task::JoinSet};
 
-use super::{DemoArgs, Failure, ports};
+use super::{DemoArgs, Failure, device, ports, storage::Storage};
 use crate::Server;
 
 /// WAL file size when the data directory is temporary.
 const WAL_FILE_BYTES: &str = "4194304";
+/// How long child processes with kept data may take to stop before they are killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Broker settings as (name, value) pairs.
 type Set = Vec<(&'static str, String)>;
 
 pub(super) struct Brokers {
     members: Vec<Member>,
+    pub(super) storage: Storage,
     /// Removes the temporary data when the demo ends.
-    _temporary: Option<Ephemeral>,
+    temporary: Option<Ephemeral>,
 }
 
 struct Member {
@@ -53,7 +60,7 @@ struct Process {
     sockets: Arc<Sockets>,
     /// The child process's standard input. The child stops when this stream closes. That happens whenever the demo
     /// exits, even if the demo is killed with SIGKILL.
-    _stdin: UnixStream,
+    stdin: UnixStream,
     /// The task that rejects connections once the child has exited. Dropping this field aborts the task.
     _rejecting: JoinSet<std::io::Result<()>>,
 }
@@ -92,10 +99,10 @@ impl Brokers {
         let sockets =
             ports::bind(arguments.port, count).map_err(|error| failed("the broker did not start", error))?;
         let peers = sockets.iter().map(|sockets| address(&sockets.peer)).collect::<Result<Vec<_>, _>>()?;
-        let mut brokers = Self { members: Vec::new(), _temporary: temporary };
+        let mut brokers = Self { members: Vec::new(), storage: Storage::new(folder, count), temporary };
         let mut ready = Vec::new();
         for (index, sockets) in sockets.into_iter().enumerate() {
-            let data = if count == 1 { folder.clone() } else { folder.join(format!("broker-{}", index + 1)) };
+            let data = &brokers.storage.brokers[index];
             let mut set: Set = vec![
                 ("node.id", (index + 1).to_string()),
                 ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
@@ -103,6 +110,7 @@ impl Brokers {
                 ("http.listen", address(&sockets.http)?),
                 ("amqp.listen", address(&sockets.amqp)?),
                 ("mqtt.listen", address(&sockets.mqtt)?),
+                ("mqtt.topic", device::TOPIC.to_owned()),
                 ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
                 ("log.dir", data.display().to_string()),
                 ("group.initial.rebalance.delay.ms", "0".to_owned()),
@@ -178,8 +186,20 @@ impl Brokers {
                     let _ = stop.send(());
                     BrokerHandle::Thread { stop: oneshot::channel().0, thread }
                 }
-                handle => handle,
+                BrokerHandle::Process(process) => {
+                    let _ = process.stdin.shutdown(Shutdown::Both);
+                    BrokerHandle::Process(process)
+                }
+                BrokerHandle::Ended => BrokerHandle::Ended,
             });
+        }
+        // A broker that stops cleanly shrinks its write-ahead log, which the burst has grown.
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while self.temporary.is_none()
+            && handles.iter_mut().any(BrokerHandle::is_running_process)
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(10));
         }
         let mut exit = exit;
         for handle in handles {
@@ -193,6 +213,11 @@ impl Brokers {
 }
 
 impl BrokerHandle {
+    fn is_running_process(&mut self) -> bool {
+        let Self::Process(process) = self else { return false };
+        matches!(process.child.try_wait(), Ok(None))
+    }
+
     fn join(self) -> Result<(), String> {
         match self {
             Self::Ended => Ok(()),
@@ -249,6 +274,8 @@ fn process(
     let mut child = Command::new(program)
         .args(["server", "--sockets-from-stdin", "--until-stdin-ends", "--print-ready", "json"])
         .args(set.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
+        // Keep the terminal's Ctrl-C from the child. The demo may still need it to delete the burst.
+        .process_group(0)
         .stdin(OwnedFd::from(child_stdin))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -280,10 +307,7 @@ fn process(
         let _ = exited.await;
         ports::reject_connections(&reserved).await
     });
-    Ok((
-        BrokerHandle::Process(Process { child, error, sockets, _stdin: stdin, _rejecting: rejecting }),
-        ready,
-    ))
+    Ok((BrokerHandle::Process(Process { child, error, sockets, stdin, _rejecting: rejecting }), ready))
 }
 
 fn parse_ready_line(line: &str) -> Option<Addresses> {

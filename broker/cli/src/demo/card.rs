@@ -5,18 +5,40 @@ use std::path::{Path, PathBuf};
 use alluvium_service::launch::Addresses;
 
 use super::{
-    DemoArgs, KILL_INTERVAL, PARTITIONS, TOPIC,
+    DemoArgs, Endpoints, KILL_INTERVAL, PARTITIONS, TOPIC,
+    device::{self, RoundTrip},
+    parcels, payments,
     queue::{DEAD_LETTER_TOPIC, GROUP, JOB_TOPIC},
+    reports,
+    storage::Storage,
 };
 use crate::{Context, output::process_env};
 
 const COLUMNS: usize = 80;
 
+/// The first lines, which are printed before the burst.
+pub(super) fn heading(endpoints: &Endpoints) -> String {
+    let bootstrap: Vec<_> = endpoints.brokers.iter().map(|node| node.bootstrap.as_str()).collect();
+    let brokers = match bootstrap.len() {
+        1 => "one broker".to_owned(),
+        count => format!("{count} brokers"),
+    };
+    row("Alluvium:", &format!("{brokers}, Kafka at {}", bootstrap.join(", ")))
+        + &row("Console:", &endpoints.http[0])
+}
+
+/// A label and its word-wrapped text.
+pub(super) fn row(label: &str, text: &str) -> String {
+    wrap(&format!("{label:>9} "), text.split(' '), 10, "")
+}
+
+/// Everything after the heading and the burst.
 pub(super) fn card(
     context: &Context,
     arguments: &DemoArgs,
-    addresses: &[Addresses],
-    urls: &[Vec<String>; 2],
+    endpoints: &Endpoints,
+    storage: &Storage,
+    round_trip: Option<&RoundTrip>,
 ) -> String {
     let program = match (std::env::current_exe(), std::env::current_dir()) {
         (Ok(executable), Ok(folder)) => {
@@ -26,36 +48,63 @@ pub(super) fn card(
     };
     // An environment variable or config file may point the CLI at another broker. The printed example commands then
     // need `-B` to reach the demo.
-    let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
-    [summary(arguments, addresses, urls), commands(&program, is_default, &addresses[0]), footer(arguments)]
-        .join("\n")
+    let first = &endpoints.brokers[0];
+    let is_default = context.settings.brokers == [first.bootstrap.as_str()];
+    [
+        addresses(endpoints) + &data(arguments, storage.is_in_memory()),
+        traffic(arguments.rate) + &round_trip.map(crossing).unwrap_or_default(),
+        commands(&program, is_default, first),
+        footer(arguments),
+    ]
+    .join("\n")
 }
 
-fn summary(arguments: &DemoArgs, addresses: &[Addresses], [amqp, mqtt]: &[Vec<String>; 2]) -> String {
-    let bootstrap: Vec<_> = addresses.iter().map(|node| node.bootstrap.as_str()).collect();
-    let http: Vec<_> = addresses.iter().filter_map(|node| node.http.as_deref()).collect();
-    let (brokers, durable) = match addresses.len() {
-        1 => ("one broker".to_owned(), "on disk"),
-        count => (format!("{count} brokers"), "on a majority of disks"),
-    };
-    let data = match &arguments.keep {
+fn addresses(endpoints: &Endpoints) -> String {
+    [
+        row("HTTP API:", &endpoints.http.join(", ")),
+        row("", "gRPC, SQS and the schema registry are at the same addresses"),
+        row("AMQP:", &endpoints.amqp.join(", ")),
+        row("MQTT:", &endpoints.mqtt.join(", ")),
+        row("Admin:", &format!("http://{}/metrics", endpoints.brokers[0].admin.as_deref().unwrap_or("none"))),
+    ]
+    .concat()
+}
+
+fn data(arguments: &DemoArgs, is_in_memory: bool) -> String {
+    let lifetime = match &arguments.keep {
         Some(path) => format!("kept in {}", path.display()),
         None => "temporary, removed on exit".to_owned(),
     };
-    let rate = arguments.rate;
-    let rows = [
-        ("Alluvium:", format!("{brokers} at {}", bootstrap.join(", "))),
-        ("Console:", http.first().copied().unwrap_or("none").to_owned()),
-        ("HTTP API:", http.join(", ")),
-        ("AMQP:", amqp.join(", ")),
-        ("MQTT:", mqtt.join(", ")),
-        ("Metrics:", format!("http://{}/metrics", addresses[0].admin.as_deref().unwrap_or("none"))),
-        ("Data:", format!("{data}; acknowledged once {durable}")),
-        ("Topic:", format!("{TOPIC}, {PARTITIONS} partitions, {rate} records/s")),
-        ("Groups:", "dashboard (at the tail), replay (rereads all), analytics (too slow)".to_owned()),
-        ("Queue:", format!("{JOB_TOPIC}, share group {GROUP}; rejected jobs go to {DEAD_LETTER_TOPIC}")),
-    ];
-    rows.iter().map(|(label, text)| wrap(&format!("{label:>9} "), text.split(' '), 10, "")).collect()
+    row("Data:", &format!("{lifetime} ({})", if is_in_memory { "in memory: tmpfs" } else { "on disk" }))
+}
+
+fn traffic(rate: u64) -> String {
+    [
+        row(
+            "Topics:",
+            &format!(
+                "{TOPIC} ({PARTITIONS} partitions, {rate} records/s), {} (Avro schema)",
+                payments::TOPIC
+            ),
+        ),
+        row("Groups:", "dashboard (at the tail), replay (rereads all), analytics (too slow)"),
+        row(
+            "Queues:",
+            &format!(
+                "{JOB_TOPIC} (share group {GROUP}; rejected records go to {DEAD_LETTER_TOPIC}), \
+                 {} (jobs with a schedule), AMQP exchange {}",
+                reports::QUEUE,
+                parcels::EXCHANGE
+            ),
+        ),
+    ]
+    .concat()
+}
+
+/// One message that went in by one protocol and came out by another.
+fn crossing(RoundTrip { payload, offset, key, value }: &RoundTrip) -> String {
+    row("In:", &format!("MQTT publish to {}: {payload}", device::MQTT_TOPIC))
+        + &row("Out:", &format!("Kafka fetch from {}, offset {offset}: {key} {value}", device::TOPIC))
 }
 
 fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
@@ -150,19 +199,34 @@ mod tests {
             node_id,
         };
         for (nodes, length) in (1..=7).flat_map(|nodes| (1..=69).map(move |length| (nodes, length))) {
-            let addresses: Vec<_> = (1..=i32::from(nodes)).map(node).collect();
+            let brokers: Vec<_> = (1..=i32::from(nodes)).map(node).collect();
             let path = "p".repeat(length);
             let (keep, chaos) = (Some(PathBuf::from(&path)), nodes > 3);
-            let arguments = DemoArgs { rate: u64::MAX, keep, port: None, nodes, chaos, print_ready: None };
-            let card = summary(
-                &arguments,
-                &addresses,
-                &["amqp", "mqtt"].map(|it| vec![format!("{it}://127.0.0.1:63001"); nodes.into()]),
-            ) + &commands(&path, false, &addresses[0])
+            let arguments = DemoArgs {
+                rate: u64::MAX,
+                keep,
+                port: None,
+                nodes,
+                chaos,
+                no_burst: false,
+                print_ready: None,
+            };
+            let urls = |scheme| vec![format!("{scheme}://127.0.0.1:63001"); nodes.into()];
+            let endpoints = Endpoints {
+                brokers: brokers.clone(),
+                http: urls("http"),
+                amqp: urls("amqp"),
+                mqtt: urls("mqtt"),
+            };
+            let card = heading(&endpoints)
+                + &addresses(&endpoints)
+                + &data(&arguments, true)
+                + &traffic(arguments.rate)
+                + &commands(&path, false, &brokers[0])
                 + &footer(&arguments);
             assert!(card.lines().all(|line| line.len() <= COLUMNS), "{card}");
-            assert!(addresses.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
-            assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 5, "{card}");
+            assert!(brokers.iter().all(|node| card.contains(&node.bootstrap)), "{card}");
+            assert_eq!(card.split_whitespace().filter(|word| *word == path).count(), 6, "{card}");
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use alluvium_client::{
     Client,
-    failure::{Exit, Failure},
+    failure::Failure,
     producer::{Producer, ProducerOptions},
 };
 use alluvium_formats::records::json::ProducedRecord;
@@ -19,11 +19,9 @@ use alluvium_service::{
     operations::queues::{DEAD_LETTERS, RESET},
 };
 use bytes::Bytes;
-use serde_json::{Value, json};
-use tokio::time::{Instant, MissedTickBehavior};
-use ureq::{Agent, http::Request};
+use serde_json::json;
 
-use super::{Counters, create_topic};
+use super::{Counters, api::Api, create_topic, failover::ticks};
 
 pub(super) const JOB_TOPIC: &str = "emails";
 pub(super) const DEAD_LETTER_TOPIC: &str = "emails.dead";
@@ -34,25 +32,20 @@ const JOB_INTERVAL: Duration = Duration::from_millis(500);
 /// show right away.
 const INVALID_EVERY: u64 = 25;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// How long a request is retried before the demo fails.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-
 /// Creates the queue and runs its producer and worker. `urls` are the HTTP addresses of all brokers.
 pub(super) async fn run(
     client: Arc<Client>,
-    urls: Vec<String>,
+    urls: &[String],
     clock: Clock,
     counters: &Counters,
 ) -> Result<(), Failure> {
     create_topic(&client, JOB_TOPIC, 1).await?;
     create_topic(&client, DEAD_LETTER_TOPIC, 1).await?;
-    let mut api = Api::new(urls);
+    let mut api = Api::new(GROUP, urls);
     let settings = json!({"errors.deadletterqueue.group.enable": "true"});
-    api.call("PATCH", &format!("topics/{DEAD_LETTER_TOPIC}/settings"), settings).await?;
+    api.call("PATCH", &format!("/v1/topics/{DEAD_LETTER_TOPIC}/settings"), settings).await?;
     let settings = json!({DEAD_LETTERS: DEAD_LETTER_TOPIC, RESET: "earliest"});
-    api.call("PATCH", &format!("groups/{GROUP}/settings"), settings).await?;
+    api.call("PATCH", &format!("/v1/groups/{GROUP}/settings"), settings).await?;
     tokio::select! {
         result = produce(client, clock) => result,
         result = work(api, counters) => result,
@@ -62,8 +55,7 @@ pub(super) async fn run(
 async fn produce(client: Arc<Client>, clock: Clock) -> Result<(), Failure> {
     let (mut producer, mut deliveries) =
         Producer::new(client, JOB_TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
-    let mut ticks = tokio::time::interval(JOB_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks(JOB_INTERVAL);
     let mut number = 0;
     loop {
         tokio::select! {
@@ -83,60 +75,15 @@ fn job(number: u64) -> ProducedRecord {
 }
 
 async fn work(mut api: Api, counters: &Counters) -> Result<(), Failure> {
-    let receive = format!("queues/{GROUP}/receive?topic={JOB_TOPIC}&limit=10&wait=1");
+    let receive = format!("/v1/queues/{GROUP}/receive?topic={JOB_TOPIC}&limit=10&wait=1");
     loop {
         let received = api.call("POST", &receive, json!({})).await?;
         for job in received["records"].as_array().into_iter().flatten() {
             let is_valid = job["value"].as_str().is_some_and(|value| value.contains('@'));
             let verb = if is_valid { "ack" } else { "reject" };
-            api.call("POST", &format!("queues/{GROUP}/{verb}"), json!({"receipts": [job["receipt"]]}))
+            api.call("POST", &format!("/v1/queues/{GROUP}/{verb}"), json!({"receipts": [job["receipt"]]}))
                 .await?;
             counters.jobs.fetch_add(1, Ordering::Relaxed);
         }
     }
-}
-
-/// An HTTP client that retries a failed request on the next broker.
-struct Api {
-    agent: Agent,
-    urls: Vec<String>,
-}
-
-impl Api {
-    fn new(urls: Vec<String>) -> Self {
-        let config = Agent::config_builder().proxy(None).http_status_as_error(false);
-        Self { agent: config.timeout_global(Some(REQUEST_TIMEOUT)).build().new_agent(), urls }
-    }
-
-    async fn call(&mut self, method: &'static str, path: &str, body: Value) -> Result<Value, Failure> {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        loop {
-            let (agent, url, body) =
-                (self.agent.clone(), format!("{}/v1/{path}", self.urls[0]), body.to_string());
-            let sent = tokio::task::spawn_blocking(move || send(&agent, method, &url, body)).await;
-            match sent.unwrap_or_else(|panic| Err(panic.into())) {
-                Ok(response) => return Ok(response),
-                Err(error) if Instant::now() >= deadline => {
-                    return Err(Failure::local(
-                        Exit::Failed,
-                        "SERVER",
-                        GROUP,
-                        format!("{method} /v1/{path}: {error}"),
-                    ));
-                }
-                Err(_) => self.urls.rotate_left(1),
-            }
-            tokio::time::sleep(RETRY_BACKOFF).await;
-        }
-    }
-}
-
-fn send(agent: &Agent, method: &str, url: &str, body: String) -> anyhow::Result<Value> {
-    let request = Request::builder().method(method).uri(url).header("Content-Type", "application/json");
-    let mut response = agent.run(request.body(body)?)?;
-    let (status, text) = (response.status(), response.body_mut().read_to_string()?);
-    // Tolerate HTTP 409, which means that the job's acquisition lock was lost in a failover. A retry cannot succeed,
-    // and the job is delivered again.
-    anyhow::ensure!(status.is_success() || status == 409, "{status}: {text}");
-    Ok(serde_json::from_str(&text).unwrap_or_default())
 }

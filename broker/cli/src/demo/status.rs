@@ -9,7 +9,7 @@ use std::{
 use alluvium_client::{Client, failure::Exit, lock};
 use tokio::time::Instant;
 
-use super::{Counters, DemoArgs, TOPIC, fail_if_failed};
+use super::{Counters, DemoArgs, TOPIC};
 use crate::error::CommandError;
 
 /// Updates the status line with rates and lag once per second.
@@ -22,14 +22,16 @@ pub(super) async fn show(
     let terminal = io::stdout().is_terminal();
     let topic: Vec<Arc<str>> = vec![TOPIC.into()];
     let partitions = client.partitions(&topic).await?;
-    let mut before = [0_u64; 3];
+    let counts =
+        || [&counters.produced, &counters.dashboard, &counters.replayed].map(|it| it.load(Ordering::Relaxed));
+    let mut before = counts();
     let mut at = Instant::now();
     let mut seconds = 0_u64;
     let mut last_event = String::new();
     let mut ends = client.watermarks(&partitions).await?;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        fail_if_failed(counters)?;
+        counters.fail_if_failed()?;
         seconds += 1;
         let positions = lock(&counters.positions).clone();
         // Keep the previous end offsets if a broker is down.
@@ -42,8 +44,7 @@ pub(super) async fn show(
                 (end - positions.get(partition).copied().unwrap_or(*start)).max(0)
             })
             .sum();
-        let now = [&counters.produced, &counters.dashboard, &counters.replayed]
-            .map(|counter| counter.load(Ordering::Relaxed));
+        let now = counts();
         let elapsed = at.elapsed().as_secs_f64();
         at = Instant::now();
         #[expect(clippy::cast_precision_loss, reason = "for display only")]

@@ -9,7 +9,6 @@ use std::{
 use alluvium_client::{
     Client, TopicPartition,
     consumer::{FetchOptions, Fetcher},
-    failure::Failure,
     group_member::GroupMember,
     lock,
     producer::{Producer, ProducerOptions},
@@ -23,8 +22,13 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::{Counters, PARTITIONS, TOPIC};
 use crate::settings::Settings;
 
+/// With a batch for each order, a debug build would keep most of a core busy.
+const LINGER: Duration = Duration::from_millis(100);
+
+pub(super) const CITIES: [&str; 5] = ["Lisbon", "Kyoto", "Nairobi", "Tallinn", "Valparaiso"];
+
 /// Generates a random sample order.
-fn order(number: u64, now_ms: i64) -> ProducedRecord {
+pub(super) fn order(number: u64, now_ms: i64) -> ProducedRecord {
     const ITEMS: [(&str, u64); 6] = [
         ("espresso", 250),
         ("flat white", 420),
@@ -33,7 +37,6 @@ fn order(number: u64, now_ms: i64) -> ProducedRecord {
         ("orange juice", 390),
         ("beans 250 g", 1190),
     ];
-    const CITIES: [&str; 5] = ["Lisbon", "Kyoto", "Nairobi", "Tallinn", "Valparaiso"];
     let random = entropy();
     let pick = |shift: u32, sides: u64| usize::try_from((random >> shift) % sides).unwrap_or(0);
     let (item, price) = ITEMS[pick(0, 6)];
@@ -57,8 +60,9 @@ fn order(number: u64, now_ms: i64) -> ProducedRecord {
 
 pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counters: Arc<Counters>) {
     let result = async {
+        let options = ProducerOptions { linger: LINGER, ..Default::default() };
         let (mut producer, mut deliveries) =
-            Producer::new(client, TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
+            Producer::new(client, TOPIC, options, clock.timestamps()).await?;
         let began = Instant::now();
         let mut number = 0_u64;
         loop {
@@ -77,10 +81,7 @@ pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counte
             }
         }
     };
-    let result: Result<(), Failure> = result.await;
-    if let Err(failure) = result {
-        lock(&counters.failure).get_or_insert(failure);
-    }
+    counters.note::<()>(result.await);
 }
 
 /// Runs a member of the `dashboard` group, which tails the topic. Static membership lets it rejoin immediately when a
@@ -120,10 +121,7 @@ pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: 
             member.commit(&positions).await?;
         }
     };
-    let result: Result<(), Failure> = result.await;
-    if let Err(failure) = result {
-        lock(&counters.failure).get_or_insert(failure);
-    }
+    counters.note::<()>(result.await);
 }
 
 /// Runs the `replay` group, which repeatedly reads the topic from start to end and commits.
@@ -164,10 +162,7 @@ pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
             }
         }
     };
-    let result: Result<(), Failure> = result.await;
-    if let Err(failure) = result {
-        lock(&counters.failure).get_or_insert(failure);
-    }
+    counters.note::<()>(result.await);
 }
 
 /// `analytics` reads at half of the producer's rate for this many seconds, and then catches up at three times that rate.
@@ -212,8 +207,5 @@ pub(super) async fn analytics(settings: Settings, rate: u64, counters: Arc<Count
             }
         }
     };
-    let result: Result<(), Failure> = result.await;
-    if let Err(failure) = result {
-        lock(&counters.failure).get_or_insert(failure);
-    }
+    counters.note::<()>(result.await);
 }

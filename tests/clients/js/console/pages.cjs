@@ -8,7 +8,7 @@ exports.firstLook = async ({ page, open, sees, press }) => {
   await open("");
   await page.getByRole("img", { name: /^Records per second. in: now [1-9]/ }).waitFor();
   await sees(/\d in analytics/);
-  for (const broker of [1, 2, 3]) await map(page, broker, "leads \\d of its 8 replicas").waitFor();
+  for (const broker of [1, 2, 3]) await map(page, broker, "leads \\d+ of its 1\\d replicas").waitFor();
   await row(page, "Slowest groups", "analytics").getByText("Falling behind").waitFor();
   await press("analytics");
   await sees(/^Falling behind by [\d.]+ records per second/);
