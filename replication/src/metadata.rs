@@ -516,13 +516,19 @@ impl MetadataImage {
 
     /// Updates the image to the replica's applied offset. On the leader, the image is then complete. If the log start
     /// offset has passed the image's next offset, the image may have missed deletions. In that case it is rebuilt from
-    /// the log start.
+    /// the log start, but stays as it is until the replica has applied the whole rewrite that begins there.
     ///
     /// # Errors
     /// The log cannot be read, or has records that this version does not know. The image cannot be used then.
     pub(crate) fn catch_up(&mut self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
         let Some(applied) = partition.applied_offsets()? else { return Ok(()) };
         if applied.start > self.next_offset {
+            // A leader has applied all that was committed.
+            let is_complete = partition.offsets().is_ok_and(|led| led.high_watermark <= applied.end)
+                || partition.rewrite_end(applied.start).is_some_and(|end| end <= applied.end);
+            if !is_complete {
+                return Ok(());
+            }
             let static_settings = Arc::clone(&self.static_settings);
             *self = Self { next_offset: applied.start, static_settings, ..Self::default() };
         }

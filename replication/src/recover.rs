@@ -339,7 +339,8 @@ async fn take_over_cluster(
     survivors: &[i32],
     cluster_id: &str,
 ) -> Result<Vec<PartitionReport>, ReplicationError> {
-    if context.metadata.applied_offsets()?.is_none() {
+    let applied = context.metadata.applied_offsets()?;
+    if applied.and_then(|applied| context.metadata.rewrite_end(applied.start)).is_none() {
         let reason = "this node was catching up, and its metadata is incomplete: name another survivor first";
         return Err(ReplicationError::Rejected(reason.to_owned()));
     }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::{LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
+use log_store::{ControlEntry, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
 use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::alias::InstantOf};
 use tokio::{sync::oneshot, time::timeout};
 
@@ -21,7 +21,7 @@ use crate::{
     ReplicationError, lock,
     metadata::TopicInfo,
     raft::{
-        entry::{Committed, Proposal, Responder, TypeConfig, from_raft},
+        entry::{Committed, Payload, Proposal, Responder, TypeConfig, from_raft},
         invariants::Violation,
     },
 };
@@ -111,6 +111,25 @@ impl Partition {
         }
         let is_whole = marks.snapshot.as_ref().is_none_or(|snapshot| snapshot.log_start <= marks.log_start);
         Ok(is_whole.then_some(marks.log_start..marks.high_watermark))
+    }
+
+    /// For the metadata log: the offset at which the rewrite that begins at `log_start` ends. An image that is built
+    /// from `log_start` lacks topics and ACLs until it reaches this offset. `None` if this replica does not have the
+    /// whole rewrite.
+    ///
+    /// The `Trim` entry that moves the log start offset to a rewrite follows its last batch, and so marks its end. The
+    /// log start offset alone proves nothing, because a snapshot also sets it.
+    pub(crate) fn rewrite_end(&self, log_start: i64) -> Option<i64> {
+        let log = self.log();
+        // A log that `doctor` has repaired is renumbered from index 1, and has no control entries left.
+        if log_start == 0 || log.floor().is_some_and(|floor| floor.index <= 1) {
+            return Some(log_start);
+        }
+        let marks_the_end = |control: &ControlEntry| {
+            let payload = Payload::decode_control(&control.payload);
+            matches!(payload, Ok(Payload::Trim { log_start: to }) if to >= log_start)
+        };
+        log.controls_upto(u64::MAX).into_iter().find(marks_the_end).map(|control| control.offset)
     }
 
     /// Reads whole batches from `offset` up to `end`. This replica must already have applied all batches below `end`.

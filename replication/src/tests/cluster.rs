@@ -21,6 +21,7 @@ mod faults;
 mod forwarding;
 mod lasting;
 mod liveness;
+mod metadata_rewrite;
 mod network;
 mod recovery;
 pub(crate) mod scale;
