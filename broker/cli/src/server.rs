@@ -28,13 +28,14 @@ use super::{
 /// The functions that run a broker. The binary supplies them, so that this crate does not depend on the front ends.
 #[derive(Clone, Copy)]
 pub struct Server {
-    /// Sets up logging, and runs a broker until a signal stops it. The path is the fault switch of
-    /// `--simulate-power-cuts`.
-    pub run: fn(Option<Arc<Sockets>>, ServerOptions, Option<PathBuf>) -> anyhow::Result<()>,
+    /// Sets up logging, and runs a broker until a signal stops it.
+    pub run: fn(Option<Arc<Sockets>>, ServerOptions, FaultSwitch) -> anyhow::Result<()>,
     /// Runs a broker until the receiver completes.
     pub run_until: fn(Arc<Sockets>, ServerOptions, oneshot::Receiver<()>, OnReady) -> anyhow::Result<()>,
 }
 
+/// The `switch` file of `--simulate-power-cuts`.
+type FaultSwitch = Option<PathBuf>;
 /// Called once the broker serves clients.
 type OnReady = Box<dyn FnOnce(&Addresses)>;
 
