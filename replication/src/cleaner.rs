@@ -33,6 +33,7 @@ use crate::{
     lock,
     membership::Membership,
     partition::Health,
+    tasks,
 };
 
 /// Compaction statistics since startup.
@@ -125,8 +126,7 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
                 (limits, cleaner.compacted_by_others(&partition).await)
             };
             let of = Arc::clone(&partition);
-            let compacted =
-                tokio::task::spawn_blocking(move || of.compact(dirty_range, limits, everywhere)).await;
+            let compacted = tasks::spawn_blocking(move || of.compact(dirty_range, limits, everywhere)).await;
             let Some(cleaner) = cleaner.upgrade() else { return };
             match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
                 Ok(Some(cleaned)) => cleaner.compacted(&partition, cleaned),

@@ -21,7 +21,7 @@ use crate::{
         flusher::Flusher,
         space::{DiskSpace, Space},
     },
-    supervise,
+    supervise, tasks,
 };
 
 /// After forwarding a request, a node waits up to this long for the change to appear in its own metadata before it
@@ -171,6 +171,8 @@ impl NodeContext {
         F: Future<Output = ()> + Send + 'static,
     {
         let owner = Arc::downgrade(owner);
-        self.replicas.control_runtime().spawn(supervise(name, move || run(Weak::clone(&owner))));
+        self.replicas
+            .control_runtime()
+            .spawn(tasks::boxed(supervise(name, move || run(Weak::clone(&owner)))));
     }
 }

@@ -63,6 +63,7 @@ pub mod recover;
 mod retention;
 pub mod storage;
 mod supervisor;
+mod tasks;
 #[cfg(test)]
 mod tests;
 

@@ -8,12 +8,16 @@
 //! ```
 //!
 //! [`Node`] is a facade: `start` creates the components and spawns their loops, and most methods delegate to one of them.
+//!
+//! Its slow operations return boxed futures. An `async fn` is compiled in each crate that awaits it, with all that it
+//! calls, and that would include openraft.
 
 pub(crate) mod start;
 
 use std::{collections::HashSet, fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
 #[cfg(test)]
@@ -46,6 +50,7 @@ use crate::{
     peers::known_loss,
     retention::Retention,
     storage::space::DiskSpace,
+    tasks,
 };
 
 /// A node's replication layer.
@@ -141,20 +146,22 @@ impl Node {
     }
 
     /// Transfers all leadership to in-sync replicas where possible, while still serving clients.
-    pub async fn prepare_shutdown(&self) {
-        self.elections.resign_leadership().await;
+    pub fn prepare_shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.elections.resign_leadership())
     }
 
     /// Finishes all queued work, writes a checkpoint, and closes everything.
-    pub async fn shutdown(&self) {
-        let _change_lock = self.context.store.change_lock().await;
-        self.context.replicas.stop(&self.context.metadata).await;
-        if let Some(peer_transport) = &self.context.peer_transport {
-            peer_transport.stop();
-        }
-        let flusher = Arc::clone(&self.context.flusher);
-        // Use a blocking thread, because stopping waits for fsyncs.
-        let _ = tokio::task::spawn_blocking(move || flusher.stop()).await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _change_lock = self.context.store.change_lock().await;
+            self.context.replicas.stop(&self.context.metadata).await;
+            if let Some(peer_transport) = &self.context.peer_transport {
+                peer_transport.stop();
+            }
+            let flusher = Arc::clone(&self.context.flusher);
+            // Use a blocking thread, because stopping waits for fsyncs.
+            let _ = tasks::spawn_blocking(move || flusher.stop()).await;
+        })
     }
 
     pub fn group_stats(&self) -> GroupStats {
@@ -280,27 +287,30 @@ impl Node {
         self.membership.assess()
     }
 
-    pub async fn offsets_at_leaders(&self, partitions: &[(&TopicInfo, i32)]) -> Vec<Option<Range<i64>>> {
-        self.membership.offsets_at_leaders(partitions).await
+    pub fn offsets_at_leaders<'a>(
+        &'a self,
+        partitions: &'a [(&'a TopicInfo, i32)],
+    ) -> BoxFuture<'a, Vec<Option<Range<i64>>>> {
+        Box::pin(self.membership.offsets_at_leaders(partitions))
     }
 }
 
 /// Metadata changes and forwarding. `Controller` and `ControllerClient` document these methods.
 impl Node {
-    pub async fn create_topics(
+    pub fn create_topics(
         &self,
         topics: Vec<NewTopic>,
         validate_only: bool,
-    ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
-        self.controller.create_topics(topics, validate_only).await
+    ) -> BoxFuture<'_, Vec<Result<Arc<TopicInfo>, MetadataError>>> {
+        Box::pin(self.controller.create_topics(topics, validate_only))
     }
 
-    pub async fn delete_topics(&self, topics: Vec<Uuid>) -> Vec<Result<(), MetadataError>> {
-        self.controller.delete_topics(topics).await
+    pub fn delete_topics(&self, topics: Vec<Uuid>) -> BoxFuture<'_, Vec<Result<(), MetadataError>>> {
+        Box::pin(self.controller.delete_topics(topics))
     }
 
-    pub async fn delete_topic(&self, topic: Uuid) -> Result<(), MetadataError> {
-        self.controller.delete_topic(topic).await
+    pub fn delete_topic(&self, topic: Uuid) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.delete_topic(topic))
     }
 
     pub async fn alter_topic<E: From<MetadataError> + Send + 'static>(
@@ -344,14 +354,14 @@ impl Node {
         self.controller.change_definitions(plan).await
     }
 
-    pub async fn add_partitions(
+    pub fn add_partitions(
         &self,
         topic: Uuid,
         total: usize,
         added: Vec<Vec<i32>>,
         is_pinned: bool,
-    ) -> Result<Arc<TopicInfo>, MetadataError> {
-        self.controller.add_partitions(topic, total, added, is_pinned).await
+    ) -> BoxFuture<'_, Result<Arc<TopicInfo>, MetadataError>> {
+        Box::pin(self.controller.add_partitions(topic, total, added, is_pinned))
     }
 
     pub fn handles_metadata_changes(&self) -> bool {
@@ -369,60 +379,65 @@ impl Node {
         self.controller.change_access(plan).await
     }
 
-    pub async fn change_features(
+    pub fn change_features(
         &self,
         changes: Vec<FeatureChange>,
         validate_only: bool,
-    ) -> Result<(), MetadataError> {
-        self.controller.change_features(changes, validate_only).await
+    ) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.change_features(changes, validate_only))
     }
 
-    pub async fn confirmed_metadata(&self) -> Result<Arc<MetadataImage>, ReplicationError> {
-        self.controller_client.confirmed_metadata().await
+    pub fn confirmed_metadata(&self) -> BoxFuture<'_, Result<Arc<MetadataImage>, ReplicationError>> {
+        Box::pin(self.controller_client.confirmed_metadata())
     }
 
-    pub async fn forward_to_controller(
+    pub fn forward_to_controller(
         &self,
         request: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, ReplicationError> {
-        self.controller_client.forward_to_controller(request, timeout).await
+    ) -> BoxFuture<'_, Result<Bytes, ReplicationError>> {
+        Box::pin(self.controller_client.forward_to_controller(request, timeout))
     }
 
-    pub async fn forward_to_node(
+    pub fn forward_to_node(
         &self,
         node: i32,
         request: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, ReplicationError> {
-        self.controller_client.forward_to_node(node, request, timeout).await
+    ) -> BoxFuture<'_, Result<Bytes, ReplicationError>> {
+        Box::pin(self.controller_client.forward_to_node(node, request, timeout))
     }
 
-    pub async fn next_producer_id(&self) -> Result<i64, ReplicationError> {
-        self.controller_client.next_producer_id().await
+    pub fn next_producer_id(&self) -> BoxFuture<'_, Result<i64, ReplicationError>> {
+        Box::pin(self.controller_client.next_producer_id())
     }
 }
 
 /// Administration. Each method is documented on the component that it calls.
 impl Node {
-    pub async fn move_leader(&self, topic: &TopicInfo, partition: i32, to: i32) -> Result<(), NotMoved> {
-        self.elections.move_leader(topic, partition, to).await
+    pub fn move_leader<'a>(
+        &'a self,
+        topic: &'a TopicInfo,
+        partition: i32,
+        to: i32,
+    ) -> BoxFuture<'a, Result<(), NotMoved>> {
+        Box::pin(self.elections.move_leader(topic, partition, to))
     }
 
-    pub async fn elect_unclean(
+    pub fn elect_unclean(
         &self,
         partitions: Vec<(Uuid, i32)>,
         preview: bool,
-    ) -> Vec<Result<UncleanElection, NotElected>> {
-        self.unclean.elect_unclean(partitions, preview).await
+    ) -> BoxFuture<'_, Vec<Result<UncleanElection, NotElected>>> {
+        Box::pin(self.unclean.elect_unclean(partitions, preview))
     }
 
     pub fn quorum(&self) -> Option<Quorum> {
         self.reconfiguration.quorum()
     }
 
-    pub async fn reassign(&self, moves: Vec<Move>) -> Vec<Result<(), MetadataError>> {
-        self.placement.reassign(moves).await
+    pub fn reassign(&self, moves: Vec<Move>) -> BoxFuture<'_, Vec<Result<(), MetadataError>>> {
+        Box::pin(self.placement.reassign(moves))
     }
 
     pub fn set_client_handler(&self, handler: ClientHandler) {
@@ -433,12 +448,14 @@ impl Node {
         self.cleaner.compaction_stats()
     }
 
-    pub async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
-        self.retention.retention(now_ms, producer_expiration_ms).await
+    pub fn retention(&self, now_ms: i64, producer_expiration_ms: i64) -> BoxFuture<'_, ()> {
+        Box::pin(self.retention.retention(now_ms, producer_expiration_ms))
     }
 
     /// Applies retention only to these topics.
-    pub async fn retention_of(&self, topics: &HashSet<Uuid>, now_ms: i64) {
-        self.retention.run(now_ms, |partition| topics.contains(&partition.topic_id())).await
+    pub fn retention_of<'a>(&'a self, topics: &'a HashSet<Uuid>, now_ms: i64) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.retention.run(now_ms, |partition| topics.contains(&partition.topic_id())).await
+        })
     }
 }

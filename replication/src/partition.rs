@@ -52,6 +52,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use log_store::{
     GroupState, Log, LogId, LogSlice, ReplicaId, Vote,
     config::LogConfig,
@@ -562,28 +563,36 @@ impl Partition {
     /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`].
     ///
     /// Source: KIP-107 (DeleteRecords).
-    pub async fn trim(self: &Arc<Self>, offset: i64) -> Result<i64, ReplicationError> {
-        let Offsets { log_start, high_watermark, .. } = self.offsets()?;
-        let offset = if offset == -1 { high_watermark } else { offset };
-        if offset < 0 || offset > high_watermark {
-            return Err(ReplicationError::OffsetOutOfRange { offset, start: log_start, end: high_watermark });
-        }
-        if offset <= log_start {
-            return Ok(log_start);
-        }
-        let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
-        self.close_below(offset);
-        let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
-        let log_start = match written.map(|response| response.data) {
-            Ok(Applied::Trimmed(log_start)) => log_start,
-            Ok(other) => return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}"))),
-            Err(_) => {
-                self.check(&raft_handle);
-                return Err(self.rejection());
+    pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
+        Box::pin(async move {
+            let Offsets { log_start, high_watermark, .. } = self.offsets()?;
+            let offset = if offset == -1 { high_watermark } else { offset };
+            if offset < 0 || offset > high_watermark {
+                return Err(ReplicationError::OffsetOutOfRange {
+                    offset,
+                    start: log_start,
+                    end: high_watermark,
+                });
             }
-        };
-        self.release().await;
-        Ok(log_start)
+            if offset <= log_start {
+                return Ok(log_start);
+            }
+            let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
+            self.close_below(offset);
+            let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
+            let log_start = match written.map(|response| response.data) {
+                Ok(Applied::Trimmed(log_start)) => log_start,
+                Ok(other) => {
+                    return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}")));
+                }
+                Err(_) => {
+                    self.check(&raft_handle);
+                    return Err(self.rejection());
+                }
+            };
+            self.release().await;
+            Ok(log_start)
+        })
     }
 
     /// Describes the read errors and corruption found since startup, if any.

@@ -70,7 +70,7 @@ use crate::{
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
-    read, write,
+    read, tasks, write,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -319,7 +319,7 @@ impl PeerTransport {
     /// Starts accepting peer connections.
     pub(crate) fn listen(self: &Arc<Self>, replicas: &Arc<Replicas>) {
         let _ = self.replicas.set(Arc::downgrade(replicas));
-        let listening = self.runtimes.heartbeat.spawn(Arc::clone(self).accept()).abort_handle();
+        let listening = self.runtimes.heartbeat.spawn(tasks::boxed(Arc::clone(self).accept())).abort_handle();
         *lock(&self.listening) = Some(listening);
     }
 

@@ -14,7 +14,10 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{FutureExt, future::join_all};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
     data_directory::{PEER_PROGRESS_FILE, RECOVERING, REJOINING, SUPERSEDED, kafka_uuid},
@@ -184,7 +187,11 @@ pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreEr
 /// # Errors
 /// Fails if the data directory is in use or cannot be opened. Also fails if the options in `recovery` do not match the
 /// cluster that the directory belongs to.
-pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report, ReplicationError> {
+pub fn recover(options: NodeOptions, recovery: &Recovery) -> BoxFuture<'_, Result<Report, ReplicationError>> {
+    Box::pin(recover_directory(options, recovery))
+}
+
+async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<Report, ReplicationError> {
     let (own, was_interrupted) = (options.broker.id, is_interrupted(&options));
     let unopened = Unopened::offline(options.clone())?;
     let held = unopened.groups.iter().find(|it| METADATA_REPLICAS.contains(&it.state.replica.0));

@@ -16,6 +16,7 @@ use crate::{
     lock,
     membership::Membership,
     partition::{Expired, replicas::log_config},
+    tasks,
 };
 
 /// Retention is suspended while the local clock differs from the cluster's median by more than this.
@@ -87,7 +88,7 @@ impl Retention {
                 (partition, expired)
             });
         }
-        let run = tokio::spawn(log_results(trims));
+        let run = tasks::spawn(log_results(trims));
         // a panic was logged where it happened
         match self.context.peer_transport {
             Some(_) => drop(tokio::time::timeout(TRIM_TIMEOUT, run).await),

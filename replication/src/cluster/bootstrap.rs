@@ -21,6 +21,7 @@ use crate::{
     membership::heartbeat::HEARTBEAT_INTERVAL,
     metadata::{BrokerInfo, MetadataRecord},
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, frame::Hello},
+    tasks,
 };
 
 /// How long a restarting node waits for the seeds to respond. A running node responds within milliseconds.
@@ -113,7 +114,7 @@ impl Bootstrap<'_> {
         for seed in all {
             let peer_transport = Arc::clone(self.peer_transport);
             let mut first = Some(first.clone());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 while !peer_transport.is_stopped() {
                     let response = peer_transport
                         .send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)

@@ -45,6 +45,7 @@ use crate::{
     metadata::{MetadataImage, TopicInfo, controller::Controller},
     partition::Health,
     peers::NodeRequest,
+    tasks,
 };
 
 /// How often to check for leaderless Raft groups.
@@ -384,7 +385,7 @@ impl Elections {
         };
         // Spawn, so that the transfer completes even if the caller is cancelled. A join error is expected during
         // shutdown.
-        let _ = runtime.spawn(moves).await;
+        let _ = runtime.spawn(tasks::boxed(moves)).await;
     }
 
     /// Transfers a partition's leadership to node `to`, forwarding the request to the current leader if needed.
@@ -558,7 +559,7 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         }
         lock(&queue.waiting).extend(start_election.iter().map(|(partition, ..)| partition.replica()));
         let queue = Arc::clone(&queue);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let campaigns = start_election
                 .into_iter()
                 .map(|(partition, vote, nodes)| queue.start_election(&elections, partition, vote, nodes));

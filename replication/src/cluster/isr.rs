@@ -17,6 +17,7 @@ use crate::{
     },
     membership::Membership,
     metadata::{MetadataImage, TopicInfo},
+    tasks,
 };
 
 /// How often a leader recomputes the ISR.
@@ -251,7 +252,7 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
         let Round { reassigned, isr_changes, .. } = round;
         isr_changes.log();
         if !reassigned.is_empty() {
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 isr.reconfiguration.report_reassigned(reassigned, image.next_offset).await
             });
         }

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use crate::{
     FetchWaiter, ReplicationError,
     context::{NodeContext, selection::Subset},
+    tasks,
 };
 
 /// When at least this many replicas hibernate (stop their idle Raft tasks) at once, free memory is returned to the OS.
@@ -62,7 +63,7 @@ pub(crate) async fn hibernate_replicas(context: Weak<NodeContext>) {
         let (replicas, awake) = (Arc::clone(&context.replicas), awake.members(&context));
         drop(context);
         if replicas.hibernate_idle(awake).await >= RELEASE_MEMORY_THRESHOLD {
-            tokio::task::spawn_blocking(log_store::sys::return_free_memory);
+            tasks::spawn_blocking(log_store::sys::return_free_memory);
         }
     }
 }

@@ -38,6 +38,7 @@ use crate::{
         Gone, MetadataImage, MetadataRecord, controller::Controller, controller_client::ControllerClient,
     },
     peers::{NodeRequest, TIMEOUT},
+    tasks,
 };
 
 /// Maximum concurrent membership changes per node.
@@ -325,7 +326,7 @@ impl Reconfiguration {
             raft_handle.runtime_config().tick(true);
         }
         let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
-        partition.lane().runtime().clone().spawn(async move {
+        partition.lane().runtime().clone().spawn(tasks::boxed(async move {
             tracing::debug!(?partition, ?change, "changing Raft group membership");
             let Some(raft_handle) = partition.writable().await else {
                 lock(&reconfiguration.groups).remove(&replica);
@@ -366,7 +367,7 @@ impl Reconfiguration {
                 }
             }
             lock(&reconfiguration.groups).remove(&replica);
-        });
+        }));
         None
     }
 
@@ -388,7 +389,7 @@ impl Reconfiguration {
         }
         // Take the step as soon as the leader is awake. It may hibernate again before the next check.
         let (this, partition) = (Arc::clone(self), Arc::clone(partition));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Some(_awake) = partition.writable().await {
                 this.reconfigure_group(&partition, committed, |_| target);
             }

@@ -22,7 +22,7 @@ use crate::{
     partition::replicas::CHANGES_PER_START_MS,
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     storage::background::Job,
-    supervise,
+    supervise, tasks,
 };
 
 /// How often a node requests a heartbeat from each other node.
@@ -614,7 +614,7 @@ pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
             requested.entry(Arc::clone(&address)).or_insert_with(|| {
                 let membership = Weak::clone(&membership);
                 let run = move || poll_heartbeats_of(Weak::clone(&membership), Arc::clone(&address));
-                AbortOnDrop(runtime.spawn(supervise("heartbeats of a node", run)))
+                AbortOnDrop(runtime.spawn(tasks::boxed(supervise("heartbeats of a node", run))))
             });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -32,6 +32,7 @@ use crate::{
     lock,
     metadata::NO_REPLICA,
     partition::{Commits, Health},
+    tasks,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -264,7 +265,7 @@ impl Membership {
                 self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
             // If the Raft task has exited, the next check tries again.
-            tokio::spawn(async move { raft_handle.trigger().transfer_leader(to.0).await });
+            tasks::spawn(async move { raft_handle.trigger().transfer_leader(to.0).await });
         }
     }
 }

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::ClusterView;
+use crate::tasks;
 
 /// The next route to a node is tried after its heartbeats have failed for this long, provided that other peers still
 /// reach the node.
@@ -37,7 +38,7 @@ impl Router {
             self.worked = now;
             if relay.is_some() && now - self.probed >= PROBE_INTERVAL {
                 self.probed = now;
-                tokio::spawn(Arc::clone(peer_transport).try_direct(Arc::clone(&self.address)));
+                tasks::spawn(Arc::clone(peer_transport).try_direct(Arc::clone(&self.address)));
             }
             return;
         }

@@ -7,6 +7,7 @@ use std::{sync::Weak, time::Duration};
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::Membership;
+use crate::tasks;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A thread is blocked if it has made no progress at this many checks. Checks are counted instead of time, so that a
@@ -25,7 +26,7 @@ struct Probe {
 
 impl Probe {
     fn new(runtime: &Handle) -> Self {
-        let task = runtime.spawn(async {});
+        let task = runtime.spawn(tasks::boxed(async {}));
         Self { runtime: runtime.clone(), task, busy: Duration::ZERO, checks_without_progress: 0 }
     }
 
@@ -35,7 +36,7 @@ impl Probe {
         let has_polled = std::mem::replace(&mut self.busy, busy) != busy;
         let is_finished = self.task.is_finished();
         if is_finished {
-            self.task = self.runtime.spawn(async {});
+            self.task = self.runtime.spawn(tasks::boxed(async {}));
         }
         self.checks_without_progress =
             if has_polled || is_finished { 0 } else { self.checks_without_progress + 1 };

@@ -21,7 +21,7 @@ use super::{
     Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
     TopicInfo, features, store::ChangeGuard,
 };
-use crate::{ReplicationError, context::NodeContext, membership::Membership};
+use crate::{ReplicationError, context::NodeContext, membership::Membership, tasks};
 
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -350,7 +350,7 @@ impl Controller {
         &self,
         change: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<T, E> {
-        let changed = self.context.replicas.control_runtime().spawn(change).await;
+        let changed = self.context.replicas.control_runtime().spawn(tasks::boxed(change)).await;
         changed.unwrap_or_else(|_| Err(MetadataError::Replication(ReplicationError::Stopping).into()))
     }
 

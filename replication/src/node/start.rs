@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use futures_util::future::BoxFuture;
 use log_store::{
     LogStoreError, ReplicaId,
     data_directory::{DataDirectory, META, Opener, REJOINING, SUPERSEDED, identity, kafka_uuid},
@@ -52,7 +53,7 @@ use crate::{
         flusher::{Faults, Flusher, FlusherSetup},
         space::Space,
     },
-    supervise,
+    supervise, tasks,
 };
 
 /// A starting node whose storage is running but whose replicas are not open yet.
@@ -252,7 +253,7 @@ impl Unopened {
         }
         let flusher = self.flusher;
         // Ignore a join error: the panic has already been logged.
-        let _ = tokio::task::spawn_blocking(move || flusher.stop()).await;
+        let _ = tasks::spawn_blocking(move || flusher.stop()).await;
         if let Err(error) = self.directory.undo_first_start() {
             tracing::warn!(%error, "failed to remove the files of a rejected first start");
         }
@@ -348,8 +349,10 @@ impl Node {
     /// # Errors
     /// The data directory is rejected, or recovery failed. After [`ReplicationError::Suspect`] the node has to be
     /// started again.
-    pub async fn start(options: NodeOptions) -> Result<Arc<Self>, ReplicationError> {
-        Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await
+    pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<Arc<Self>, ReplicationError>> {
+        Box::pin(
+            async move { Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await },
+        )
     }
 
     /// Like `Node::start`, but with test hooks. A fatal error goes to `faults` instead of aborting the process.
@@ -377,7 +380,10 @@ impl Node {
         }
         let (weak, requests) = (Arc::downgrade(&node.context), Arc::new(tokio::sync::Mutex::new(revived)));
         let restarts = move || restart_groups(Weak::clone(&weak), Arc::clone(&requests));
-        node.context.replicas.control_runtime().spawn(supervise("partition restarts", restarts));
+        node.context
+            .replicas
+            .control_runtime()
+            .spawn(tasks::boxed(supervise("partition restarts", restarts)));
         node.context.spawn_loop("progress checks", &node.membership, watch_progress);
         node.context.spawn_loop("hibernation", &node.context, hibernate_replicas);
         node.context.spawn_loop("segment checks", &node.context, scrub_segments);
@@ -436,7 +442,7 @@ impl Node {
         self.context.spawn_loop("heartbeats", &self.membership, poll_heartbeats);
         let membership = Arc::downgrade(&self.membership);
         let checks = supervise("thread checks", move || watch_threads(Weak::clone(&membership)));
-        self.context.options.heartbeat_runtime.spawn(checks);
+        self.context.options.heartbeat_runtime.spawn(tasks::boxed(checks));
         self.context.spawn_loop("liveness", &self.membership, watch_nodes);
         self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
         self.context.spawn_loop("elections", &self.elections, watch_leaders);

@@ -23,6 +23,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError, lock,
     raft::entry::{Proposal, Responder},
+    tasks,
 };
 
 /// Where a checked batch goes.
@@ -262,11 +263,11 @@ impl Partition {
             return ticket.fail(&error);
         }
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(async move {
+        self.lane.runtime().spawn(tasks::boxed(async move {
             let leads = this.confirm_leadership().await.is_ok();
             let leads = leads && led.is_some() && lock(&this.marks).leading == led;
             ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });
-        });
+        }));
     }
 
     /// [`Partition::append`] with [`Acks::All`]; waits for the result.

@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use super::{Partition, RaftHandle, Role, append::Submit, replicas::RaftSetup, status::Follower};
-use crate::{ReplicationError, lock, storage::flusher::Work};
+use crate::{ReplicationError, lock, storage::flusher::Work, tasks};
 
 /// Batches fail after waiting this long for a waking leader to reach a majority.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -138,7 +138,7 @@ impl Partition {
     pub(crate) fn start_waking(self: &Arc<Self>) -> JoinHandle<()> {
         self.hibernation.note_use();
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(async move {
+        self.lane.runtime().spawn(tasks::boxed(async move {
             let mut next = this.hibernation.next.lock().await;
             let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
             let leads = matches!(*lock(&this.submit), Submit::Hibernating(_));
@@ -151,9 +151,9 @@ impl Partition {
             }
             *next = None;
             if leads {
-                tokio::spawn(Arc::clone(&this).resume_appends());
+                tasks::spawn(Arc::clone(&this).resume_appends());
             }
-        })
+        }))
     }
 
     /// Proposes the batches that arrived while this leader was waking, once openraft accepts them.

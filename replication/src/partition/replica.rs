@@ -41,6 +41,7 @@ use crate::{
         flusher::{AfterDurable, Work},
         lane::Lane,
     },
+    tasks,
 };
 
 impl Partition {
@@ -476,10 +477,10 @@ impl Partition {
             return;
         }
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(async move {
+        self.lane.runtime().spawn(tasks::boxed(async move {
             this.close_below(log_start);
             this.release().await;
-        });
+        }));
     }
 
     /// The ISR as a bitmask, in replica assignment order.
@@ -573,9 +574,9 @@ impl Partition {
         self.leave(role);
         if let Some(raft_handle) = self.raft_handle() {
             // Shutting down unblocks callers that are waiting on the Raft task.
-            self.lane.runtime().spawn(async move {
+            self.lane.runtime().spawn(tasks::boxed(async move {
                 let _ = raft_handle.shutdown().await;
-            });
+            }));
         }
         true
     }

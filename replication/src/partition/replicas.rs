@@ -66,7 +66,7 @@ use crate::{
         lane::Lane,
         space::Space,
     },
-    write,
+    tasks, write,
 };
 
 /// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore
@@ -133,10 +133,10 @@ impl Opening {
     {
         let (sender, serves) = oneshot::channel();
         let opening = open(Arc::clone(&partition));
-        partition.lane().runtime().spawn(async move {
+        partition.lane().runtime().spawn(tasks::boxed(async move {
             // The receiver may have been dropped.
             let _ = sender.send(opening.await);
-        });
+        }));
         Self { partition, serves }
     }
 
@@ -633,9 +633,9 @@ impl Replicas {
         let mut count = 0;
         // Hibernate a few partitions at a time, so that clients are served in between.
         for some in idle.chunks(32) {
-            let stopping = some
-                .iter()
-                .map(|it| it.lane().runtime().spawn(Arc::clone(it).hibernate(self.raft_setup(it))));
+            let stopping = some.iter().map(|it| {
+                it.lane().runtime().spawn(tasks::boxed(Arc::clone(it).hibernate(self.raft_setup(it))))
+            });
             count +=
                 join_all(stopping).await.into_iter().filter(|stopped| matches!(stopped, Ok(true))).count();
         }
@@ -678,7 +678,7 @@ impl Replicas {
         let dir = self.options.data_dir.join(state.directory());
         let (pool, now_ms, reopened) = (Arc::clone(&self.pool), (self.options.now)(), Arc::clone(&partition));
         // Use a blocking thread, because this reads and verifies a whole segment.
-        let reopening = tokio::task::spawn_blocking(move || {
+        let reopening = tasks::spawn_blocking(move || {
             let log = Log::open(&pool, &dir, &state, None, config, now_ms)?;
             reopened.reopen(&state, log)
         });

@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::{Partition, RaftHandle, Role, ended};
-use crate::{ReplicationError, lock};
+use crate::{ReplicationError, lock, tasks};
 
 /// A replica whose Raft task crashes more often than this within [`CRASH_WINDOW`] stays offline.
 const MAX_CRASHES: usize = 3;
@@ -69,12 +69,14 @@ impl Partition {
 
     /// For fault tests: makes the Raft task panic.
     #[doc(hidden)]
-    pub async fn crash_raft_task(self: &Arc<Self>) {
-        if let Some(raft_handle) = self.awake().await {
-            let _ = raft_handle
-                .with_raft_state(|_| -> bool { panic!("a fault test crashes this Raft task") })
-                .await;
-        }
+    pub fn crash_raft_task(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(raft_handle) = self.awake().await {
+                let _ = raft_handle
+                    .with_raft_state(|_| -> bool { panic!("a fault test crashes this Raft task") })
+                    .await;
+            }
+        })
     }
 
     /// Returns the error with which to reject an append. If the partition is broken, also requests that it be restarted
@@ -127,7 +129,7 @@ impl Partition {
         let (space, restart_requests, replica) =
             (Arc::clone(&self.space), self.restart_requests.clone(), self.replica);
         let is_scheduled = Arc::clone(&self.restart.is_scheduled);
-        self.lane.runtime().spawn(async move {
+        self.lane.runtime().spawn(tasks::boxed(async move {
             tokio::select! {
                 () = space.freed() => {
                     is_scheduled.store(false, Ordering::Release);
@@ -135,6 +137,6 @@ impl Partition {
                 }
                 () = restart_requests.closed() => {}
             }
-        });
+        }));
     }
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use log_store::{ControlEntry, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
 use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::alias::InstantOf};
 use tokio::{sync::oneshot, time::timeout};
@@ -24,6 +25,7 @@ use crate::{
         entry::{Committed, Payload, Proposal, Responder, TypeConfig, from_raft},
         invariants::Violation,
     },
+    tasks,
 };
 
 /// Timeout for confirming leadership with a quorum.
@@ -83,18 +85,23 @@ impl Partition {
     ///
     /// # Errors
     /// This replica is not the leader, or no majority responds.
-    pub async fn confirm_leadership(self: &Arc<Self>) -> Result<(), ReplicationError> {
-        if self.is_alone() {
-            return self.offsets().map(drop);
-        }
-        if !self.is_elected() {
-            return Err(ReplicationError::NotLeader);
-        }
-        let raft_handle = self.awake().await.ok_or(ReplicationError::NotLeader)?;
-        let confirmed =
-            timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await;
-        // Without the timeout, unresponsive replicas could block this forever.
-        confirmed.is_ok_and(|confirmed| confirmed.is_ok()).then_some(()).ok_or(ReplicationError::NotLeader)
+    pub fn confirm_leadership(self: &Arc<Self>) -> BoxFuture<'_, Result<(), ReplicationError>> {
+        Box::pin(async move {
+            if self.is_alone() {
+                return self.offsets().map(drop);
+            }
+            if !self.is_elected() {
+                return Err(ReplicationError::NotLeader);
+            }
+            let raft_handle = self.awake().await.ok_or(ReplicationError::NotLeader)?;
+            let confirmed =
+                timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+            // Without the timeout, unresponsive replicas could block this forever.
+            confirmed
+                .is_ok_and(|confirmed| confirmed.is_ok())
+                .then_some(())
+                .ok_or(ReplicationError::NotLeader)
+        })
     }
 
     /// The range of offsets that this replica has applied. After a snapshot is installed, the local log may start in
@@ -351,7 +358,7 @@ impl Partition {
     /// Sends a heartbeat, and with it the commit index, to all followers. Does not wait.
     pub(crate) fn send_heartbeat(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(async move {
+        self.lane.runtime().spawn(tasks::boxed(async move {
             let raft_handle = match this.raft_handle() {
                 Some(raft_handle) => Some(raft_handle),
                 None => this.writable().await.map(|awake| awake.clone()),
@@ -360,7 +367,7 @@ impl Partition {
                 // The Raft task may have exited.
                 let _ = raft_handle.trigger().heartbeat().await;
             }
-        });
+        }));
     }
 }
 

@@ -31,7 +31,7 @@ use super::{
     },
     net::{Net, Stream},
 };
-use crate::{lock, raft::transport::Channel};
+use crate::{lock, raft::transport::Channel, tasks};
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -171,7 +171,7 @@ impl Link {
             waiting: Mutex::default(),
             down: is_down,
         };
-        runtime.spawn(connection.run());
+        runtime.spawn(tasks::boxed(connection.run()));
         Self { queue, next, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)), down, last_response }
     }
 

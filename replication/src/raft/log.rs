@@ -37,6 +37,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition,
     storage::flusher::{AfterDurable, Work},
+    tasks,
 };
 
 /// Number of bytes that one read for replication loads into memory.
@@ -155,7 +156,7 @@ impl RaftLog {
         // committed entries.
         let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
         if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
-            let read = tokio::task::spawn_blocking(move || read_committed(&log, range.start..end, max_bytes));
+            let read = tasks::spawn_blocking(move || read_committed(&log, range.start..end, max_bytes));
             // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
         }

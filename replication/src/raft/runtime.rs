@@ -9,6 +9,7 @@ use openraft::{OptionalSend, async_runtime::AsyncRuntime};
 use openraft_rt_tokio::TokioRuntime;
 
 use self::{queue::LeanQueue, watch::LeanWatch};
+use crate::tasks;
 
 /// tokio with [`LeanQueue`] and [`LeanWatch`].
 #[derive(Debug)]
@@ -35,7 +36,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        tasks::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -29,7 +29,7 @@ use crate::{
     partition::{append::Proposals, unsent::UNSENT_BYTES},
     raft::transport::Channel,
     raft::window::Window,
-    supervise,
+    supervise, tasks,
 };
 
 /// Once this many bytes are queued, they are submitted to the flusher without waiting for the other ready Raft tasks to
@@ -82,13 +82,15 @@ impl Lane {
             has_woken: AtomicBool::new(false),
         });
         let (sending, completing) = (Arc::clone(&lane), Arc::clone(&lane));
-        runtime.spawn(supervise("flush queue", move || Arc::clone(&sending).run_submissions()));
-        runtime.spawn(supervise("flush completions", move || Arc::clone(&completing).run_completions()));
+        runtime.spawn(tasks::boxed(supervise("flush queue", move || Arc::clone(&sending).run_submissions())));
+        runtime.spawn(tasks::boxed(supervise("flush completions", move || {
+            Arc::clone(&completing).run_completions()
+        })));
         let proposing = Arc::clone(&lane);
-        runtime.spawn(supervise("proposals", move || {
+        runtime.spawn(tasks::boxed(supervise("proposals", move || {
             let lane = Arc::clone(&proposing);
             async move { lane.proposals.run().await }
-        }));
+        })));
         lane
     }
 

@@ -69,6 +69,7 @@ use crate::{
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
     raft::runtime::chance,
     storage::flusher::{Faults, Mutation},
+    tasks,
 };
 
 /// A seeded, deterministic random number generator.
@@ -455,7 +456,7 @@ impl Cluster {
         let to = (!self.chance.one_in(4)).then_some(nodes);
         tracing::info!(?to, %topic, "replicas are asked to move");
         // The node may crash before the reassignment request returns, so do not wait for the request.
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             node.reassign(vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }]).await
         });
     }
@@ -482,7 +483,7 @@ impl Cluster {
         let kept = self.chance.below(1 + (offsets.high_watermark - offsets.log_start) as u64);
         let to = offsets.high_watermark - kept as i64;
         // Run in the background, because leadership may be lost before this completes.
-        tokio::spawn(async move { leader.trim(to).await });
+        tasks::spawn(async move { leader.trim(to).await });
     }
 
     /// Starts nodes concurrently. A node's startup waits for a quorum. So this does nothing unless a majority of the
@@ -672,7 +673,7 @@ async fn history(seed: u64, mutation: Mutation) -> String {
             let pause = Duration::from_millis(if producer < 4 { 8 } else { 1500 });
             let topic = cluster.topics[producer % TOPICS.len()].id;
             let network = Arc::clone(&cluster.network);
-            (topic, tokio::spawn(produce(network, topic, producer as i64, pause, Arc::clone(&stop))))
+            (topic, tasks::spawn(produce(network, topic, producer as i64, pause, Arc::clone(&stop))))
         })
         .collect();
     // These producers write only at the start. Their state must survive the whole run.

@@ -49,6 +49,7 @@ use crate::{
         background::{Files, Job},
         flusher::{Fatal, Faults, Mutation, Work},
     },
+    tasks,
 };
 
 /// `Ok` if the rule held, otherwise a description of the violation.
@@ -105,7 +106,7 @@ impl Bench {
     /// Waits until a sync is blocked.
     async fn held_sync(&self) {
         let disk = self.disk.clone();
-        tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+        tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     }
 
     /// Starts a node from the state that a power cut would leave now, and checks that every (topic, value) in
@@ -214,7 +215,7 @@ async fn acks_wait_for_the_sync(mutation: Mutation) -> RuleResult {
         orders.append(one_record_batch(), acks, Completion::Queue(Arc::clone(&queue), token));
     }
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+    tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     settle().await;
     let mut finished = Vec::new();
     queue.drain(&mut finished);
@@ -287,7 +288,7 @@ async fn no_round_overtakes_another(mutation: Mutation) -> RuleResult {
     until("they are queued", || bench.node.context.flusher.stats().queued_bytes > 3 * LARGE_BATCH as u64)
         .await;
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.let_one_pass()).await.unwrap();
+    tasks::spawn_blocking(move || disk.let_one_pass()).await.unwrap();
     bench.held_sync().await;
     let acknowledged = vec![("a", "first".to_owned()), ("a", "small".to_owned())];
     let written = bench.disk.unsynced().len();
@@ -361,9 +362,9 @@ async fn votes_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let mut log = RaftLog::new(Arc::clone(&group));
     bench.disk.hold_syncs(".wal");
     let vote = vote_to_raft(Vote { term: 3, node: 0, committed: false });
-    let saving = tokio::spawn(async move { log.save_vote(&vote).await });
+    let saving = tasks::spawn(async move { log.save_vote(&vote).await });
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+    tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     settle().await;
     let early = saving.is_finished();
     bench.disk.release_syncs();
@@ -390,9 +391,9 @@ async fn truncation_is_logged_before_the_file_is_truncated(mutation: Mutation) -
     bench.disk.take_events();
     bench.disk.hold_syncs(".wal");
     let cutting =
-        tokio::spawn(async move { log.truncate_after(Some(to_raft(LogId { term: 1, index: 0 }))).await });
+        tasks::spawn(async move { log.truncate_after(Some(to_raft(LogId { term: 1, index: 0 }))).await });
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+    tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     settle().await;
     let before = bench.disk.take_events();
     let early = cutting.is_finished();
@@ -526,7 +527,7 @@ async fn files_are_deleted_after_their_purge(mutation: Mutation) -> RuleResult {
     bench.disk.hold_syncs(".wal");
     log.purge(to_raft(LogId { term: 1, index: 15 })).await.map_err(|error| error.to_string())?;
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+    tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     settle().await;
     let early = bench.log_files(&group);
     bench.disk.release_syncs();
@@ -549,7 +550,7 @@ async fn a_directory_stays_until_its_deletion_is_durable(mutation: Mutation) -> 
     let there = || bench.dir.path().join("orders-0").exists();
     bench.disk.hold_syncs(".wal");
     let node = Arc::clone(&bench.node);
-    let dropping = tokio::spawn(async move { node.drop_partitions(vec![orders]).await });
+    let dropping = tasks::spawn(async move { node.drop_partitions(vec![orders]).await });
     bench.held_sync().await;
     settle().await;
     let early = !there();
@@ -573,7 +574,7 @@ async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleRe
     };
     bench.disk.hold_syncs(".wal");
     let installing =
-        tokio::spawn(async move { machine.install_snapshot(&contents.meta(), contents.clone()).await });
+        tasks::spawn(async move { machine.install_snapshot(&contents.meta(), contents.clone()).await });
     bench.held_sync().await;
     settle().await;
     let (early, files) = (installing.is_finished(), bench.log_files(&group).len());
@@ -618,7 +619,7 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
     let queue = Arc::new(CompletionQueue::default());
     other.append(batch(&["b"]), Acks::All, Completion::Queue(Arc::clone(&queue), 9));
     let disk = bench.disk.clone();
-    tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
+    tasks::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     orders.append(batch(&["b"]), Acks::All, Completion::Queue(Arc::clone(&queue), 0));
     other.append(batch(&["c"]), Acks::All, Completion::Queue(Arc::clone(&queue), 1));
     settle().await;

@@ -34,6 +34,7 @@ use crate::{
         lane::Lane,
         space::Space,
     },
+    tasks,
 };
 
 #[derive(Clone, Debug)]
@@ -311,7 +312,7 @@ async fn run(ops: &[Op], dir: &Path) {
             Op::Reopen => {
                 storage.barrier().await;
                 let flusher = Arc::clone(&storage.flusher);
-                tokio::task::spawn_blocking(move || flusher.stop()).await.unwrap();
+                tasks::spawn_blocking(move || flusher.stop()).await.unwrap();
                 drop(storage.directory.take());
                 storage = Storage::open(&options).await;
             }
@@ -350,7 +351,7 @@ fn openraft_oneshot(
 {
     use openraft::type_config::TypeConfigExt;
     let (raft_sender, raft_receiver) = crate::raft::entry::TypeConfig::oneshot();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let result: Result<Result<(), std::io::Error>, _> = raft_receiver.await;
         if matches!(result, Ok(Ok(()))) {
             let _ = sender.send(());

@@ -11,7 +11,7 @@ use log_store::disk::RealDisk;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Clock, batch, new_topic, options_on, sequenced, values};
-use crate::{ClusterOptions, Node, NodeOptions, Partition, metadata::NewTopic};
+use crate::{ClusterOptions, Node, NodeOptions, Partition, metadata::NewTopic, tasks};
 
 /// Three nodes with one, two and three workers.
 struct Cluster {
@@ -91,7 +91,7 @@ async fn appends_from_any_thread_are_stored_once_and_in_order() {
     let producers =
         (0..6).flat_map(|index| (0..4).map(move |producer| (index, producer))).map(|(index, producer)| {
             let nodes = cluster.nodes.clone();
-            cluster.runtimes[(index + producer) as usize].spawn(async move {
+            cluster.runtimes[(index + producer) as usize].spawn(tasks::boxed(async move {
                 for sequence in 0..BATCHES {
                     let batch = sequenced(producer.into(), 0, sequence, &[&format!("{producer}:{sequence}")]);
                     loop {
@@ -105,7 +105,7 @@ async fn appends_from_any_thread_are_stored_once_and_in_order() {
                         tokio::time::sleep(Duration::from_millis((300 + 40 * index + sequence) as u64)).await;
                     }
                 }
-            })
+            }))
         });
     join_all(producers).await.into_iter().for_each(Result::unwrap);
     for index in 0..6 {
@@ -125,7 +125,7 @@ async fn a_node_with_a_blocked_worker_is_replaced() {
     let (at, old) = eventually("a leader", || Cluster::leader(&cluster.nodes, 0)).await;
     old.append_committed(batch(&["before"])).await.unwrap();
     let (unblock, blocked) = mpsc::channel::<()>();
-    old.runtime().spawn(async move { blocked.recv() });
+    old.runtime().spawn(tasks::boxed(async move { blocked.recv() }));
     let is_new = |(node, _): &(usize, Arc<Partition>)| *node != at;
     let (_, new) = eventually("a new leader", || Cluster::leader(&cluster.nodes, 0).filter(is_new)).await;
     assert_eq!(values(&new, 0), [(0, "before".to_owned())]);
@@ -141,7 +141,7 @@ async fn no_node_withdraws_if_each_has_a_blocked_worker() {
     let cluster = Cluster::start(1).await;
     let block = |node: &Arc<Node>| {
         let (unblock, blocked) = mpsc::channel::<()>();
-        node.workers()[0].spawn(async move { blocked.recv() });
+        node.workers()[0].spawn(tasks::boxed(async move { blocked.recv() }));
         unblock
     };
     let unblock: Vec<_> = cluster.nodes.iter().map(block).collect();
@@ -155,7 +155,8 @@ async fn no_node_withdraws_if_each_has_a_blocked_worker() {
 async fn a_busy_worker_is_not_blocked() {
     let cluster = Cluster::start(1).await;
     for _ in 0..5000 {
-        cluster.nodes[0].workers()[0].spawn(async { std::thread::sleep(Duration::from_millis(1)) });
+        cluster.nodes[0].workers()[0]
+            .spawn(tasks::boxed(async { std::thread::sleep(Duration::from_millis(1)) }));
     }
     cluster.assert_none_withdraws().await;
     cluster.stop().await;

@@ -11,7 +11,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{Reconfiguration, is_majority};
-use crate::{Partition, lock, membership::replica_stats::Survey, partition::Health};
+use crate::{Partition, lock, membership::replica_stats::Survey, partition::Health, tasks};
 
 /// How long a successful scrub stays valid. Each result is used only once.
 const VERIFIED_FOR: Duration = Duration::from_secs(30);
@@ -74,7 +74,7 @@ impl Reconfiguration {
             }
         }
         let leader = Arc::clone(partition);
-        if tokio::task::spawn_blocking(move || read_as_leader(&leader)).await.unwrap_or(false) {
+        if tasks::spawn_blocking(move || read_as_leader(&leader)).await.unwrap_or(false) {
             lock(&self.verified).insert(partition.replica(), Instant::now());
         }
         false

@@ -15,6 +15,7 @@ use crate::{
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
     raft::transport::NoPeers,
     storage::{background::Job, flusher::Faults},
+    tasks,
     tests::{
         Clock, batch, disk::TestDisk, one_record_batch, options, options_on, partition, reopened, until,
         values,
@@ -193,7 +194,7 @@ async fn deletion_does_not_block_other_changes() {
     // Block the file worker, so that the deleted topic's directory cannot be renamed yet.
     let (release, released) = mpsc::channel::<()>();
     node.context.flusher.files().add(Job::Run(Box::new(move |_| _ = released.recv())));
-    let deleting = tokio::spawn({
+    let deleting = tasks::spawn({
         let (node, topic) = (Arc::clone(&node), topics[2].id);
         async move { node.delete_topic(topic).await }
     });
@@ -202,7 +203,7 @@ async fn deletion_does_not_block_other_changes() {
     soon("a producer id", &mut Box::pin(async { _ = node.next_producer_id().await.unwrap() })).await;
     assert!(!deleting.is_finished(), "the name is not free yet");
     // a new topic of the same name has to wait
-    let again = tokio::spawn({
+    let again = tasks::spawn({
         let node = Arc::clone(&node);
         async move { partition(&node, "c").await }
     });

@@ -16,6 +16,7 @@ use crate::{
     Partition, ReplicationError,
     partition::ended,
     raft::{log::RaftLog, state_machine::StateMachine, transport::Peers},
+    tasks,
 };
 
 /// The initial voters of a new Raft group take turns to initialize it. If the group is still uninitialized after this
@@ -91,7 +92,7 @@ pub(super) async fn begin(
         0 => initialize(partition, &voters).await,
         place => {
             let partition = Arc::clone(partition);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 tokio::time::sleep(INITIALIZE_STAGGER * place).await;
                 if partition.is_blank()
                     && let Err(error) = initialize(&partition, &voters).await

@@ -36,6 +36,7 @@ use crate::{
         flusher::{AfterDurable, Flusher, Work},
         lane::Lane,
     },
+    tasks,
 };
 
 /// Longest file name that file systems allow, bytes.
@@ -120,7 +121,7 @@ impl Leaving {
         };
         let end = end.boxed().shared();
         lock(&self.ends).insert(key(&name), (end.clone(), disposition));
-        runtime.spawn(end.clone());
+        runtime.spawn(tasks::boxed(end.clone()));
         end
     }
 
@@ -311,7 +312,7 @@ impl Trash {
         state.directories.push_back(directory);
         if !std::mem::replace(&mut state.is_removing, true) {
             let trash = Arc::clone(self);
-            state.removing = Some(tokio::task::spawn_blocking(move || trash.remove_all()));
+            state.removing = Some(tasks::spawn_blocking(move || trash.remove_all()));
         }
     }
 

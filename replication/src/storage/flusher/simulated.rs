@@ -7,6 +7,7 @@ use std::{
 
 use super::{Flusher, Mutation, round::Round};
 use crate::lock;
+use crate::tasks;
 
 impl Flusher {
     /// Writes a checkpoint that covers the whole WAL. This call blocks, because the thread that writes checkpoints does
@@ -21,7 +22,7 @@ impl Flusher {
     pub(super) fn simulate(self: &Arc<Self>, sync_takes: Arc<dyn Fn() -> Duration + Send + Sync>) {
         self.files.at_once.store(true, Ordering::Relaxed);
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut round = Round::new(lock(&this.durable).wal.builder());
             while !this.queue.is_ended() {
                 let Some(gathered) =

@@ -14,6 +14,7 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{Configs, MetadataError},
+    tasks,
 };
 
 const FAULTS_PER_HISTORY: usize = 2;
@@ -92,7 +93,7 @@ async fn history(seed: u64) -> String {
         .zip(&cluster.topics)
         .map(|(producer, topic)| {
             let (network, pause) = (Arc::clone(&cluster.network), Duration::from_millis(120));
-            (topic.id, tokio::spawn(produce(network, topic.id, producer, pause, Arc::clone(&stop))))
+            (topic.id, tasks::spawn(produce(network, topic.id, producer, pause, Arc::clone(&stop))))
         })
         .collect();
     let mut trace = format!("seed {seed}:");

@@ -27,6 +27,7 @@ use crate::{
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
+    tasks,
 };
 
 /// How long a sender waits before a lost request times out.
@@ -280,7 +281,7 @@ impl SimulatedTransport {
         }
         let (from, network) = (self.node, Arc::clone(&self.network));
         let late = Duration::from_millis(lock(&network.chance).below(LATE_MS));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::time::sleep(late).await;
             let to = lock(&network.state).places.get(&peer).copied();
             if let Some(replicas) = to.and_then(|to| network.connects(from, to)) {
@@ -307,7 +308,7 @@ impl SimulatedTransport {
             if let Some(replicas) = network.connects(from, to).filter(|_| !network.loses()) {
                 lock(&network.state).requests += 1;
                 // Handle the request in a separate task, so that the peer finishes it even if the sending node dies.
-                let response = tokio::spawn(rpc(replicas)).await;
+                let response = tasks::spawn(rpc(replicas)).await;
                 let slow = lock(&network.state).slow;
                 if let Some((_, time)) = slow.filter(|(node, _)| *node == to) {
                     tokio::time::sleep(time).await;

@@ -12,6 +12,7 @@ use tokio::{
 
 use super::{faults::LARGE_FRAME, network::Network};
 use crate::peers::net::{Net, Stream};
+use crate::tasks;
 
 /// Maximum bytes in flight in each direction.
 const WINDOW: usize = 256 << 10;
@@ -66,8 +67,8 @@ impl Net for Port {
             let arriving = self.network.port(to).ok_or(io::ErrorKind::ConnectionRefused)?;
             let ((here, near), (far, there)) = (duplex(WINDOW), duplex(WINDOW));
             let ((from_here, to_here), (from_there, to_there)) = (split(near), split(far));
-            tokio::spawn(carry(Arc::clone(&self.network), (from, to), (from, to), from_here, to_there));
-            tokio::spawn(carry(Arc::clone(&self.network), (from, to), (to, from), from_there, to_here));
+            tasks::spawn(carry(Arc::clone(&self.network), (from, to), (from, to), from_here, to_there));
+            tasks::spawn(carry(Arc::clone(&self.network), (from, to), (to, from), from_there, to_here));
             arriving.send(Box::new(there)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
             Ok(Box::new(here) as Box<dyn Stream>)
         }
