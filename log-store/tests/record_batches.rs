@@ -1,16 +1,16 @@
 //! Compares record batches with an independent reader and writer of the same format (crate `kafka-protocol`), and checks
 //! that corruption in files of batches is found.
 
+#[path = "../../tests/support/batches.rs"]
+mod oracle;
+
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_protocol::{
     indexmap::IndexMap,
     protocol::StrBytes,
-    records::{
-        Compression, Record as OracleRecord, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions,
-        TimestampType,
-    },
+    records::{Compression, Record as OracleRecord, TimestampType},
 };
 use log_store::{
     RecordBatch,
@@ -135,7 +135,7 @@ proptest! {
     fn the_oracle_reads_what_is_built((codec, _) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
         let batch = built(codec, &records);
         prop_assert_eq!(&read(&batch), &records);
-        let set = RecordBatchDecoder::decode(&mut batch.to_bytes()).expect("the oracle decodes");
+        let set = oracle::decode_all(batch.to_bytes()).expect("the oracle decodes").remove(0);
         prop_assert_eq!(set.records.iter().map(from_oracle).collect::<Vec<_>>(), records);
         for (index, record) in set.records.iter().enumerate() {
             prop_assert_eq!((record.offset, record.sequence), (index as i64, 5 + index as i32));
@@ -145,11 +145,8 @@ proptest! {
 
     #[test]
     fn batches_from_the_oracle_are_accepted((codec, compression) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
-        let mut buffer = BytesMut::new();
-        let oracle: Vec<_> = records.iter().enumerate().map(|(index, record)| to_oracle(record, index)).collect();
-        let options = RecordEncodeOptions { version: 2, compression };
-        RecordBatchEncoder::encode(&mut buffer, &oracle, &options).expect("the oracle encodes");
-        let sent = buffer.freeze();
+        let theirs: Vec<_> = records.iter().enumerate().map(|(index, record)| to_oracle(record, index)).collect();
+        let sent = oracle::encode(&theirs, compression);
         let config = LogConfig { max_message_bytes: 64 << 20, ..LogConfig::default() };
         let batch = validate(sent.clone(), &ProduceRules::new(&config, true), NOW).expect("a good batch");
         prop_assert!(batch.is_crc_valid());

@@ -15,10 +15,10 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use kafka_protocol::{
     messages::InitProducerIdRequest,
-    records::{Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions},
+    records::{Compression, Record, RecordBatchDecoder},
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -95,12 +95,9 @@ impl Topic {
     }
 
     fn produce(&mut self, record: Record, compression: Compression) {
-        let mut batch = BytesMut::new();
-        let options = RecordEncodeOptions { version: 2, compression };
-        RecordBatchEncoder::encode(&mut batch, &[record], &options).expect("encoding a batch");
+        let batch = crate::support::batches::encode(&[record], compression);
         for (partition, leader) in (0..).zip(&mut self.leaders) {
-            let response =
-                peer::produce(leader, self.name, partition, batch.clone().freeze()).expect("a response");
+            let response = peer::produce(leader, self.name, partition, batch.clone()).expect("a response");
             assert_eq!(response.0, 0, "producing to {}-{partition}", self.name);
         }
     }

@@ -23,9 +23,7 @@ use kafka_protocol::{
         produce_request::{PartitionProduceData, TopicProduceData},
     },
     protocol::{Decodable, HeaderVersion, Request, StrBytes, encode_request_header_into_buffer},
-    records::{
-        Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
-    },
+    records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType},
 };
 use rustix::net;
 
@@ -248,8 +246,7 @@ pub(crate) fn fetch_in_version(
 ) -> io::Result<Fetched> {
     let response = connection.call(&fetch_request(topic, partition, offset, wait_ms), version)?;
     let data = &response.responses[0].partitions[0];
-    let mut bytes = data.records.clone().unwrap_or_default();
-    let sets = RecordBatchDecoder::decode_all(&mut bytes).map_err(io::Error::other)?;
+    let sets = super::batches::decode_all(data.records.clone().unwrap_or_default())?;
     let records = sets
         .into_iter()
         .flat_map(|set| set.records)

@@ -491,7 +491,6 @@ impl WalWriter {
     ///
     /// # Errors
     /// As [`WalWriter::write`].
-    #[cfg(feature = "mutants")]
     #[doc(hidden)]
     pub fn write_overtaking(&mut self, round: &mut RoundBuilder) -> Result<u64, LogStoreError> {
         self.write_now(round)

@@ -12,7 +12,7 @@
 //! `ALLUVIUM_CRASH_STATES` sets the number of distinct states (default 4,000; the full run is 100,000),
 //! `ALLUVIUM_CRASH_SEED` the first seed:
 //! ```text
-//! ALLUVIUM_CRASH_STATES=100000 cargo test -p alluvium-log-store --release --test crash_states
+//! ALLUVIUM_CRASH_STATES=100000 cargo test -p alluvium-log-store --release --features mutants --test crash_states
 //! ```
 //! To show that the suite finds bugs, tests break every rule of durability, checkpoint and recovery once, and check that
 //! this is found.
