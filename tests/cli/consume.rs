@@ -23,6 +23,7 @@ fn committed(group: &str) -> i64 {
 
 /// If the broker stays down, `consume` exits with status 4 and still completes its JSON document.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn consume_fails_if_the_broker_stays_down() {
     let mut broker = Broker::ephemeral();
     assert_eq!(run_with(&broker.bootstrap, "topic create gone --partitions 1", "").code, 0);
@@ -271,6 +272,7 @@ fn a_member_outlives_a_restart_of_the_broker() {
 
 /// An offline partition is reported. The other partitions remain readable, and the topic can be deleted.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn an_offline_partition_does_not_hold_up_the_others() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);

@@ -414,6 +414,7 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
 /// leader or group coordinator. The broker keeps its ports, and the demo's queue worker and its other
 /// clients continue afterwards.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn demo_survives_its_chaos() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);

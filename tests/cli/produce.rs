@@ -79,6 +79,7 @@ fn rate_applies_to_values_given_as_arguments() {
 /// `produce` warns when the broker does not respond. After one interrupt it waits briefly for responses; after a second
 /// it exits immediately.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn an_unresponsive_broker_is_reported_and_interruptible() {
     let broker = Broker::ephemeral();
     let ran = run_with(&broker.bootstrap, "topic create silent --partitions 1", "");
@@ -117,6 +118,7 @@ fn an_unresponsive_broker_is_reported_and_interruptible() {
 /// If the broker stays down, `produce` fails on the first record timeout, however many records are queued. The error
 /// gives the line to resume from.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn produce_fails_if_the_broker_stays_down() {
     let mut broker = Broker::ephemeral();
     let ran = run_with(&broker.bootstrap, "topic create lost --partitions 1", "");

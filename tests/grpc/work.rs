@@ -151,6 +151,7 @@ pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile:
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
     let (_broker, client) = start();
     ["a", "b"].into_iter().for_each(|id| submit(&client, id));

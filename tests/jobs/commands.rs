@@ -113,6 +113,7 @@ fn started(folder: &Path, id: &str) -> impl Fn() -> bool + use<> {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_running_command_keeps_its_lock_and_is_stopped_when_it_must() {
     let (broker, folder) = (start(), tempfile::tempdir().expect("a directory"));
     let (base, at, folder) = (&broker.http, &broker.bootstrap, folder.path());

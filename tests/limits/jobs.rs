@@ -55,6 +55,7 @@ fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
     let broker = start();
     let (base, payload) = (&broker.http, vec![b'x'; 400_000]);

@@ -69,6 +69,7 @@ fn json_bodies_are_parsed_in_bounded_memory() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
     let broker = Broker::ephemeral_with(&[
         "--set=queued.max.request.bytes=134217728",

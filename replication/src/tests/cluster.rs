@@ -798,7 +798,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 /// Five-node runs also reassign partitions.
 #[test]
 fn a_cluster_loses_nothing() {
-    simulate_all(seeds(0..40), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
+    simulate_all(seeds(0..8), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
 /// Runs `a_cluster_loses_nothing` with more seeds.
@@ -811,7 +811,7 @@ fn more_seeds_lose_nothing() {
     // - Learners started elections.
     // - A follower never learned the commit index.
     // - A stale report of a Raft group's voters completed a different reassignment.
-    let seeds = (40..100).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
+    let seeds = (8..100).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
     simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 

@@ -625,7 +625,8 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
     settle().await;
     bench.disk.release_syncs();
     let mut finished = Vec::new();
-    for _ in 0..200 {
+    // With the planted bug, an append never completes.
+    for _ in 0..if mutation == Mutation::None { 200 } else { 20 } {
         settle().await;
         queue.drain(&mut finished);
         if finished.len() == 3 {

@@ -224,7 +224,9 @@ proptest! {
             for (owner, offset) in ended {
                 let ack_type = if kind == 2 { AckType::Release } else { AckType::Accept };
                 world.acknowledge_offsets(&owner, &[offset], ack_type).unwrap();
-                unfinished.retain(|it| kind == 2 || *it != offset);
+                if ack_type == AckType::Accept {
+                    unfinished.remove(&offset);
+                }
             }
         }
     }

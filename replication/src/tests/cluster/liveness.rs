@@ -147,7 +147,7 @@ async fn history(seed: u64) -> String {
 
 #[test]
 fn a_healthy_majority_keeps_serving() {
-    simulate_all(seeds(0..5), "a_healthy_majority_keeps_serving", history);
+    simulate_all(seeds(0..2), "a_healthy_majority_keeps_serving", history);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn more_seeds_keep_serving() {
     // - 202: a node failed to start after contacting a decommissioned node that was still running
     // - 911: two replicas with identical logs split the vote
     // - 3110: a new controller could not commit its first entry and did not step down
-    simulate_all((5..30).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
+    simulate_all((2..30).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
 }
 
 #[test]
