@@ -102,6 +102,12 @@ pub(super) struct DemoArgs {
     print_ready: Option<ReadyFormat>,
 }
 
+impl DemoArgs {
+    fn has_burst(&self) -> bool {
+        !self.no_burst && self.print_ready.is_none()
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ReadyFormat {
     /// {"bootstrap", "brokers", "admin", "http", "http_urls", "amqp_urls", "mqtt_urls", "pid", "topic", "queue"}
@@ -239,8 +245,7 @@ async fn run_workload(
 ) -> Result<Exit, CommandError> {
     // An earlier run with `--keep` may have been killed during its burst.
     burst::delete(settings, storage).await?;
-    let has_burst = !arguments.no_burst && arguments.print_ready.is_none();
-    if has_burst {
+    if arguments.has_burst() {
         writeln!(io::stdout(), "{}", card::heading(endpoints))?;
         burst::run(settings, &context.clock, storage).await?;
     }
@@ -264,7 +269,7 @@ async fn run_workload(
     if arguments.print_ready.is_none() {
         let others = [&counters.payments, &counters.reports, &counters.parcels];
         counters.wait_until(|| have_begun(&others) && counters.round_trip.get().is_some()).await?;
-        let heading = if has_burst { "\n".to_owned() } else { card::heading(endpoints) };
+        let heading = if arguments.has_burst() { "\n".to_owned() } else { card::heading(endpoints) };
         let card = card::card(context, arguments, endpoints, storage, counters.round_trip.get());
         writeln!(io::stdout(), "{heading}{card}")?;
     }

@@ -25,7 +25,7 @@ use tokio::{sync::oneshot, task::JoinSet};
 use super::{DemoArgs, Failure, device, ports, storage::Storage};
 use crate::Server;
 
-/// WAL file size when the data directory is temporary.
+/// WAL file size when the data directory is temporary, or when the burst would leave large files behind.
 const WAL_FILE_BYTES: &str = "4194304";
 /// How long child processes with kept data may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,7 +120,7 @@ impl Brokers {
             if count > 1 {
                 set.extend([("peer.listen", peers[index].clone()), ("peer.seeds", peers.join(","))]);
             }
-            if arguments.keep.is_none() {
+            if arguments.keep.is_none() || arguments.has_burst() {
                 set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
             }
             let (handle, ready_receiver) = match arguments.chaos {
