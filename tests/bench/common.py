@@ -18,7 +18,7 @@ def arguments(doc, **defaults):
         parser.add_argument(f"--{name}", type=type(default), default=default)
     read = parser.parse_args()
     if not read.binary:
-        subprocess.run(["cargo", "build", "--profile", "dist", "--quiet", "--manifest-path", f"{ROOT}/Cargo.toml"], check=True)
+        subprocess.run(["cargo", "build", "--profile", "dist", "--quiet", "-p", "alluvium", "--manifest-path", f"{ROOT}/Cargo.toml"], check=True)
         read.binary = [f"{ROOT}/target/dist/alluvium"]
     return read
 
