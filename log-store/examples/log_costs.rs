@@ -1,6 +1,6 @@
 //! Measures the per-batch cost of appending, writing to the segment, reading the cached tail and reopening the log.
 //!
-//! `cargo run --release -p alluvium-log-store --example log_costs -- <directory> [batches] [batch bytes]`. The
+//! `cargo run --release -p alluvium-log-store -F examples --example log_costs -- <directory> [batches] [batch bytes]`. The
 //! directory must not exist yet. The log is left there afterwards, so that Kafka's `DumpLogSegments` can read it.
 
 use std::{hint::black_box, path::Path, sync::Arc, time::Instant};

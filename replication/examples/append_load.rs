@@ -1,6 +1,6 @@
 //! Measures the cost of a batch from `Partition::append` to its acknowledgement, without network and protocol.
 //!
-//! `cargo run --release -p alluvium-replication --example append_load -- [partitions] [batch bytes] [in flight] [seconds]`
+//! `cargo run --release -p alluvium-replication -F examples --example append_load -- [partitions] [batch bytes] [in flight] [seconds]`
 //!
 //! A closed loop on the partitions' runtime keeps the given number of batches in flight, spread over all partitions.
 //! Prints MB/s, CPU microseconds per batch (all threads), batches per group commit, and acknowledgement latency

@@ -1,6 +1,6 @@
 //! Measures the overhead of many idle partitions.
 //!
-//! `cargo run --release -p alluvium-replication --example many_partitions -- [partitions] [idle seconds]`
+//! `cargo run --release -p alluvium-replication -F examples --example many_partitions -- [partitions] [idle seconds]`
 //!
 //! Prints the time to create the partitions in one request, the restart time after a clean shutdown and after a kill,
 //! and idle resident memory and CPU.

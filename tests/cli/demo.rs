@@ -152,6 +152,14 @@ fn names_of_burst(bootstrap: &str) -> Vec<String> {
     listed.concat().lines().filter(|name| name.starts_with("demo-burst")).map(str::to_owned).collect()
 }
 
+/// The size of a file, or of all files below a directory.
+fn bytes_below(path: &Path) -> io::Result<u64> {
+    match path.is_dir() {
+        true => std::fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum(),
+        false => Ok(path.metadata()?.len()),
+    }
+}
+
 /// The directories of the burst's partitions on all three brokers.
 fn files_of_burst(keep: &Path) -> Vec<String> {
     let entries =
@@ -282,12 +290,15 @@ fn the_burst_is_counted_and_its_space_is_given_back() {
     assert_eq!(banner.matches(" events/s").count(), 2, "{banner}");
     assert_eq!(names_of_burst(&bootstrap), [""; 0]);
     assert_eq!(files_of_burst(&keep), [""; 0]);
+    // The burst's segments take over 300 MB. Each broker's write-ahead log has at most eight small files.
+    eventually("the burst's space is free", || bytes_below(&keep).is_ok_and(|bytes| bytes < 120 << 20));
     stop(demo);
 }
 
 /// The topic of a burst is deleted after Ctrl-C, or by the next run after a kill. A user's topic with a similar name
 /// stays.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn an_unfinished_burst_leaves_nothing_behind() {
     const OF_USER: &str = "demo-burst-0123456789abcdef";
     let folder = folder();
@@ -398,6 +409,7 @@ fn demo_fails_if_a_later_broker_cannot_start() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
     let folder = tempfile::tempdir().expect("a directory");
     let keep = folder.path().to_str().expect("a path");

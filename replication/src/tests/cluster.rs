@@ -835,7 +835,7 @@ fn simulate_all<F: Future<Output = String>>(
                 Ok(trace) if std::env::var_os("ALLUVIUM_SEEDS").is_some() => println!("{trace}"),
                 Ok(_) => {}
                 Err(_) => {
-                    lock(&failed).push(format!("repeat: ALLUVIUM_SEEDS={seed} cargo test --lib {test}"))
+                    lock(&failed).push(format!("repeat: ALLUVIUM_SEEDS={seed} cargo test-replication {test}"))
                 }
             }
         }
