@@ -968,7 +968,7 @@ fn commits_survive_the_deletion_of_other_topics() {
 
 /// Repeatedly creating, consuming and deleting topics leaks no offsets, metric series or memory.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn topic_churn_leaks_nothing() {
     const TOPICS: usize = 150;
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=5"]);

@@ -219,7 +219,7 @@ fn a_cluster_survives_power_cuts() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_cluster_survives_silent_nodes() {
     cluster_run(Disk::Real, Scenario::Silence);
 }

@@ -84,7 +84,7 @@ pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_cluster_grows_and_shrinks() {
     let seed = seed();
     let mut random = Random::new(seed);

@@ -167,7 +167,7 @@ fn inject_faults(
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn every_workload_progresses_through_lasting_faults() {
     let seed = seed();
     let mut random = Random::new(seed);

@@ -106,7 +106,7 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
 /// markers with empty transactions. Node 3 must still admit another user's new producers. Node 1 coordinates the
 /// transactions and has no replica of the topic.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
     let leader = cluster.nodes[2].as_ref().expect("a node");

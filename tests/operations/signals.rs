@@ -294,7 +294,7 @@ fn all_signals_agree_about_nodes_and_links() {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn all_signals_agree_about_disks_and_partitions() {
     let mut site = Site::of(3);
     site.create_on("orders", &[1, 2, 3]);

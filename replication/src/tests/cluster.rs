@@ -803,7 +803,7 @@ fn a_cluster_loses_nothing() {
 
 /// Runs `a_cluster_loses_nothing` with more seeds.
 #[test]
-#[ignore = ".ci/run system"]
+#[ignore = ".ci/run long"]
 fn more_seeds_lose_nothing() {
     // Each explicit seed is a regression test for a past bug:
     // - No replica took up a leadership transfer.
@@ -816,7 +816,7 @@ fn more_seeds_lose_nothing() {
 }
 
 #[test]
-#[ignore = ".ci/run system"]
+#[ignore = ".ci/run long"]
 fn still_more_seeds_lose_nothing() {
     simulate_all(100..200, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
@@ -876,7 +876,7 @@ fn on_virtual_time<T>(run: impl Future<Output = T>) -> T {
 
 /// The simulation detects each of these planted bugs. The `durability` tests cover the flusher's planted bugs.
 #[test]
-#[ignore = ".ci/run system"]
+#[ignore = ".ci/run long"]
 fn planted_bugs_are_found() {
     let bugs = [
         (Mutation::AckBeforeSync, None),

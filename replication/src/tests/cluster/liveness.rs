@@ -151,7 +151,7 @@ fn a_healthy_majority_keeps_serving() {
 }
 
 #[test]
-#[ignore = ".ci/run system"]
+#[ignore = ".ci/run long"]
 fn more_seeds_keep_serving() {
     // Regression seeds:
     // - 202: a node failed to start after contacting a decommissioned node that was still running
@@ -161,7 +161,7 @@ fn more_seeds_keep_serving() {
 }
 
 #[test]
-#[ignore = ".ci/run system"]
+#[ignore = ".ci/run long"]
 fn still_more_seeds_keep_serving() {
     simulate_all(30..60, "a_healthy_majority_keeps_serving", history);
 }
