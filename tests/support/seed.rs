@@ -1,7 +1,7 @@
 //! The seed of a random test.
 
-/// Returns `ALLUVIUM_SEED`, which `.ci/run cluster` randomizes, or a fixed default. Prints the command that reproduces
-/// the test.
+/// Returns `ALLUVIUM_SEED`, which the tiers `cluster` and `long` randomize, or a fixed default. Prints the command that
+/// reproduces the test.
 pub(crate) fn seed() -> u64 {
     let seed =
         std::env::var("ALLUVIUM_SEED").map_or(1, |text| text.parse().expect("a number in ALLUVIUM_SEED"));
