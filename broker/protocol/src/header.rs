@@ -45,7 +45,7 @@ impl RequestHeader {
         let correlation_id = i32::read(&mut reader)?;
         let client_id = Option::<Str>::read(&mut reader)?.unwrap_or_default();
         let mut body = reader.at(api_version, api_version >= flexible);
-        body.tagged(|_, _| Ok(false))?;
+        body.tagged(&mut |_, _| Ok(false))?;
         Ok((Self { api_key, api_version, correlation_id, client_id }, body))
     }
 
@@ -123,7 +123,7 @@ pub fn repeat_response(frame: &Bytes, correlation_id: i32) -> Vec<Piece> {
 pub fn decode_response<R: Request>(frame: Bytes, version: i16) -> Result<(i32, R::Response), DecodeError> {
     let mut reader = Reader::new(frame, version, flexible_response_header::<R>(version));
     let correlation_id = i32::read(&mut reader)?;
-    reader.tagged(|_, _| Ok(false))?;
+    reader.tagged(&mut |_, _| Ok(false))?;
     let mut body = reader.at(version, version >= R::FLEXIBLE);
     let response = R::Response::read(&mut body)?;
     body.finish()?;

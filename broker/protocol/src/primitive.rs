@@ -258,7 +258,7 @@ impl Reader {
     /// A field is malformed. As in Kafka, the order of tags is not checked.
     pub fn tagged(
         &mut self,
-        mut known: impl FnMut(u32, &mut Reader) -> Result<bool, DecodeError>,
+        known: &mut dyn FnMut(u32, &mut Reader) -> Result<bool, DecodeError>,
     ) -> Result<(), DecodeError> {
         if !self.flexible {
             return Ok(());

@@ -9,7 +9,7 @@
 
 use std::ops::RangeBounds;
 
-use super::primitive::Field;
+use super::primitive::{DecodeError, Field, Reader, Writer};
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
@@ -150,21 +150,20 @@ macro_rules! message {
 
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
                 let mut message = Self::default();
+                let version = reader.version();
                 $(
-                    if tag_of!($($tag)?).is_none() && carries(&($range), reader.version()) {
-                        message.$field = Field::read(reader)?;
-                        if message.$field.is_null() && !nullable_in!(reader.version() $(, $null)?) {
-                            return Err(DecodeError::Malformed(concat!("null in ", stringify!($field))));
-                        }
+                    if const { tag_of!($($tag)?).is_none() } && carries(&($range), version) {
+                        let null_error = concat!("null in ", stringify!($field));
+                        super::read_field(&mut message.$field, reader, nullable_in!(version $(, $null)?), null_error)?;
                     }
                 )*
-                reader.tagged(|tag, field| {
-                    $(
-                        if tag_of!($($tag)?) == Some(tag) && carries(&($range), field.version()) {
+                reader.tagged(&mut |tag, field| {
+                    $($(
+                        if tag == $tag && carries(&($range), version) {
                             message.$field = Field::read(field)?;
                             return Ok(true);
                         }
-                    )*
+                    )?)*
                     let _ = (tag, field);
                     Ok(false)
                 })?;
@@ -172,38 +171,20 @@ macro_rules! message {
             }
 
             fn write(&self, writer: &mut Writer) {
+                let version = writer.version();
                 $(
-                    if tag_of!($($tag)?).is_none() && carries(&($range), writer.version()) {
-                        if self.$field.is_null() && !nullable_in!(writer.version() $(, $null)?) {
-                            <$type as Field>::write_empty(writer);
-                        } else {
-                            self.$field.write(writer);
-                        }
+                    if const { tag_of!($($tag)?).is_none() } && carries(&($range), version) {
+                        super::write_field(&self.$field, writer, nullable_in!(version $(, $null)?));
                     }
                 )*
-                if !writer.flexible() {
-                    return;
-                }
-                let defaults = std::cell::OnceCell::<Self>::new();
-                let present = |differs: fn(&Self, &Self) -> bool| differs(self, defaults.get_or_init(Self::default));
-                let mut tags: Vec<(u32, fn(&Self, &mut Writer))> = Vec::new();
-                $(
-                    if let Some(tag) = tag_of!($($tag)?)
-                        && carries(&($range), writer.version())
-                        && present(|own, default| own.$field != default.$field)
-                    {
-                        tags.push((tag, |own, writer| own.$field.write(writer)));
-                    }
-                )*
-                let _ = present;
-                writer.unsigned_varint(tags.len() as u32);
-                for (tag, write) in tags {
-                    let mut field = Writer::new(writer.version(), true);
-                    write(self, &mut field);
-                    let bytes = field.into_bytes();
-                    writer.unsigned_varint(tag);
-                    writer.unsigned_varint(bytes.len() as u32);
-                    writer.put(&bytes);
+                if writer.flexible() {
+                    super::write_tagged(writer, &[$($(
+                        super::TaggedField {
+                            tag: $tag,
+                            is_present: carries(&($range), version) && self.$field != Self::default().$field,
+                            write: &|writer| self.$field.write(writer),
+                        },
+                    )?)*]);
                 }
             }
         }
@@ -281,4 +262,38 @@ use throttle_in;
 
 fn carries(versions: &impl RangeBounds<i16>, version: i16) -> bool {
     versions.contains(&version)
+}
+
+fn read_field<T: Field>(
+    field: &mut T,
+    reader: &mut Reader,
+    is_nullable: bool,
+    null_error: &'static str,
+) -> Result<(), DecodeError> {
+    *field = T::read(reader)?;
+    if field.is_null() && !is_nullable { Err(DecodeError::Malformed(null_error)) } else { Ok(()) }
+}
+
+fn write_field<T: Field>(field: &T, writer: &mut Writer, is_nullable: bool) {
+    if field.is_null() && !is_nullable { T::write_empty(writer) } else { field.write(writer) }
+}
+
+struct TaggedField<'a> {
+    tag: u32,
+    /// Whether this version has the field, and its value is not the default.
+    is_present: bool,
+    write: &'a dyn Fn(&mut Writer),
+}
+
+fn write_tagged(writer: &mut Writer, fields: &[TaggedField<'_>]) {
+    let present = fields.iter().filter(|field| field.is_present);
+    writer.unsigned_varint(present.clone().count() as u32);
+    for field in present {
+        let mut value = Writer::new(writer.version(), true);
+        (field.write)(&mut value);
+        let bytes = value.into_bytes();
+        writer.unsigned_varint(field.tag);
+        writer.unsigned_varint(bytes.len() as u32);
+        writer.put(&bytes);
+    }
 }
