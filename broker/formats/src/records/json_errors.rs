@@ -10,7 +10,6 @@ use serde::{
     de::{
         self, DeserializeOwned, DeserializeSeed, Error as _, IgnoredAny, IntoDeserializer, MapAccess,
         SeqAccess, Unexpected, Visitor,
-        value::{MapDeserializer, SeqDeserializer},
     },
 };
 use serde_json::{error::Category, value::RawValue};
@@ -122,50 +121,36 @@ enum Input<'a> {
     Parameter(&'a str, &'a str),
 }
 
-impl<'a> IntoDeserializer<'a, Mismatch> for Input<'a> {
-    type Deserializer = Self;
-
-    fn into_deserializer(self) -> Self {
-        self
-    }
-}
-
-fn parameter((name, value): &(String, String)) -> Input<'_> {
-    Input::Parameter(name, value)
-}
-
 impl<'a> Input<'a> {
     /// Visits the value. `expected` describes what the visitor takes.
     fn expect<V: Visitor<'a>>(self, expected: &str, visitor: V) -> Result<V::Value, Mismatch> {
-        self.visit(visitor).map_err(|mismatch| match (mismatch, self) {
+        self.visit(visitor).map_err(|mismatch| self.locate(mismatch, expected))
+    }
+
+    fn locate(self, mismatch: Mismatch, expected: &str) -> Mismatch {
+        match (mismatch, self) {
             (Mismatch::Found(_), Self::Parameter(name, _)) => {
                 Mismatch::custom(format_args!("{name}: expected {expected}"))
             }
             (mismatch, Self::Parameter(name, _)) => Mismatch::Explained(format!("{name}: {mismatch}")),
             (Mismatch::Found(found), _) => Mismatch::Explained(format!("found {found}, expected {expected}")),
             (mismatch, _) => mismatch,
-        })
+        }
     }
 
     fn visit<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Mismatch> {
         let (json, depth) = match self {
             Self::Json(json, depth) => (json, depth),
-            Self::Parameters(pairs) => {
-                return visitor
-                    .visit_map(MapDeserializer::new(pairs.iter().map(|it| (&*it.0, parameter(it)))));
-            }
+            Self::Parameters(pairs) => return visitor.visit_map(Items(&mut pairs.iter())),
             Self::Parameter(_, text) => return visitor.visit_str(text),
         };
         if json.starts_with(['[', '{']) {
             let mut result = Err(Mismatch::Syntax);
-            if depth < MAX_DEPTH {
-                // serde_json fails if the visitor stops early, but `result` has the outcome by then.
-                _ = serde_json::Deserializer::from_str(json).deserialize_any(Container(
-                    visitor,
-                    depth + 1,
-                    &mut result,
-                ));
-            }
+            let visit = |items: Items<'_, 'a>| {
+                result =
+                    if json.starts_with('[') { visitor.visit_seq(items) } else { visitor.visit_map(items) };
+            };
+            Container { visit: Box::new(visit), depth: depth + 1 }.read(json);
             return result;
         }
         match serde_json::from_str(json).map_err(|_| Mismatch::Syntax)? {
@@ -203,10 +188,23 @@ fn visit_number<'a, V: Visitor<'a>>(text: &str, visitor: V) -> Result<V::Value, 
     }
 }
 
-/// Passes a JSON list or object to a visitor, with the depth of its items, and stores the visitor's result.
-struct Container<'r, V, T>(V, u8, &'r mut Result<T, Mismatch>);
+/// Passes the items of a JSON list or object to a function. It is not generic, so that the parser is compiled once.
+struct Container<'r, 'a> {
+    visit: Box<dyn FnOnce(Items<'_, 'a>) + 'r>,
+    /// How deeply the items are nested.
+    depth: u8,
+}
 
-impl<'a, V: Visitor<'a>> Visitor<'a> for Container<'_, V, V::Value> {
+impl<'a> Container<'_, 'a> {
+    fn read(self, json: &'a str) {
+        if self.depth <= MAX_DEPTH {
+            // serde_json fails if `visit` stops early, but that has its outcome by then.
+            _ = serde_json::Deserializer::from_str(json).deserialize_any(self);
+        }
+    }
+}
+
+impl<'a> Visitor<'a> for Container<'_, 'a> {
     type Value = ();
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -214,39 +212,79 @@ impl<'a, V: Visitor<'a>> Visitor<'a> for Container<'_, V, V::Value> {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, items: A) -> Result<(), A::Error> {
-        *self.2 = self.0.visit_seq(Items(items, self.1));
+        (self.visit)(Items(&mut List(items, self.depth)));
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'a>>(self, fields: A) -> Result<(), A::Error> {
-        *self.2 = self.0.visit_map(Items(fields, self.1));
+        (self.visit)(Items(&mut Object(fields, self.depth)));
         Ok(())
     }
 }
 
-/// The items or fields that serde_json reads, one at a time, and their depth.
-struct Items<A>(A, u8);
+/// Reads the items of a list, or the names and values of fields, one at a time.
+trait Source<'a> {
+    fn next_name(&mut self) -> Result<Option<String>, Mismatch>;
+    fn next_value(&mut self) -> Result<Option<Input<'a>>, Mismatch>;
+}
 
-impl<'a, A: SeqAccess<'a>> SeqAccess<'a> for Items<A> {
-    type Error = Mismatch;
+/// The items that serde_json reads, and their depth.
+struct List<A>(A, u8);
 
-    fn next_element_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<Option<S::Value>, Mismatch> {
+impl<'a, A: SeqAccess<'a>> Source<'a> for List<A> {
+    fn next_name(&mut self) -> Result<Option<String>, Mismatch> {
+        Ok(None)
+    }
+
+    fn next_value(&mut self) -> Result<Option<Input<'a>>, Mismatch> {
         let item: Option<&RawValue> = self.0.next_element().map_err(|_| Mismatch::Syntax)?;
-        item.map(|it| seed.deserialize(Input::Json(it.get(), self.1))).transpose()
+        Ok(item.map(|it| Input::Json(it.get(), self.1)))
     }
 }
 
-impl<'a, A: MapAccess<'a>> MapAccess<'a> for Items<A> {
+/// The fields that serde_json reads, and their depth.
+struct Object<A>(A, u8);
+
+impl<'a, A: MapAccess<'a>> Source<'a> for Object<A> {
+    fn next_name(&mut self) -> Result<Option<String>, Mismatch> {
+        self.0.next_key().map_err(|_| Mismatch::Syntax)
+    }
+
+    fn next_value(&mut self) -> Result<Option<Input<'a>>, Mismatch> {
+        let value: &RawValue = self.0.next_value().map_err(|_| Mismatch::Syntax)?;
+        Ok(Some(Input::Json(value.get(), self.1)))
+    }
+}
+
+impl<'a> Source<'a> for std::slice::Iter<'a, (String, String)> {
+    fn next_name(&mut self) -> Result<Option<String>, Mismatch> {
+        Ok(self.as_slice().first().map(|(name, _)| name.clone()))
+    }
+
+    fn next_value(&mut self) -> Result<Option<Input<'a>>, Mismatch> {
+        Ok(self.next().map(|(name, value)| Input::Parameter(name, value)))
+    }
+}
+
+struct Items<'r, 'a>(&'r mut dyn Source<'a>);
+
+impl<'a> SeqAccess<'a> for Items<'_, 'a> {
+    type Error = Mismatch;
+
+    fn next_element_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<Option<S::Value>, Mismatch> {
+        self.0.next_value()?.map(|item| seed.deserialize(item)).transpose()
+    }
+}
+
+impl<'a> MapAccess<'a> for Items<'_, 'a> {
     type Error = Mismatch;
 
     fn next_key_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<Option<S::Value>, Mismatch> {
-        let name: Option<String> = self.0.next_key().map_err(|_| Mismatch::Syntax)?;
-        name.map(|it| seed.deserialize(it.into_deserializer())).transpose()
+        self.0.next_name()?.map(|name| seed.deserialize(name.into_deserializer())).transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<S::Value, Mismatch> {
-        let value: &RawValue = self.0.next_value().map_err(|_| Mismatch::Syntax)?;
-        seed.deserialize(Input::Json(value.get(), self.1))
+        seed.deserialize(self.0.next_value()?.ok_or(Mismatch::Syntax)?)
     }
 }
 
@@ -311,7 +349,7 @@ impl<'a> Deserializer<'a> for Input<'a> {
 
     fn deserialize_tuple<V: Visitor<'a>>(self, _: usize, visitor: V) -> Result<V::Value, Mismatch> {
         match self {
-            Self::Parameters(pairs) => visitor.visit_seq(SeqDeserializer::new(pairs.iter().map(parameter))),
+            Self::Parameters(pairs) => visitor.visit_seq(Items(&mut pairs.iter())),
             _ => self.deserialize_seq(visitor),
         }
     }
