@@ -4,16 +4,17 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use alluvium_protocol::{ErrorCode, Request, encode_request};
-use bytes::Bytes;
 use consumer_groups::partition_for;
+use futures_util::FutureExt;
 use replication::metadata::TopicInfo;
-use tokio::{runtime::Handle, task::JoinSet, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     broker::{Broker, Context},
     budget::Budget,
     error::{HasErrorCode, ServiceError},
     routing::{client_id_for, decode},
+    tasks,
     topics::CONSUMER_OFFSETS,
 };
 
@@ -59,7 +60,8 @@ impl RouteTarget<'_> {
                 broker.partitions.topic_by_id(topic.id).and_then(|now| broker.partitions.leader(&now, index))
             }
             Self::Coordinator(group) => {
-                Box::pin(crate::groups::create_offsets_topic(broker))
+                crate::groups::create_offsets_topic(broker)
+                    .boxed()
                     .await
                     .map_err(|(error, reason)| ServiceError::new(error, reason))?;
                 let topic = broker.partitions.topic(CONSUMER_OFFSETS);
@@ -86,16 +88,6 @@ pub(crate) async fn by_leader(
         nodes.entry(RouteTarget::Leader(topic, index).node(broker).await.ok()).or_default().push(index);
     }
     nodes
-}
-
-/// Runs `work` on a worker's runtime. Dropping the future cancels it.
-pub(crate) async fn on_runtime(
-    runtime: &Handle,
-    work: impl Future<Output = Bytes> + Send + 'static,
-) -> Bytes {
-    let mut task = JoinSet::new();
-    task.spawn_on(work, runtime);
-    task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
 /// The client on whose behalf an operation runs. The operation may run on this node, or be routed to a leader or
@@ -127,9 +119,9 @@ impl Caller {
         if self.context.is_deleted(&self.broker) {
             return Err(ErrorCode::ClusterAuthorizationFailed.into());
         }
-        let mut task = JoinSet::new();
-        task.spawn_on(operation(self.clone()), self.broker.worker());
-        task.join_next().await.and_then(Result::ok).ok_or(replication::ReplicationError::NotLeader)?
+        tasks::run_on(self.broker.worker(), operation(self.clone()))
+            .await
+            .ok_or(replication::ReplicationError::NotLeader)?
     }
 
     /// Returns a copy of this caller marked as forwarded, so that its request is neither charged to quotas again nor

@@ -55,6 +55,7 @@ use crate::{
     broker::{Broker, Context},
     clock::Clock,
     partitions::Lookup,
+    tasks,
 };
 
 /// Maximum size of the records in one batch. A single record may exceed it.
@@ -274,8 +275,8 @@ impl<M: StateMachine> Coordinators<M> {
             });
             let panic_delay = self.panic_delay;
             let (running, hosts) = (Arc::clone(&host), Arc::clone(&self.hosts));
-            host.partition.runtime().spawn(async move {
-                while let Err(error) = tokio::spawn(Arc::clone(&running).run()).await
+            tasks::spawn_on(host.partition.runtime(), async move {
+                while let Err(error) = tasks::spawn(Arc::clone(&running).run()).await
                     && error.is_panic()
                 {
                     tracing::error!(partition = ?running.partition, "reloading the coordinator: {error}");
@@ -890,7 +891,7 @@ impl<M: StateMachine> Host<M> {
                     drop(responder.send(response));
                 }
                 match active.completes_rewrite(token, appended.base_offset) {
-                    Some(offset) => drop(tokio::spawn(Arc::clone(self).trim(offset))),
+                    Some(offset) => drop(tasks::spawn(Arc::clone(self).trim(offset))),
                     None => active.rewrite_if_long(self),
                 }
                 return;

@@ -6,6 +6,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::update_features::{FeatureUpdate, UpdateFeaturesRequest},
 };
+use futures_util::FutureExt;
 use replication::metadata::{MetadataError, features::FeatureChange};
 
 use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
@@ -19,7 +20,7 @@ pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -
     if image.features.levels.get(name).is_some_and(|known| *known >= level) {
         return Ok(());
     }
-    Box::pin(request_level(broker, name, level)).await.map_err(|ServiceError { error, reason, .. }| {
+    request_level(broker, name, level).boxed().await.map_err(|ServiceError { error, reason, .. }| {
         // A controller running an older release also returns INVALID_UPDATE_VERSION when it merely could not reach a
         // node. That case is retriable, and can only be recognized by the message text.
         let is_final = error == ErrorCode::InvalidUpdateVersion

@@ -34,7 +34,7 @@ use consumer_groups::assigned::PartitionId;
 use replication::metadata::features::JOBS;
 
 use self::{file::KeyFile, index::IndexedPartition, memory::Memory};
-use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic};
+use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic, tasks};
 
 /// How often a replica looks for newly sealed segments.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Keys {
         let indexed = Arc::new(IndexedPartition::new(partition, epoch));
         loaded.insert(id, Arc::clone(&indexed));
         let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
-        indexed.partition.runtime().spawn(async move {
+        tasks::spawn_on(indexed.partition.runtime(), async move {
             writer::serve(&broker, &own).await;
             lock(&broker.keys.loaded).retain(|_, it| !Arc::ptr_eq(it, &own));
         });

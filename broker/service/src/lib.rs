@@ -38,6 +38,7 @@ mod routing;
 mod schemas;
 mod sqs;
 pub mod stopping;
+mod tasks;
 mod topics;
 pub mod traces;
 mod transactions;

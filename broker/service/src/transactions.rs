@@ -34,7 +34,7 @@ use crate::{
     broker::{Broker, Context},
     config::Config,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
-    features, lock, topics,
+    features, lock, tasks, topics,
     topics::TRANSACTION_STATE,
 };
 
@@ -155,7 +155,7 @@ impl Transactions {
             busy.insert(Arc::clone(&id), false);
         }
         let broker = Arc::clone(broker);
-        broker.worker().clone().spawn(async move {
+        tasks::spawn_on(&broker.worker().clone(), async move {
             let this = &broker.transactions;
             let mut next = Some(decision);
             loop {
@@ -262,7 +262,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             // response in a separate task, so that this loop can go on to the other coordinators.
             let Ok(response) = host.submit(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
-            let task = tokio::spawn(async move {
+            let task = tasks::spawn(async move {
                 if let Ok(Response::Decided(decided)) = response.await {
                     decided
                         .into_iter()

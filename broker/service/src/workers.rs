@@ -1,15 +1,15 @@
 //! Runs the blocking and CPU-heavy parts of client requests outside the request handlers' runtime.
 
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::sync::Semaphore;
+
+use crate::tasks;
 
 /// Runs `work` on a blocking thread. If the future is dropped first, `work` does not start, so the work of clients that
 /// have left does not delay the others. Returns `None` if it panics or the broker is shutting down.
 pub(crate) async fn run_cancellable<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let mut task = JoinSet::new();
-    task.spawn_blocking(work);
-    task.join_next().await?.ok()
+    tasks::run_blocking(work).await
 }
 
 /// Limits the number of threads that work on client-supplied regexes. Compiling and matching one can take a second and

@@ -14,7 +14,6 @@ use replication::metadata::access::Access;
 use tokio::{
     net::TcpStream,
     runtime::Handle,
-    task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
 
@@ -23,6 +22,7 @@ use crate::{
     broker::{Broker, Context},
     caller::Caller,
     error::ServiceError,
+    tasks,
 };
 
 /// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
@@ -81,12 +81,10 @@ impl Authenticator {
         let settings = &self.sasl.as_ref().ok_or(ErrorCode::UnsupportedSaslMechanism)?.settings;
         let (credentials, arrived) = (Credentials::of(broker), Instant::now());
         let (own, users, address) = (Arc::clone(self), credentials.clone(), context.peer.ip());
-        let mut check = JoinSet::new();
         let step = async move {
             Some(users.step(own.sasl.as_ref()?, address, Expected::First(mechanism), &message).await)
         };
-        check.spawn_on(step, &self.runtime);
-        match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
+        match tasks::run_on(&self.runtime, step).await.flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
             Ok((_, Next::Done(known))) if known.is_stored || settings.mechanisms.contains(&mechanism) => {
                 context.principal = Principal::user(&known.user);

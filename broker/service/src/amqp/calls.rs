@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     broker::Broker, caller::Caller, error::ServiceError, keys::calls::WireRecord, operations::groups,
-    queues::calls::done,
+    queues::calls::done, tasks,
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl AmqpCall {
             Self::DeclareQueue(new) => {
                 // The task keeps the topic's lock until its work has ended, even if the caller gives up.
                 let own = Arc::clone(broker);
-                let declared = tokio::spawn(async move { controller::declare_queue(&own, new).await });
+                let declared = tasks::spawn(async move { controller::declare_queue(&own, new).await });
                 declared.await.map_err(|_| replication::ReplicationError::Stopping)?.map(with_offset)
             }
             Self::Touch { topic_id } => {

@@ -30,6 +30,7 @@ use crate::{
     lock,
     operations::{append::quota, queues::deliveries, read::rotate_randomly},
     queues::{ShareConsumer, calls::Call},
+    tasks,
 };
 
 const LOCK_MS: i64 = 10_000;
@@ -95,7 +96,7 @@ impl Member {
         let (locks, arrived, handled) = Default::default();
         let member = Arc::new(Self { caller: caller.clone(), queue, consumer, locks, arrived, handled });
         let own = Arc::clone(&member);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::select! {
                 () = own.send_verdicts() => {}
                 never = own.renew() => match never {},

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use replication::supervise;
 
 use super::Broker;
-use crate::{amqp, groups, jobs, keys, producer_memory, queues, transactions};
+use crate::{amqp, groups, jobs, keys, producer_memory, queues, tasks, transactions};
 
 impl Broker {
     /// Loads the coordinators and starts the background tasks, which end when the broker is dropped.
@@ -33,5 +33,5 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let broker = Arc::downgrade(broker);
-    tokio::spawn(supervise(name, move || run(Weak::clone(&broker))));
+    tasks::spawn(supervise(name, move || run(Weak::clone(&broker))));
 }

@@ -35,6 +35,7 @@ use crate::{
     partitions::Topic,
     queues::reading::PRIORITY,
     routing::context_of,
+    tasks,
 };
 
 const MAX_PATTERN_BYTES: usize = 200;
@@ -137,7 +138,7 @@ impl Followed {
         };
         let id = format!("{name}@{}Z", Rfc3339(tick_ms).to_string().trim_end_matches(".000Z"));
         let (broker, stored, next_ms) = (Arc::clone(broker), self.stored.clone(), Arc::clone(&self.next_ms));
-        self.submission = Some(tokio::spawn(async move {
+        self.submission = Some(tasks::spawn(async move {
             static LINES: LineLimit = LineLimit::new(5);
             let submitted = submit(&broker, &topic, stored, &id).await;
             if submitted.as_ref().is_err_and(|it| it.error.is_retriable()) {

@@ -39,6 +39,7 @@ use crate::{
     operations::append::check_writable,
     partitions::{Topic, TopicCounters},
     queues::{length, reading::run_blocking},
+    tasks,
 };
 
 /// The events of a round share one batch, which a status request reads whole.
@@ -55,7 +56,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
         totals: Totals::default(),
         window: Window::default(),
     };
-    let Err(error) = tokio::spawn(writer.run()).await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower.into()));
+    let Err(error) = tasks::spawn(writer.run()).await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower.into()));
     indexed.close(error.clone());
     let requests = indexed.inbox.close(error.clone());
     requests.into_iter().for_each(|request| request.fail(indexed, error.clone()));

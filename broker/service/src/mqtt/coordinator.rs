@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     broker::Broker, caller::Caller, error::ServiceError, operations::groups::routed, partitions::Topic,
-    queues::calls::Call,
+    queues::calls::Call, tasks,
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -65,7 +65,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         let Some(topic) = broker.partitions.topic(Log::Sessions.name(&broker)) else { continue };
         if let Some(epoch) = epoch_of(&broker, &topic) {
             // After an error, the next attempt reads the sessions again.
-            let _ = broker.worker().spawn(coordinate(Arc::clone(&broker), topic, epoch)).await;
+            let _ = tasks::spawn_on(broker.worker(), coordinate(Arc::clone(&broker), topic, epoch)).await;
         }
     }
 }

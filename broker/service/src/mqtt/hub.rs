@@ -25,7 +25,7 @@ use crate::{
     budget::{Budget, Share},
     caller::Caller,
     error::ServiceError,
-    lock,
+    lock, tasks,
 };
 
 /// An inbox takes no further message once it has this much.
@@ -200,7 +200,7 @@ impl Hub {
             Some(_) => {}
             None => {
                 (state.topic, state.next) = (Some(topic), end);
-                broker.worker().spawn(tail(Arc::clone(broker), topic));
+                tasks::spawn_on(broker.worker(), tail(Arc::clone(broker), topic));
             }
         }
         let node = filter

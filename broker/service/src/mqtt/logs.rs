@@ -7,6 +7,7 @@ use alluvium_formats::{
     records::{bounded, json::ProducedRecord},
 };
 use alluvium_protocol::ErrorCode;
+use futures_util::FutureExt;
 use replication::{FetchWaiter, Isolation, Partition, metadata::features::MQTT};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -64,7 +65,7 @@ impl Log {
             if let Some(topic) = broker.partitions.topic(name) {
                 break topic;
             }
-            if let Err(error) = Box::pin(self.create(broker, name)).await {
+            if let Err(error) = self.create(broker, name).boxed().await {
                 retries.back_off(error).await?;
             }
         };

@@ -26,6 +26,7 @@ pub use create::{CreatedTopic, TopicDetails, TopicSpec, create, create_topics};
 pub use create_partitions::{NewPartitions, create_partitions, grow};
 pub use delete::{delete, delete_topics};
 pub use delete_records::{LogStartOffsets, delete_records, trim};
+use futures_util::FutureExt;
 pub use metadata::{
     Metadata, MetadataQuery, MetadataVersion, PartitionMetadata, TopicMetadata, all_metadata, describe, list,
     may_describe_all_topics, metadata,
@@ -60,9 +61,9 @@ pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<
         return Ok(topic);
     }
     match auto_create && broker.config.auto_create_topics {
-        true => Box::pin(metadata::auto_create(caller, name)).await.map_err(with_name)?,
+        true => metadata::auto_create(caller, name).boxed().await.map_err(with_name)?,
         false if name_error(name).is_some() => {}
-        false => Box::pin(caller.confirm_metadata()).await.map_err(with_name)?,
+        false => caller.confirm_metadata().boxed().await.map_err(with_name)?,
     }
     let unknown = || ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic");
     broker.partitions.topic(name).ok_or_else(|| with_name(unknown()))

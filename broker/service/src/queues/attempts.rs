@@ -39,7 +39,7 @@ use crate::{
         transitions::{RENEWAL_INTERVAL_MS, Report, acknowledged, cancellation, failure},
     },
     keys::index::IndexedPartition,
-    lock,
+    lock, tasks,
 };
 
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -114,7 +114,7 @@ fn after_ms(ms: i64) -> Instant {
 fn detached<T: Send + 'static, F: Future<Output = Result<T, ServiceError>> + Send + 'static>(
     work: F,
 ) -> impl Future<Output = Result<T, ServiceError>> + use<T, F> {
-    let task = tokio::spawn(work);
+    let task = tasks::spawn(work);
     async { task.await.map_err(|_| ErrorCode::NotLeaderOrFollower)? }
 }
 

@@ -32,7 +32,7 @@ use super::{AckRanges, Consumer, ShareConsumer, counts};
 use crate::{
     amqp::calls::AmqpCall,
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_runtime},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     error::ServiceError,
     groups::settings::Reset,
     jobs::{
@@ -43,6 +43,7 @@ use crate::{
     mqtt::calls::MqttCall,
     schemas::calls::SchemaCall,
     sqs::SqsCall,
+    tasks,
     topics::CONSUMER_OFFSETS,
 };
 
@@ -270,7 +271,9 @@ impl Call {
             true => {
                 let replica = self.short_request_to(broker);
                 let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
-                on_runtime(runtime, self.respond(Arc::clone(broker), user.clone())).await
+                tasks::run_on(runtime, self.respond(Arc::clone(broker), user.clone()))
+                    .await
+                    .unwrap_or_default()
             }
             false => Some(
                 broker.node.forward_to_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?,

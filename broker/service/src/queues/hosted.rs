@@ -49,6 +49,7 @@ use crate::{
     clock::entropy,
     error::ServiceError,
     groups::settings::{DEAD_LETTERS, Reset},
+    tasks,
 };
 
 /// If no consumer is waiting for a change to be persisted, the write is delayed by this long. This is also the backoff
@@ -148,8 +149,8 @@ impl HostedQueue {
         let is_subscription = lock(&hosted.state).settings.mqtt_filter.is_some();
         let unset = unset.map(|it| if is_subscription { Reset::Latest } else { it });
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
-        hosted.partition.runtime().spawn(async move {
-            let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
+        tasks::spawn_on(hosted.partition.runtime(), async move {
+            let Err(end) = tasks::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
                 .await
                 .unwrap_or_else(|_| Err(stopped_error()));
             let was_loaded =

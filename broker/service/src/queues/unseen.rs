@@ -8,7 +8,7 @@ use std::sync::Arc;
 use consumer_groups::{assigned::PartitionId, share::queue::receipts::Settlement};
 
 use super::{Queues, ShareConsumer, calls::Call};
-use crate::{broker::Broker, caller::RouteTarget, error::ServiceError, jobs::transitions::Report};
+use crate::{broker::Broker, caller::RouteTarget, error::ServiceError, jobs::transitions::Report, tasks};
 
 /// Asks the partition's current leader, in the background, to end the consumer's stored locks on these records. If that
 /// fails, the locks expire.
@@ -20,7 +20,7 @@ pub(crate) fn give_back(
 ) {
     let Some(topic) = broker.partitions.topic_by_id(partition.0) else { return };
     let (own, call) = (Arc::clone(broker), Call::GiveBack { consumer, partition, offsets });
-    broker.worker().spawn(async move {
+    tasks::spawn_on(broker.worker(), async move {
         let _ = call.send_with_retries::<()>(&own, RouteTarget::Leader(&topic.info, partition.1)).await;
     });
 }

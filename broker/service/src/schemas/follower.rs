@@ -26,6 +26,7 @@ use crate::{
     error::ServiceError,
     partitions::Topic,
     queues::{calls::Call, reading::corrupt},
+    tasks,
     workers::run_cancellable,
 };
 
@@ -110,7 +111,7 @@ pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc
     } else {
         // A long load goes on even if its caller gives up.
         let own = Arc::clone(broker);
-        let read = tokio::spawn(async move {
+        let read = tasks::spawn(async move {
             let (started, result) = (Instant::now(), load(&own, confirms).await);
             if confirms {
                 *last = Some((started, result.clone()));
@@ -148,7 +149,7 @@ async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> 
     }
     slot.store(Some(Arc::new(loaded)));
     if before.is_none() {
-        tokio::spawn(refresh(Arc::downgrade(broker)));
+        tasks::spawn(refresh(Arc::downgrade(broker)));
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::{
     operations::{append::check_writable, configs},
     partitions::Topic,
     queues::calls::Call,
-    topics,
+    tasks, topics,
 };
 
 /// The header of the records that this registry writes.
@@ -130,7 +130,7 @@ pub(super) async fn write(broker: &Arc<Broker>, topic: Uuid, change: Change) -> 
     let turn = timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.schemas.writing).lock_owned()).await;
     let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
     // The task keeps its turn until the append has ended, even if the caller gives up.
-    let written = tokio::spawn(async move {
+    let written = tasks::spawn(async move {
         let _turn = turn;
         write_in_turn(&broker, topic, change).await
     });

@@ -1,6 +1,7 @@
 //! Publishes messages.
 
 use alluvium_formats::amqp::{message::Message, table::Value};
+use futures_util::FutureExt;
 use replication::metadata::access::Quota;
 
 use super::{
@@ -113,13 +114,13 @@ impl Session {
                 require_queue(&self.caller, Operation::Write, &queue.name, None)?;
             }
             if let Some(address) = replies::parse_address(&message.routing_key) {
-                is_routed |= Box::pin(replies::send(broker, address, message)).await;
+                is_routed |= replies::send(broker, address, message).boxed().await;
             }
         }
         for queue in &queues {
             let topic = broker.partitions.topic_by_id(queue.storage.topic_id);
             if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
-                let checked = Box::pin(check_records(broker, &topic, &[message.to_record()])).await;
+                let checked = check_records(broker, &topic, &[message.to_record()]).boxed().await;
                 checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
             }
         }

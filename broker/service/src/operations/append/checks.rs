@@ -17,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::AppendError;
-use crate::{broker::Broker, keys::produce::Admitted, partitions::Topic, schemas::validation};
+use crate::{broker::Broker, keys::produce::Admitted, partitions::Topic, schemas::validation, tasks};
 
 /// CPU time limit for validating one batch. It is many times what 2 GB of records need.
 const CPU_TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -110,7 +110,7 @@ pub(super) fn check_schemas(broker: &Arc<Broker>, topic: &Arc<Topic>, earlier: C
             rejected => rejected,
         })
     };
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::select! {
             result = check => if let Some(result) = result {
                 let _ = sender.send(result);

@@ -10,7 +10,7 @@ use alluvium_formats::records::{json::ProducedRecord, pack, partition_of_key};
 use alluvium_protocol::ErrorCode;
 use aws_lc_rs::digest::{self, SHA256};
 use bytes::Buf;
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
@@ -98,10 +98,10 @@ async fn validate_and_append(
         by_partition.entry(index).or_default().push(at);
     }
     if topic.config.schemas.validates_any() {
-        Box::pin(crate::schemas::validation::check_records(&caller.broker, topic, records)).await?;
+        crate::schemas::validation::check_records(&caller.broker, topic, records).boxed().await?;
     }
     if keyed::is_needed(topic, records) {
-        return Box::pin(keyed::append(caller, topic, records, producer, keyless as i32)).await;
+        return keyed::append(caller, topic, records, producer, keyless as i32).boxed().await;
     }
     let batches: Vec<_> = by_partition
         .values()

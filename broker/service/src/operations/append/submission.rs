@@ -37,6 +37,7 @@ use crate::{
     producer_memory,
     queues::length,
     schemas::{self, validation},
+    tasks,
 };
 
 /// A practically infinite timeout for acks=0 and acks=1. As in Kafka, only acks=all requests can time out. With acks=0
@@ -293,7 +294,7 @@ impl<'a> Submission<'a> {
                 verification,
                 check_result: sender,
             }),
-            (Validated::Long(batch), None) => _ = tokio::spawn(check_long(batch, None, sender)),
+            (Validated::Long(batch), None) => _ = tasks::spawn(check_long(batch, None, sender)),
             (Validated::Whole(batch), None) => _ = sender.send(Ok(Checked { batch, verification: None })),
         }
         if needs_schemas {

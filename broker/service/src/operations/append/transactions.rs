@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::checks::{Checked, Rejection, check_long};
 use crate::{
     broker::Broker,
+    tasks,
     transactions::{VerificationMode, verify_or_add},
 };
 
@@ -42,7 +43,7 @@ pub(super) struct UnverifiedBatch {
 /// added. Sends each batch's result to its `check_result` channel.
 pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverified: Vec<UnverifiedBatch>) {
     let broker = Arc::clone(broker);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut by_producer: HashMap<Producer, Vec<UnverifiedBatch>> = HashMap::new();
         unverified.into_iter().for_each(|entry| by_producer.entry(entry.producer).or_default().push(entry));
         for (producer, unverified) in by_producer {
@@ -64,7 +65,7 @@ pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverif
                 };
                 match (joined, entry.batch) {
                     (Ok(()), Validated::Long(batch)) => {
-                        tokio::spawn(check_long(batch, Some(verification), entry.check_result));
+                        tasks::spawn(check_long(batch, Some(verification), entry.check_result));
                     }
                     // Ignore send errors: the client may have disconnected.
                     (Ok(()), Validated::Whole(batch)) => {

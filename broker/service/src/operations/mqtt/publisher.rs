@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
+use futures_util::FutureExt;
 use replication::metadata::access::{Quota, acl::Operation};
 use uuid::Uuid;
 
@@ -94,7 +95,7 @@ impl<T> Publisher<T> {
             let (topic, mut retained) =
                 (broker.partitions.topic_by_id(topic).ok_or_else(logs::deleted)?, None);
             if message.retain {
-                Box::pin(broker.mqtt.retained.catch_up(broker, Duration::from_millis(250))).await?;
+                broker.mqtt.retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
                 broker.mqtt.retained.check_room(broker, &message)?;
                 retained = Some(Log::Retained.open(broker).await?);
             }
@@ -103,7 +104,7 @@ impl<T> Publisher<T> {
                 validate_record(topic, &record, broker.clock.now_ms())?;
             }
             if topic.config.schemas.validates_any() {
-                Box::pin(check_records(broker, &topic, std::slice::from_ref(&record))).await?;
+                check_records(broker, &topic, std::slice::from_ref(&record)).boxed().await?;
             }
             let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
             quota::charge(caller, Quota::Produce, bytes);

@@ -27,6 +27,7 @@ use crate::{
     mqtt::logs::{Entry, Log},
     operations::queues::{Delivery, Receipt, ReceiveOptions, WAIT_BYTES, acknowledge, receive},
     queues::calls::Call,
+    tasks,
 };
 
 const MAX_BATCH: usize = 32;
@@ -152,7 +153,7 @@ impl Acquirer {
         let mut caller = caller.forwarded();
         caller.context.is_broker_request = true;
         let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
-        tokio::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
+        tasks::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
         let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }

@@ -27,6 +27,7 @@ use crate::{
     operations::{append::quota, read::rotate_randomly, topics},
     partitions::Topic,
     queues::{AcquiredBatches, ShareConsumer, calls::Call, reading::corrupt},
+    tasks,
 };
 
 /// The memory of a call to `receive` besides its records.
@@ -132,7 +133,7 @@ pub async fn receive(
                 failed: None,
             };
             // A task, because only the response says which records to give back if the client leaves meanwhile.
-            let attempt = tokio::spawn(attempt.run(
+            let attempt = tasks::spawn(attempt.run(
                 caller.clone(),
                 consumer.clone(),
                 Arc::clone(&topic),

@@ -27,6 +27,7 @@ use crate::{
         read::{Cursor, Positions, locate},
         topics::find,
     },
+    tasks,
 };
 
 /// Sends dead-lettered records back to their queue (a redrive). Progress is stored as the committed offsets of the
@@ -40,8 +41,8 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
     }
     // Spawn a task so that the redrive finishes even if the client disconnects. Stopping between sending records and
     // committing the progress would cause duplicates later.
-    let task = tokio::spawn(async move {
-        let totals = tokio::spawn(run_in_broker(caller, group.clone(), selection)).await;
+    let task = tasks::spawn(async move {
+        let totals = tasks::spawn(run_in_broker(caller, group.clone(), selection)).await;
         lock(&broker.queues.redrives).remove(&group);
         totals
     });

@@ -14,6 +14,7 @@ use crate::{
     error::ServiceError,
     features, lock,
     queues::calls::Call,
+    tasks,
 };
 
 /// How often this node tells a group's coordinator that the group has active consumers without a share session, such as
@@ -49,7 +50,7 @@ pub(super) async fn report_consumer(caller: &Caller, group: &str) {
     };
     if is_due {
         let (broker, group) = (Arc::clone(&caller.broker), group.to_owned());
-        let report = tokio::spawn(async move {
+        let report = tasks::spawn(async move {
             let reported = Call::Consumes { group: group.clone() }
                 .send_to::<()>(&broker, RouteTarget::Coordinator(&group))
                 .await;

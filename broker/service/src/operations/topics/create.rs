@@ -26,6 +26,7 @@ use crate::{
     error::ServiceError,
     operations::configs::{Source, topic_entries},
     routing::on_controller,
+    tasks,
     topics::{self, MAX_PARTITIONS},
 };
 
@@ -256,7 +257,7 @@ async fn create_validated(
         return Vec::new();
     }
     // Spawn a task so that creation continues if the client disconnects or the request times out.
-    let creation = tokio::spawn({
+    let creation = tasks::spawn({
         let (broker, accepted) = (Arc::clone(broker), accepted.clone());
         async move { topics::create_within_limits(&broker, accepted, validate_only).await }
     });

@@ -20,6 +20,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     routing::on_controller,
+    tasks,
     topics::{self, MAX_PARTITIONS},
 };
 
@@ -103,7 +104,7 @@ async fn add(
         return Ok(());
     }
     // Spawn a task so that creation continues if the client disconnects or the request times out.
-    let addition = tokio::spawn({
+    let addition = tasks::spawn({
         let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());
         let is_pinned = topic.assignments.is_some();
         async move { topics::add_partitions_within_limits(&broker, id, total, added, is_pinned).await }

@@ -23,6 +23,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     routing::on_controller,
+    tasks,
 };
 
 /// Deletes one topic. Unlike [`delete_topics`], it rejects internal topics and always requires DESCRIBE on the topic.
@@ -135,7 +136,7 @@ async fn delete_all(
 ) -> Vec<Result<(), ServiceError>> {
     let count = topics.len();
     // Spawn a task so that deletion continues if the client disconnects or the request times out.
-    let deletion = tokio::spawn({
+    let deletion = tasks::spawn({
         let broker = Arc::clone(broker);
         async move {
             let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;

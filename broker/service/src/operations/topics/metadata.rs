@@ -21,7 +21,7 @@ use crate::{
     broker::{Broker, BrokerAddress, Context},
     caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, only},
     error::{HasErrorCode, ServiceError},
-    topics,
+    tasks, topics,
 };
 
 /// Total time a request waits for auto-created topics. Any remaining topics are created when the client retries.
@@ -167,7 +167,7 @@ fn start_creation(
     claim: Option<Arc<CreationClaim>>,
 ) -> JoinHandle<Result<Arc<TopicInfo>, MetadataError>> {
     let (own, name) = (Arc::clone(broker), name.to_owned());
-    broker.worker().spawn(async move {
+    tasks::spawn_on(broker.worker(), async move {
         let _claim = claim;
         topics::create_with_defaults(&own, &name).await
     })

@@ -1,0 +1,58 @@
+//! Type erasure for spawned tasks. Tokio's task machinery, about 150 functions, is compiled once for each type of future
+//! and of result.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use futures_util::FutureExt;
+use tokio::{runtime::Handle, sync::oneshot, task::JoinHandle};
+
+pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(task.boxed())
+}
+
+pub(crate) fn spawn_on<T: Send + 'static>(
+    runtime: &Handle,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    runtime.spawn(task.boxed())
+}
+
+/// Starts `task` on `runtime`. Dropping the returned future cancels it. The result is `None` if it panics or the broker is
+/// shutting down.
+pub(crate) fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Cancellable<T> {
+    let (sender, result) = oneshot::channel();
+    Cancellable { task: spawn_on(runtime, task.map(|it| _ = sender.send(it))), result }
+}
+
+/// Like `run_on`, on a blocking thread. Work that has started cannot be cancelled.
+pub(crate) fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Cancellable<T> {
+    let (sender, result) = oneshot::channel();
+    let work: Box<dyn FnOnce() + Send> = Box::new(|| _ = sender.send(work()));
+    Cancellable { task: tokio::task::spawn_blocking(work), result }
+}
+
+#[must_use]
+pub(crate) struct Cancellable<T> {
+    task: JoinHandle<()>,
+    result: oneshot::Receiver<T>,
+}
+
+impl<T> Future for Cancellable<T> {
+    type Output = Option<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        self.result.poll_unpin(context).map(Result::ok)
+    }
+}
+
+impl<T> Drop for Cancellable<T> {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
