@@ -21,7 +21,8 @@ use alluvium_service::access::port::Protocol;
 
 pub use self::frame::decode_all;
 
-pub const PROTOCOL: Protocol = Protocol {
+/// A static, so that the server is compiled in this crate and not where it is started.
+pub static PROTOCOL: Protocol = Protocol {
     id: "amqp",
     name: "AMQP",
     serve: |stream, caller, authenticator| Box::pin(connection::serve(stream, caller, authenticator)),

@@ -38,7 +38,7 @@ pub(crate) struct Connection {
 }
 
 /// Serves a connection on which the client is about to send the HTTP/2 preface.
-pub async fn serve(
+pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     mut caller: Caller,
     authenticator: Option<Arc<Authenticator>>,

@@ -24,4 +24,10 @@ mod status;
 mod topics;
 mod work;
 
-pub use self::{connection::serve, inbox::fuzz};
+use alluvium_service::access::port::Server;
+
+pub use self::inbox::fuzz;
+
+/// A static, so that the server is compiled in this crate and not where it is started.
+pub static SERVER: Server =
+    |stream, caller, authenticator| Box::pin(connection::serve(stream, caller, authenticator));

@@ -20,7 +20,8 @@ mod window;
 
 use alluvium_service::access::port::Protocol;
 
-pub const PROTOCOL: Protocol = Protocol {
+/// A static, so that the server is compiled in this crate and not where it is started.
+pub static PROTOCOL: Protocol = Protocol {
     id: "mqtt",
     name: "MQTT",
     serve: |stream, caller, authenticator| Box::pin(connection::serve(stream, caller, authenticator)),

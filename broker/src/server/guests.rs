@@ -26,7 +26,7 @@ pub(super) fn bind(
 
 pub(super) fn of_http(has_mqtt: bool) -> Guests {
     Guests {
-        http2: |stream, caller, authenticator| Box::pin(alluvium_grpc::serve(stream, caller, authenticator)),
+        http2: alluvium_grpc::SERVER,
         mqtt: has_mqtt.then_some(alluvium_mqtt::PROTOCOL.serve),
         sqs: RequestGuest {
             claims: alluvium_sqs::is_request,
