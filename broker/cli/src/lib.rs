@@ -204,7 +204,9 @@ fn with_variables(mut command: clap::Command) -> clap::Command {
 }
 
 fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
-    let parsed = command_line()
+    let command_line = command_line();
+    let known_variables = server::variables(&command_line);
+    let parsed = command_line
         .try_get_matches_from(arguments)
         .and_then(|matches| Arguments::from_arg_matches(&matches));
     let parsed = match parsed {
@@ -218,7 +220,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
     if !matches!(parsed.command, Command::Server(_))
         && let Ok(sources) = Sources::from_environment()
     {
-        let mut sources = Sources { known_variables: server::variables(&command_line()), ..sources };
+        let mut sources = Sources { known_variables, ..sources };
         sources.known_variables.extend(work::VARIABLES.map(str::to_owned));
         // Warn about misspelled environment variables, which could send the command to the wrong broker.
         let misspelt = unknown_variables(&sources).into_iter().filter(|it| it.suggestion.is_some());
