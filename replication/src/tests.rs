@@ -44,6 +44,12 @@ use crate::{
     storage::flusher::{AfterDurable, Work},
 };
 
+/// A directory in memory, where the system has one. The random tests simulate their crashes, and would otherwise spend most
+/// of their time on creating and syncing files.
+fn memory_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+}
+
 /// A clock that only moves when a test moves it.
 #[derive(Clone)]
 pub(crate) struct Clock(Arc<AtomicI64>);

@@ -30,6 +30,12 @@ impl Known {
     }
 }
 
+/// A directory in memory, where the system has one. The random tests simulate their crashes, and would otherwise spend most
+/// of their time on creating and syncing files.
+fn memory_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+}
+
 fn batch_of(timestamps: &[i64], padding: usize, codec: Codec) -> RecordBatch {
     let mut builder = BatchBuilder::new(codec);
     let value = vec![b'x'; padding];
@@ -386,7 +392,7 @@ fn small_segments() -> LogConfig {
 }
 
 fn run(ops: &[Op]) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = memory_dir();
     let mut node = Node::new(dir.path(), small_segments());
     for op in ops {
         match op {

@@ -119,8 +119,7 @@ struct Member {
 
 impl Member {
     fn new(id: i32) -> Self {
-        let (dir, disk) =
-            (tempfile::tempdir().unwrap(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
+        let (dir, disk) = (super::memory_dir(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
         Self {
             id,
             dir,

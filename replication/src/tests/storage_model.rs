@@ -364,10 +364,8 @@ fn openraft_oneshot(
 #[test]
 fn storage_matches_the_model() {
     let cases = std::env::var("ALLUVIUM_CASES").map_or(150, |cases| cases.parse().unwrap());
-    let memory = Path::new("/dev/shm");
-    let base = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     proptest!(ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }, |(ops in prop::collection::vec(op(), 1..24))| {
-        let dir = tempfile::tempdir_in(&base).unwrap();
+        let dir = super::memory_dir();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(run(&ops, dir.path()));
     });

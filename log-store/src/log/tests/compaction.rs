@@ -138,7 +138,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn run(steps: Vec<Step>) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = memory_dir();
     let config = LogConfig { segment_bytes: 400, index_interval_bytes: 1, ..LogConfig::default() };
     let mut node = Node::new(dir.path(), config);
     let mut newest: BTreeMap<Vec<u8>, Kept> = BTreeMap::new();
@@ -268,7 +268,7 @@ proptest! {
 
 /// A replica fetches the log in chunks from two other replicas that compact at different times.
 fn copy(steps: Vec<(Vec<(u8, bool)>, u8)>) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = memory_dir();
     let config = LogConfig { segment_bytes: 300, index_interval_bytes: 1, ..LogConfig::default() };
     let mut nodes = ["a", "b", "copy"].map(|name| {
         let dir = dir.path().join(name);
