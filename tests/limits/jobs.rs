@@ -69,6 +69,8 @@ fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
             // The broker may close the connection before it has read the body.
             (status, response) => assert!(status == 503 || status == 0, "{line}: {status} {response}"),
         }
+        // A hundred clients that retry at once would take the CPU from the broker.
+        thread::sleep(Duration::from_millis(100));
     };
     let count = || insist("GET /v1/jobs/q?limit=1", b"")["counts"]["completed"].clone();
     thread::scope(|scope| {
