@@ -33,8 +33,8 @@ enum Scenario {
     Silence,
     /// Nodes shut down gracefully.
     Stops,
-    /// Nodes shut down gracefully and restart with a different version.
-    Upgrades,
+    /// Nodes shut down gracefully and restart with a different version: this commit, or else the last landed one.
+    Upgrades(Option<&'static str>),
     /// The leader of a partition is killed.
     Leaders,
 }
@@ -152,7 +152,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     let mut cluster = match scenario {
         Scenario::Silence => Cluster::behind_gates(&mut more),
         Scenario::Crashes | Scenario::Stops | Scenario::Leaders => Cluster::start(&mut more),
-        Scenario::Upgrades => Cluster::start_as(earlier(None)),
+        Scenario::Upgrades(commit) => Cluster::start_as(earlier(commit)),
     };
     let brokers = cluster.brokers();
     // Throttle long runs, so that they do not fill the disk.
@@ -161,7 +161,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
     // Run fewer iterations of slow scenarios such as graceful shutdown.
     let rounds = match scenario {
         Scenario::Stops | Scenario::Leaders => rounds().div_ceil(6),
-        Scenario::Upgrades => rounds().next_multiple_of(6),
+        Scenario::Upgrades(_) => rounds().next_multiple_of(6),
         Scenario::Crashes | Scenario::Silence => rounds(),
     };
     let mut fault_times = Vec::new();
@@ -183,10 +183,10 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
-            Scenario::Upgrades => {
+            Scenario::Upgrades(commit) => {
                 cluster.end((round % 3) as usize, StopMode::Stopped);
                 let is_newer = round % 6 < 3;
-                cluster.program = if is_newer { program() } else { earlier(None) };
+                cluster.program = if is_newer { program() } else { earlier(commit) };
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
@@ -259,7 +259,13 @@ fn rolling_restart_transfers_leadership() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
-    cluster_run(Disk::Real, Scenario::Upgrades);
+    cluster_run(Disk::Real, Scenario::Upgrades(None));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn nodes_of_two_versions_work_together_since_72b73904() {
+    cluster_run(Disk::Real, Scenario::Upgrades(Some("72b73904")));
 }
 
 /// A feature level can be raised once all nodes support it. A node that runs an older release can rejoin until the
