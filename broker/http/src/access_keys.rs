@@ -3,24 +3,24 @@
 use alluvium_service::access::keys;
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent, users::check_text};
-use crate::{failure::HttpError, parameters::Path};
+use super::{Reply, User, body::Sent, users::check_text};
+use crate::{failure::HttpError, openapi::routes, parameters::Path};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(list_access_keys))
-        .routes(routes!(create_access_key, delete_access_key))
+routes! {
+    get "/v1/access-keys" => list_access_keys,
+    put "/v1/users/{name}/access-keys/{id}" => create_access_key,
+    delete "/v1/users/{name}/access-keys/{id}" => delete_access_key,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AccessKeys {
     keys: Vec<AccessKey>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AccessKey {
     id: String,
     user: String,
@@ -29,7 +29,7 @@ struct AccessKey {
 }
 
 /// List the access keys, without their secrets
-#[utoipa::path(get, path = "/v1/access-keys", responses((status = 200, body = AccessKeys), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/access-keys", responses((status = 200, body = AccessKeys), (status = "default", body = crate::Failure))))]
 async fn list_access_keys(user: User) -> Reply<AccessKeys> {
     let listed = keys::list(&user).await?.into_iter();
     let keys = listed.map(|it| AccessKey {
@@ -40,7 +40,8 @@ async fn list_access_keys(user: User) -> Reply<AccessKeys> {
     Ok(Json(AccessKeys { keys: keys.collect() }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewAccessKey {
     /// 16 to 256 bytes, which should be random.
@@ -48,7 +49,7 @@ struct NewAccessKey {
 }
 
 /// Store an access key for a user
-#[utoipa::path(put, path = "/v1/users/{name}/access-keys/{id}", request_body = NewAccessKey, responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/users/{name}/access-keys/{id}", request_body = NewAccessKey, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_access_key(
     user: User,
     Path((name, id)): Path<(String, String)>,
@@ -60,7 +61,7 @@ async fn create_access_key(
 }
 
 /// Delete an access key, if the user has it
-#[utoipa::path(delete, path = "/v1/users/{name}/access-keys/{id}", responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/users/{name}/access-keys/{id}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_access_key(
     user: User,
     Path((name, id)): Path<(String, String)>,

@@ -11,25 +11,28 @@ use alluvium_service::{
 use axum::{Json, http::StatusCode};
 use replication::metadata::access::acl::{self, EVERY, Operation, Pattern, Permission, ResourceType};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent, users::check_text};
-use crate::{failure::HttpError, parameters::Query};
+use super::{Reply, User, body::Sent, users::check_text};
+use crate::{failure::HttpError, openapi::routes, parameters::Query};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(list_acls, create_acls, delete_acl)).routes(routes!(check_access))
+routes! {
+    get "/v1/acls" => list_acls,
+    post "/v1/acls" => create_acls,
+    delete "/v1/acls" => delete_acl,
+    get "/v1/acls/check" => check_access,
 }
 
-#[derive(Deserialize, Serialize, ToSchema)]
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Acls {
     acls: Vec<Acl>,
 }
 
-#[derive(Deserialize, Serialize, ToSchema, IntoParams)]
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema, utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct Acl {
     /// `User:NAME`, or `User:*` for everyone.
     principal: String,
@@ -103,7 +106,7 @@ impl Acl {
 }
 
 /// List the ACLs
-#[utoipa::path(get, path = "/v1/acls", responses((status = 200, body = Acls), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/acls", responses((status = 200, body = Acls), (status = "default", body = crate::Failure))))]
 async fn list_acls(user: User) -> Reply<Acls> {
     let any = AclFilter::ANY;
     let filter = AclFilter {
@@ -128,7 +131,7 @@ async fn list_acls(user: User) -> Reply<Acls> {
 }
 
 /// Create ACLs; if one is invalid, none is created
-#[utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/acls", request_body = Acls, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<StatusCode, HttpError> {
     let acls = acls.into_iter().enumerate().map(|(at, acl)| {
         // An ACL for a host name would never match.
@@ -145,7 +148,7 @@ async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<Stat
 }
 
 /// Delete one ACL
-#[utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, HttpError> {
     let acl = acl.parse()?;
     match routed::delete_acl(&user, &acl).await? {
@@ -156,7 +159,8 @@ async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, Ht
     }
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Access {
     /// `User:NAME`.
@@ -165,11 +169,12 @@ struct Access {
     resource_type: String,
     name: Option<String>,
     /// The client's IP address. Without it, only ACLs for all hosts apply.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     host: Option<IpAddr>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Decision {
     allowed: bool,
     /// The ACL or the setting that decides.
@@ -177,7 +182,7 @@ struct Decision {
 }
 
 /// Check whether a user may perform an operation, and by which rule
-#[utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/acls/check", params(Access), responses((status = 200, body = Decision), (status = "default", body = crate::Failure))))]
 async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decision> {
     check_principal(&access.principal)?;
     let (kind, name) = resource(&access.resource_type, access.name)?;

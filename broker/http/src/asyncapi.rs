@@ -13,21 +13,20 @@ use alluvium_service::{
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use utoipa::IntoParams;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User};
-use crate::parameters::Query;
+use super::{Reply, User};
+use crate::{openapi::routes, parameters::Query};
 
 const BINDING_VERSION: &str = "0.5.0";
 /// The size of all schemas in one document.
 const SCHEMA_BYTES: usize = 16 << 20;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(asyncapi))
+routes! {
+    get "/v1/asyncapi.json" => asyncapi,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Selection {
     /// Only the topics whose names begin with this.
@@ -35,7 +34,7 @@ struct Selection {
 }
 
 /// Describe topics, their latest schemas and their consumer groups as AsyncAPI 3.1
-#[utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
 async fn asyncapi(user: User, Query(selection): Query<Selection>) -> Reply<Value> {
     let (metadata, registry) = (topics::list(&user).await?, Registry::current(&user).await?);
     let (mut channels, mut components, mut memory) = (Map::new(), Map::new(), user.budget().charge(0));

@@ -9,27 +9,28 @@ use alluvium_service::operations::{
 };
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, Reply, User,
+    Reply, User,
     body::Sent,
     stats::{PartitionStats, Rates},
 };
 use crate::{
     failure::HttpError,
+    openapi::routes,
     parameters::{Path, Query},
 };
 
 /// The most moves, and the most affected topics, that a response lists.
 const MAX_LISTED: usize = 100;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(cluster_stats)).routes(routes!(change_broker))
+routes! {
+    get "/v1/stats/cluster" => cluster_stats,
+    patch "/v1/brokers/{id}" => change_broker,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ClusterParams {
     /// How many partitions to list in `placement` (default 0, at most 1000).
@@ -37,7 +38,8 @@ struct ClusterParams {
 }
 
 /// Counts include only the topics and groups that the caller may describe.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ClusterStats {
     /// The responding broker's clock, in milliseconds since the Unix epoch.
     time: i64,
@@ -63,14 +65,16 @@ struct ClusterStats {
     moves_paused: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Problem {
     /// The label of the check in `alluvium_cluster_check_failures`.
     check: &'static str,
     message: String,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Conditions {
     total: usize,
     offline: usize,
@@ -101,13 +105,15 @@ impl Conditions {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AffectedTopic {
     name: String,
     partitions: Conditions,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BrokerStats {
     id: i32,
     address: Option<String>,
@@ -131,8 +137,8 @@ struct BrokerStats {
 }
 
 /// Show the brokers with their disks, traffic and replicas, the reassignments, and what is wrong
-#[utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
-    responses((status = 200, body = ClusterStats), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
+    responses((status = 200, body = ClusterStats), (status = "default", body = crate::Failure))))]
 async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<ClusterStats> {
     let (status, groups) = (monitoring::brokers(&user).await?, monitoring::groups(&user).await?.groups);
     let all = || status.topics.iter().flat_map(|it| &it.partitions);
@@ -205,13 +211,15 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
     }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct BrokerChange {
     state: BrokerState,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum BrokerState {
     /// Ends maintenance, or cancels a decommission.
@@ -223,8 +231,8 @@ enum BrokerState {
 }
 
 /// Put a broker into maintenance, decommission it, or return it to service
-#[utoipa::path(patch, path = "/v1/brokers/{id}", request_body = BrokerChange,
-    responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/brokers/{id}", request_body = BrokerChange,
+    responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_broker(
     user: User,
     Path(id): Path<i32>,

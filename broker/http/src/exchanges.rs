@@ -6,21 +6,22 @@ use alluvium_formats::amqp::table::Table;
 use alluvium_service::operations::amqp::{self, Destination, ListedBinding, ListedExchange};
 use axum::Json;
 use serde::Serialize;
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User};
+use super::{Reply, User};
+use crate::openapi::routes;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(list_exchanges))
+routes! {
+    get "/v1/exchanges" => list_exchanges,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Exchanges {
     exchanges: Vec<Exchange>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Exchange {
     vhost: String,
     /// Empty for the default exchange.
@@ -35,7 +36,8 @@ struct Exchange {
     bindings: Vec<Binding>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Binding {
     routing_key: String,
     destination: String,
@@ -78,7 +80,7 @@ impl From<ListedBinding> for Binding {
 }
 
 /// List AMQP's exchanges with their bindings; built-in ones only while they are in use
-#[utoipa::path(get, path = "/v1/exchanges", responses((status = 200, body = Exchanges), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/exchanges", responses((status = 200, body = Exchanges), (status = "default", body = crate::Failure))))]
 async fn list_exchanges(user: User) -> Reply<Exchanges> {
     let shown = |ListedExchange { name, exchange, rate, bindings }| Exchange {
         vhost: name.vhost,

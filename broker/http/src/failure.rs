@@ -10,14 +10,14 @@ use axum::{
 };
 use serde::Serialize;
 use serde_json::json;
-use utoipa::ToSchema;
 
 /// The last two digits of a REST Proxy error code, for cases where the Kafka error code does not determine them.
 #[derive(Clone, Copy)]
 pub(super) struct Detail(pub(super) u32);
 
 /// An error response.
-#[derive(Clone, Serialize, ToSchema)]
+#[derive(Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Failure {
     /// The name of the Kafka error code.
     error: &'static str,
@@ -32,7 +32,8 @@ impl From<ServiceError> for Failure {
 }
 
 /// Error details, present only if part of the request failed.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Cause {
     /// The name of the Kafka error code.
     #[serde(skip_serializing_if = "Option::is_none")]

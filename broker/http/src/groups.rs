@@ -18,27 +18,27 @@ use alluvium_service::{
 use axum::{Json, http::StatusCode};
 use consumer_groups::assigned::Kind;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent};
-use crate::failure::HttpError;
+use super::{Reply, User, body::Sent};
+use crate::{failure::HttpError, openapi::routes};
 use crate::{parameters::Path, topics::previewed};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(list_groups))
-        .routes(routes!(describe_group, delete_group))
-        .routes(routes!(seek_group))
-        .routes(routes!(preview_seek))
+routes! {
+    get "/v1/groups" => list_groups,
+    get "/v1/groups/{group}" => describe_group,
+    post "/v1/groups/{group}/seek/preview" => preview_seek,
+    post "/v1/groups/{group}/seek" => seek_group,
+    delete "/v1/groups/{group}" => delete_group,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Groups {
     groups: Vec<ListedGroup>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ListedGroup {
     name: String,
     /// `classic`, `consumer`, or `share` for a queue.
@@ -47,7 +47,8 @@ struct ListedGroup {
 }
 
 /// A queue's record counts, by state.
-#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+#[derive(Clone, Copy, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct QueueCounts {
     ready: i64,
     in_flight: i64,
@@ -79,15 +80,16 @@ impl QueueCounts {
 }
 
 /// List groups and queues
-#[utoipa::path(get, path = "/v1/groups",
-    responses((status = 200, body = Groups), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/groups",
+    responses((status = 200, body = Groups), (status = "default", body = crate::Failure))))]
 async fn list_groups(user: User) -> Reply<Groups> {
     let groups = routed::list(&user).await?.into_iter();
     let groups = groups.map(|(name, it)| ListedGroup { name, kind: it.kind, state: it.state });
     Ok(Json(Groups { groups: groups.collect() }))
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Group {
     /// `classic`, `consumer`, or `share` for a queue.
     kind: &'static str,
@@ -101,7 +103,8 @@ struct Group {
     counts: Option<QueueCounts>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Member {
     id: String,
     client: String,
@@ -110,7 +113,8 @@ struct Member {
     assignment: BTreeMap<String, Vec<i32>>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Standing {
     pub(super) topic: String,
     partition: i32,
@@ -143,8 +147,8 @@ pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standi
 }
 
 /// Show the members and lag of a group or queue
-#[utoipa::path(get, path = "/v1/groups/{group}",
-    responses((status = 200, body = Group), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}",
+    responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
     let members = members
@@ -180,7 +184,8 @@ async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     Ok(Json(Group { partitions: partitions.collect(), ..described }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Seek {
     topic: String,
@@ -202,7 +207,8 @@ impl Seek {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SeekPreview {
     /// Pass this as `to`, to seek to exactly these offsets.
     to: String,
@@ -212,7 +218,8 @@ struct SeekPreview {
     partitions: Vec<Jump>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Jump {
     partition: i32,
     /// The current offset, or the log start offset if that is higher; null if the group has no offset.
@@ -221,8 +228,8 @@ struct Jump {
 }
 
 /// Show what a seek would replay or skip, without changing anything
-#[utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
-    responses((status = 200, body = SeekPreview), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/seek/preview", request_body = Seek,
+    responses((status = 200, body = SeekPreview), (status = "default", body = crate::Failure))))]
 async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<SeekPreview> {
     let Json(now) = describe_group(user.clone(), Path(group)).await?;
     let topic = find(&user, &seek.topic, false).await?;
@@ -244,8 +251,8 @@ async fn preview_seek(user: User, Path(group): Path<String>, Sent(seek): Sent<Se
 }
 
 /// Reset the offsets of a group or queue that has no members
-#[utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
-    responses((status = 200, body = Group), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
+    responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<Group> {
     let GroupSummary { kind, members, .. } = routed::describe(&user, &group).await?;
     if !members.is_empty() {
@@ -265,8 +272,8 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
 }
 
 /// Delete a group or a queue that has no members
-#[utoipa::path(delete, path = "/v1/groups/{group}",
-    responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/groups/{group}",
+    responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {
     routed::delete(&user, &group).await?;
     Ok(StatusCode::NO_CONTENT)

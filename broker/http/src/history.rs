@@ -7,17 +7,17 @@ use alluvium_service::{
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User};
-use crate::parameters::Query;
+use super::{Reply, User};
+use crate::{openapi::routes, parameters::Query};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(history)).routes(routes!(events))
+routes! {
+    get "/v1/history" => history,
+    get "/v1/events" => events,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct HistoryParams {
     /// How far back to go: `5m` (the default), and at most `1h`.
@@ -32,7 +32,8 @@ struct HistoryParams {
 
 /// Series of equal length. Value `n` is the average over the `step_ms` from `start_ms + n * step_ms`, and is null if
 /// nothing was measured.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct History {
     start_ms: i64,
     step_ms: i64,
@@ -46,7 +47,8 @@ struct History {
 }
 
 /// Rates per second.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TrafficSeries {
     records_in: Vec<Option<f32>>,
     records_out: Vec<Option<f32>>,
@@ -54,14 +56,16 @@ struct TrafficSeries {
     bytes_out: Vec<Option<f32>>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicSeries {
     name: String,
     #[serde(flatten)]
     traffic: TrafficSeries,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct GroupSeries {
     name: String,
     /// In records. For a queue, its backlog.
@@ -95,8 +99,8 @@ impl TrafficSeries {
 /// Show the cluster's traffic, produce latency and lag over the last hour
 ///
 /// Each interval has figures for the 32 busiest topics and groups.
-#[utoipa::path(get, path = "/v1/history", params(HistoryParams),
-    responses((status = 200, body = History), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/history", params(HistoryParams),
+    responses((status = 200, body = History), (status = "default", body = crate::Failure))))]
 async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<History> {
     let window = query.window.as_deref().unwrap_or("5m");
     let window_ms = parse_duration(window).ok_or_else(|| {
@@ -127,7 +131,8 @@ async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<Histor
     }))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct EventParams {
     /// Only the rebalances of this group.
@@ -136,13 +141,15 @@ struct EventParams {
     limit: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Events {
     /// Newest first.
     events: Vec<Event>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Event {
     /// Milliseconds since the Unix epoch.
     time: i64,
@@ -191,8 +198,8 @@ impl From<monitoring::Event> for Event {
 }
 
 /// List the recent events of all brokers
-#[utoipa::path(get, path = "/v1/events", params(EventParams),
-    responses((status = 200, body = Events), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/events", params(EventParams),
+    responses((status = 200, body = Events), (status = "default", body = crate::Failure))))]
 async fn events(user: User, Query(query): Query<EventParams>) -> Reply<Events> {
     let events = monitoring::events(&user).into_iter().map(Event::from);
     let events = events.filter(|it| query.group.is_none() || it.group == query.group);

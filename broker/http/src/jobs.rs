@@ -20,28 +20,31 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, Reply, User,
+    Reply, User,
     failure::HttpError,
     reading::{limit_of, wait_of},
 };
-use crate::parameters::{Path, Query, duration_ms};
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query, duration_ms},
+};
 
 const MAX_LISTED: usize = 1000;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(list_job_queues))
-        .routes(routes!(submit_job, list_jobs))
-        .routes(routes!(show_job, cancel_job))
-        .routes(routes!(retry_job))
+routes! {
+    get "/v1/jobs" => list_job_queues,
+    post "/v1/jobs/{queue}" => submit_job,
+    get "/v1/jobs/{queue}" => list_jobs,
+    get "/v1/jobs/{queue}/{id}" => show_job,
+    delete "/v1/jobs/{queue}/{id}" => cancel_job,
+    post "/v1/jobs/{queue}/{id}/retry" => retry_job,
 }
 
 /// A job. Times are milliseconds since the Unix epoch. Fields that have no value are left out.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Job {
     id: String,
     /// `pending`, `running`, `completed`, `failed` or `cancelled`. Left out if the caller may not read the queue.
@@ -76,7 +79,8 @@ struct Job {
     history: Option<Vec<JobChange>>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JobChange {
     time: i64,
     state: &'static str,
@@ -116,7 +120,8 @@ impl Job {
 }
 
 /// The final states also count jobs that were replaced or deleted since, until retention has emptied a partition.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JobTotals {
     pending: u64,
     running: u64,
@@ -131,12 +136,14 @@ impl From<JobCounts> for JobTotals {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JobQueues {
     queues: Vec<JobQueue>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JobQueue {
     name: String,
     /// Null while a partition has no leader.
@@ -144,7 +151,7 @@ struct JobQueue {
 }
 
 /// List the job queues with their counts
-#[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = JobQueues), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = JobQueues), (status = "default", body = crate::Failure))))]
 async fn list_job_queues(user: User) -> Reply<JobQueues> {
     let queues = jobs::queues(&user).await.into_iter();
     Ok(Json(JobQueues {
@@ -154,7 +161,8 @@ async fn list_job_queues(user: User) -> Reply<JobQueues> {
     }))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct SubmitParams {
     /// A unique ID of up to 255 bytes. If a job with this ID exists, it is returned instead. The default is random.
@@ -172,10 +180,10 @@ struct SubmitParams {
 }
 
 /// Submit a job, whose payload is the body; creates the queue if needed
-#[utoipa::path(post, path = "/v1/jobs/{queue}",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/jobs/{queue}",
     params(SubmitParams, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not submit another job")),
     request_body(content(("application/octet-stream"))),
-    responses((status = 200, body = Job), (status = 201, body = Job), (status = "default", body = Failure)))]
+    responses((status = 200, body = Job), (status = 201, body = Job), (status = "default", body = crate::Failure))))]
 async fn submit_job(
     user: User,
     Path(queue): Path<String>,
@@ -231,11 +239,12 @@ async fn submit_job(
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(job)))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ListParams {
     /// Only jobs in this state.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     state: Option<State>,
     /// The `next` of an earlier response.
     cursor: Option<String>,
@@ -243,7 +252,8 @@ struct ListParams {
     limit: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Jobs {
     counts: JobTotals,
     /// Most recently changed first.
@@ -253,8 +263,8 @@ struct Jobs {
 }
 
 /// Count the jobs of a queue by state, and list them
-#[utoipa::path(get, path = "/v1/jobs/{queue}", params(ListParams),
-    responses((status = 200, body = Jobs), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}", params(ListParams),
+    responses((status = 200, body = Jobs), (status = "default", body = crate::Failure))))]
 async fn list_jobs(user: User, Path(queue): Path<String>, Query(query): Query<ListParams>) -> Reply<Jobs> {
     let cursor = query.cursor.as_deref().filter(|it| !it.is_empty()).map(jobs::parse_cursor);
     let (cursor, limit) = (cursor.transpose()?, limit_of(query.limit.unwrap_or(100))?.min(MAX_LISTED));
@@ -266,7 +276,8 @@ async fn list_jobs(user: User, Path(queue): Path<String>, Query(query): Query<Li
     }))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ShowParams {
     /// How long to wait for the job to end: seconds, or a duration such as `500ms`. At most one minute.
@@ -274,8 +285,8 @@ struct ShowParams {
 }
 
 /// Show a job with its attempts and result
-#[utoipa::path(get, path = "/v1/jobs/{queue}/{id}", params(ShowParams),
-    responses((status = 200, body = Job), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/{id}", params(ShowParams),
+    responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn show_job(
     user: User,
     Path((queue, id)): Path<(String, String)>,
@@ -287,17 +298,17 @@ async fn show_job(
 }
 
 /// Cancel a job; its worker finds out when it renews its lock
-#[utoipa::path(delete, path = "/v1/jobs/{queue}/{id}",
-    responses((status = 200, body = Job), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/jobs/{queue}/{id}",
+    responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn cancel_job(user: User, Path((queue, id)): Path<(String, String)>) -> Reply<Job> {
     let job = jobs::cancel(&user, &*jobs::find(&user, &queue).await?, &id).await?;
     Ok(Json(Job::described(id, job)))
 }
 
 /// Submit a job that has ended again
-#[utoipa::path(post, path = "/v1/jobs/{queue}/{id}/retry",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/jobs/{queue}/{id}/retry",
     params(("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not run the job once more")),
-    responses((status = 200, body = Job), (status = "default", body = Failure)))]
+    responses((status = 200, body = Job), (status = "default", body = crate::Failure))))]
 async fn retry_job(user: User, Path((queue, id)): Path<(String, String)>, headers: HeaderMap) -> Reply<Job> {
     let topic = jobs::find(&user, &queue).await?;
     let key = headers.get("idempotency-key").filter(|it| !it.is_empty());

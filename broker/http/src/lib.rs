@@ -4,8 +4,7 @@
 //! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> service operation
 //! ```
 //! The HTTP server runs on its own thread, so that JSON processing does not delay Kafka clients. Any node serves
-//! requests for the whole cluster. `broker/HTTP.md` is the manual. `/v1/openapi.json` is generated from the doc
-//! comments on the handlers and their types.
+//! requests for the whole cluster. `broker/HTTP.md` is the manual.
 
 mod access_keys;
 mod acls;
@@ -15,6 +14,7 @@ mod asyncapi;
 mod body;
 mod brokers;
 mod console;
+mod erased;
 mod exchanges;
 mod failure;
 mod groups;
@@ -25,6 +25,7 @@ mod jobs;
 mod keys;
 mod mqtt;
 mod named_queues;
+mod openapi;
 mod parameters;
 mod producing;
 mod queues;
@@ -61,11 +62,6 @@ use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, se
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
-use utoipa::openapi::{
-    Info, OpenApi, Paths, RefOr,
-    security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
-};
-use utoipa_axum::router::OpenApiRouter;
 
 use self::{
     failure::Failure,
@@ -240,71 +236,41 @@ async fn serve_connection(
     connection::serve(stream, respond, broker.stopping.wait()).await;
 }
 
-/// OpenAPI requires a description of each response.
-fn describe_responses(description: &mut OpenApi) {
-    let operations = description
-        .paths
-        .paths
-        .values_mut()
-        .flat_map(|it| [&mut it.get, &mut it.post, &mut it.put, &mut it.patch, &mut it.delete]);
-    for (status, response) in operations.flatten().flat_map(|it| &mut it.responses.responses) {
-        if let RefOr::T(response) = response {
-            let reason = status.parse::<axum::http::StatusCode>().ok().and_then(|it| it.canonical_reason());
-            response.description = reason.unwrap_or("An error").to_owned();
-        }
-    }
-}
-
 fn guarded(router: Router, guard: Arc<Guard>) -> Router {
     router.layer(DefaultBodyLimit::disable()).layer(middleware::from_fn_with_state(guard, guard::admit))
 }
 
 /// Tools check a registry with `GET /`.
 fn registry_router() -> Router {
-    registry::routes()
-        .merge(registry::summaries().split_for_parts().0)
-        .route("/", get(async || Json(serde_json::json!({}))))
+    registry::routes().merge(registry::api()).route("/", get(async || Json(serde_json::json!({}))))
 }
 
 fn router(scheme: &'static str) -> Router {
-    let api = OpenApiRouter::with_openapi(OpenApi::new(
-        Info::new("Alluvium", env!("CARGO_PKG_VERSION")),
-        Paths::new(),
-    ));
-    let parts = [
-        topics::routes(),
-        producing::routes(),
-        reading::routes(),
-        groups::routes(),
-        queues::routes(),
-        named_queues::routes(),
-        redrive::routes(),
-        jobs::routes(),
-        schedules::routes(),
-        exchanges::routes(),
-        settings::routes(),
-        search::routes(),
-        stats::routes(),
-        brokers::routes(),
-        history::routes(),
-        users::routes(),
-        access_keys::routes(),
-        acls::routes(),
-        registry::summaries(),
-        asyncapi::routes(),
-    ];
-    let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
-    // List every authentication scheme as optional, because the listener's settings decide which apply.
-    let mut requirements = vec![SecurityRequirement::default()];
-    for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
-        let components = description.components.get_or_insert_default();
-        components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
-        requirements.push(SecurityRequirement::new(name, [""; 0]));
-    }
-    description.security = Some(requirements);
-    describe_responses(&mut description);
-    router
-        .route("/v1/openapi.json", get(async move || Json(description)))
+    api()
+        .route("/v1/openapi.json", get(openapi::document))
         .merge(rest_proxy::routes(scheme))
         .merge(registry::routes())
+}
+
+openapi::routes! {
+    topics,
+    producing,
+    reading,
+    groups,
+    queues,
+    named_queues,
+    redrive,
+    jobs,
+    schedules,
+    exchanges,
+    settings,
+    search,
+    stats,
+    brokers,
+    history,
+    users,
+    access_keys,
+    acls,
+    registry,
+    asyncapi,
 }

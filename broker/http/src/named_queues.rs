@@ -10,21 +10,24 @@ use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent, failure::HttpError};
-use crate::parameters::{Path, Query, duration_ms};
+use super::{Reply, User, body::Sent, failure::HttpError};
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query, duration_ms},
+};
 
 /// How long a purge with a cursor works in one request.
 const PURGE_TIME: Duration = Duration::from_secs(2);
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(create_queue)).routes(routes!(purge))
+routes! {
+    put "/v1/queues/{group}" => create_queue,
+    post "/v1/queues/{group}/purge" => purge,
 }
 
 /// Durations are seconds, or text such as `"1h30m"`. A field that is left out keeps its value or default.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewQueue {
     /// Whether the records are jobs, which have a status and a result. Only for a new queue.
@@ -36,13 +39,13 @@ struct NewQueue {
     /// Maximum delivery attempts per record; 0 for no limit.
     attempts: Option<u16>,
     /// The delay before the first retry, which doubles with each attempt.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     backoff: Option<Box<RawValue>>,
     /// How long a record stays locked for its consumer.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     lock: Option<Box<RawValue>>,
     /// How long a record may wait before it expires; 0 for ever.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     ttl: Option<Box<RawValue>>,
     /// The number of unfinished records per partition at which appends get status 429; -1 for no limit.
     max_records: Option<i64>,
@@ -50,7 +53,8 @@ struct NewQueue {
     order: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct NamedQueue {
     name: String,
     jobs: bool,
@@ -60,8 +64,8 @@ struct NamedQueue {
 }
 
 /// Create a queue with its topic and dead-letter topic, or change its settings
-#[utoipa::path(put, path = "/v1/queues/{group}", request_body = Option<NewQueue>,
-    responses((status = 200, body = NamedQueue), (status = 201, body = NamedQueue), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/queues/{group}", request_body = Option<NewQueue>,
+    responses((status = 200, body = NamedQueue), (status = 201, body = NamedQueue), (status = "default", body = crate::Failure))))]
 async fn create_queue(
     user: User,
     Path(group): Path<String>,
@@ -97,7 +101,8 @@ async fn create_queue(
     Ok((if it.is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(queue)))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct PurgeParams {
     /// The default is the topic that is named like the queue.
@@ -107,15 +112,16 @@ struct PurgeParams {
     cursor: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Purged {
     purged: u64,
     next: Option<String>,
 }
 
 /// Drop the records that wait in a queue, or cancel its pending jobs
-#[utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
-    responses((status = 200, body = Purged), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/purge", params(PurgeParams),
+    responses((status = 200, body = Purged), (status = "default", body = crate::Failure))))]
 async fn purge(user: User, Path(group): Path<String>, Query(query): Query<PurgeParams>) -> Reply<Purged> {
     let topic = query.topic.as_ref().unwrap_or(&group);
     let mut ranges = match query.cursor.as_deref() {

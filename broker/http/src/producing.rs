@@ -24,29 +24,31 @@ use axum::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, User,
+    User,
     body::{bounded, parse},
     failure::{Cause, status_of},
     keys::{add_precondition, etag},
 };
-use crate::parameters::{Path, Query};
 use crate::{admin::pages::text, failure::HttpError};
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query},
+};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(produce))
+routes! {
+    post "/v1/topics/{topic}/records" => produce,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewRecords {
     /// Each record has a `value` and optionally `key`, `headers`, `timestamp` and `partition`. A key or value is a
     /// string, `{"base64": ".."}` or null; any other JSON value is stored as JSON text.
     #[serde(deserialize_with = "bounded")]
-    #[schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
+    #[cfg_attr(test, schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}])))]
     records: Vec<Box<RawValue>>,
 }
 
@@ -54,7 +56,8 @@ struct NewRecords {
 #[derive(Deserialize)]
 struct RecordArray(#[serde(deserialize_with = "bounded")] Vec<Box<RawValue>>);
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct Defaults {
     /// Default key for records that have none.
@@ -90,7 +93,8 @@ impl Defaults {
 }
 
 /// The result of a produce request, with one entry in `offsets` per record, in request order.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Produced {
     offsets: Vec<Placed>,
     /// The first error, if any record has no offset.
@@ -102,15 +106,16 @@ pub(super) struct Produced {
     /// The positions of the records that were not stored, because an earlier record has their ID. Their offsets are
     /// those of the earlier records.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
+    #[cfg_attr(test, schema(required = false))]
     duplicates: Vec<usize>,
     /// Warnings about likely mistakes in the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
+    #[cfg_attr(test, schema(required = false))]
     warnings: Vec<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Placed {
     partition: i32,
     /// Null if the write was not acknowledged.
@@ -143,12 +148,12 @@ impl Produced {
 }
 
 /// Append records; responds once a majority of replicas have them on disk
-#[utoipa::path(post, path = "/v1/topics/{topic}/records",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/records",
     params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again"),
         ("If-Match" = Option<String>, Header, description = "Append only if this is the ETag of the records' key"),
         ("If-None-Match" = Option<String>, Header, description = "With *, append only if the records' key has no record")),
     request_body(content((NewRecords = "application/json"), (String = "application/x-ndjson"), ("application/octet-stream"))),
-    responses((status = 200, body = Produced), (status = 412, body = Produced), (status = "default", body = Failure)))]
+    responses((status = 200, body = Produced), (status = 412, body = Produced), (status = "default", body = crate::Failure))))]
 async fn produce(
     user: User,
     Path(topic): Path<String>,

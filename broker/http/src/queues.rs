@@ -11,24 +11,27 @@ use axum::{Json, http::StatusCode};
 use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, Reply, User,
+    Reply, User,
     body::{BODY_BYTES, Sent, bounded},
     failure::{Cause, HttpError, status_of},
     reading::{Record, limit_of, wait_of},
 };
-use crate::parameters::{Path, Query, duration_ms};
 use crate::reading::with_notes;
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query, duration_ms},
+};
 use alluvium_service::operations::schemas;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle))
+routes! {
+    post "/v1/queues/{group}/receive" => receive,
+    post "/v1/queues/{group}/{verb}" => settle,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ReceiveParams {
     /// The default is the topic that is named like the queue.
@@ -44,12 +47,14 @@ struct ReceiveParams {
     decode: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Received {
     records: Vec<Delivery>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Delivery {
     #[serde(flatten)]
     record: Record,
@@ -65,8 +70,8 @@ struct Delivery {
 }
 
 /// Receive records and lock them
-#[utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
-    responses((status = 200, body = Received), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
+    responses((status = 200, body = Received), (status = "default", body = crate::Failure))))]
 async fn receive(
     user: User,
     Path(group): Path<String>,
@@ -99,7 +104,8 @@ async fn receive(
 
 /// `ack` marks records as processed, `release` returns them for redelivery, `reject` marks them as unprocessable, and
 /// `renew` extends their locks.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum Verb {
     Ack,
@@ -108,7 +114,8 @@ enum Verb {
     Renew,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Receipts {
     #[serde(deserialize_with = "bounded")]
@@ -117,20 +124,20 @@ struct Receipts {
     #[serde(alias = "error")]
     reason: Option<String>,
     /// For `release`: the delay before redelivery, in seconds or as a duration such as `"1h30m"`.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     delay: Option<Box<RawValue>>,
     /// For `renew`: the new duration of the lock, from 1 s to 12 h.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     lock: Option<Box<RawValue>>,
     /// For `ack` in a job queue: the result of one job, at most 256 KiB, written like a record's value.
-    #[schema(value_type = Option<Object>)]
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
     result: Option<Box<RawValue>>,
     /// Instead of `result`: one result per receipt.
     #[serde(default, deserialize_with = "bounded")]
-    #[schema(value_type = Vec<Object>, required = false)]
+    #[cfg_attr(test, schema(value_type = Vec<Object>, required = false))]
     results: Vec<Box<RawValue>>,
     /// In a job queue: how far the jobs have got, at most 1 KiB.
-    #[schema(value_type = Option<Object>)]
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
     progress: Option<Box<RawValue>>,
 }
 
@@ -190,13 +197,14 @@ impl Receipts {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Settled {
     /// The receipts that failed. All others succeeded.
     failed: Vec<String>,
     /// The failed receipts whose jobs were cancelled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
+    #[cfg_attr(test, schema(required = false))]
     cancelled: Vec<String>,
     /// The error for the first failed receipt.
     #[serde(flatten)]
@@ -204,8 +212,8 @@ struct Settled {
 }
 
 /// Acknowledge, release, reject or renew records; responds once the result is on disk
-#[utoipa::path(post, path = "/v1/queues/{group}/{verb}", params(("group" = String, Path), ("verb" = inline(Verb), Path)), request_body = Receipts,
-    responses((status = 200, body = Settled), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/{verb}", params(("group" = String, Path), ("verb" = inline(Verb), Path)), request_body = Receipts,
+    responses((status = 200, body = Settled), (status = "default", body = crate::Failure))))]
 async fn settle(
     user: User,
     Path((group, verb)): Path<(String, Verb)>,

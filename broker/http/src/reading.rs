@@ -33,8 +33,6 @@ use futures_util::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, User,
@@ -42,8 +40,11 @@ use super::{
     keys,
     producing::{Produced, from_json, warnings_of},
 };
-use crate::parameters::{Path, Query};
 use crate::{admin::pages::text, failure::HttpError};
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query},
+};
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Maximum size of an incoming WebSocket message.
@@ -52,12 +53,15 @@ const MAX_RECORDS: usize = 10_000;
 /// Maximum number of partitions in a stream. It is limited because every event carries the offsets of all partitions.
 const STREAMED_PARTITIONS: usize = 1000;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(read)).routes(routes!(tail)).routes(routes!(socket))
+routes! {
+    get "/v1/topics/{topic}/records" => read,
+    get "/v1/topics/{topic}/tail" => tail,
+    get "/v1/topics/{topic}/socket" => socket,
 }
 
 /// A record. Keys, values and headers are strings if they are valid UTF-8, and `{"base64": ".."}` otherwise.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Record {
     topic: String,
     partition: i32,
@@ -107,7 +111,8 @@ impl From<(ConsumedRecord, Notes)> for Record {
     }
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ReadParams {
     /// Where to start: `start`, `end`, `10`, `-5` (the last five records of each partition), `@2026-02-14T08:00Z`,
@@ -168,7 +173,8 @@ impl ReadParams {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Records {
     /// Records from the same partition are in offset order.
     pub(super) records: Vec<Record>,
@@ -180,8 +186,8 @@ pub(super) struct Records {
 }
 
 /// Read records, and wait for them if there are none
-#[utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
-    responses((status = 200, body = Records), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
+    responses((status = 200, body = Records), (status = "default", body = crate::Failure))))]
 async fn read(
     user: User,
     Path(topic): Path<String>,
@@ -240,8 +246,8 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
 ///
 /// Each event carries one record, and its ID is the cursor after that record. A browser that reconnects to any node
 /// resumes from there. A `failure` event ends the stream.
-#[utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
-    responses((status = 200, body = Record, content_type = "text/event-stream"), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
+    responses((status = 200, body = Record, content_type = "text/event-stream"), (status = "default", body = crate::Failure))))]
 async fn tail(
     user: User,
     Path(topic): Path<String>,
@@ -273,7 +279,7 @@ async fn tail(
 ///
 /// The server sends `{"next": ..}`, then `{"record": .., "next": ..}` for each record. The client may send
 /// `{"records": [..]}`, and gets the same response as for a POST of those records.
-#[utoipa::path(get, path = "/v1/topics/{topic}/socket", params(ReadParams), responses((status = 101), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/socket", params(ReadParams), responses((status = 101), (status = "default", body = crate::Failure))))]
 async fn socket(
     user: User,
     Path(topic): Path<String>,

@@ -6,18 +6,18 @@ use alluvium_service::{
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent};
-use crate::parameters::Path;
+use super::{Reply, User, body::Sent};
+use crate::{openapi::routes, parameters::Path};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(redrive, redrive_progress))
+routes! {
+    post "/v1/queues/{group}/redrive" => redrive,
+    get "/v1/queues/{group}/redrive" => redrive_progress,
 }
 
 /// Selects the dead-letter records to redrive. Without a body, all are selected.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Selected {
     /// Only these records, each given as `PARTITION:OFFSET` in the dead-letter topic.
@@ -26,7 +26,8 @@ struct Selected {
     filter: Option<String>,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Redriven {
     sent: usize,
     /// Dead-letter records skipped because they do not contain the original record.
@@ -37,8 +38,8 @@ struct Redriven {
 }
 
 /// Redrive the dead-letter records that have not been redriven yet
-#[utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
-    responses((status = 200, body = Redriven), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
+    responses((status = 200, body = Redriven), (status = "default", body = crate::Failure))))]
 async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Selected>) -> Reply<Redriven> {
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Json(Redriven::default()));
@@ -49,13 +50,15 @@ async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Sel
     Ok(Json(Redriven { sent, omitted, refused: rejected }))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RedriveProgress {
     partitions: Vec<RedrivenOffsets>,
 }
 
 /// The offsets in a partition of the dead-letter topic that a redrive has handled.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RedrivenOffsets {
     partition: i32,
     /// All offsets below this one.
@@ -65,8 +68,8 @@ struct RedrivenOffsets {
 }
 
 /// Show which dead-letter records have been redriven
-#[utoipa::path(get, path = "/v1/queues/{group}/redrive",
-    responses((status = 200, body = RedriveProgress), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/queues/{group}/redrive",
+    responses((status = 200, body = RedriveProgress), (status = "default", body = crate::Failure))))]
 async fn redrive_progress(user: User, Path(group): Path<String>) -> Reply<RedriveProgress> {
     let partitions =
         redrive::progress(&user, &group).await?.into_iter().map(|(partition, sent)| RedrivenOffsets {

@@ -25,7 +25,6 @@ use axum::{
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json, value::RawValue};
 
-pub(super) use self::subjects::summaries;
 use crate::{
     admin::pages::text,
     body::parse,
@@ -42,6 +41,10 @@ pub(super) const BODY_BYTES: usize = 4 << 20;
 
 pub(super) fn has_path(path: &str) -> bool {
     ROOTS.iter().any(|root| path.strip_prefix(root).is_some_and(|it| it.is_empty() || it.starts_with('/')))
+}
+
+crate::openapi::routes! {
+    subjects,
 }
 
 pub(super) fn routes() -> Router {

@@ -40,17 +40,17 @@ use super::{
     settings,
     topics::{Partition, partitions_of},
 };
-use crate::parameters::Path;
 use crate::{admin::pages::text, failure::HttpError};
+use crate::{erased::erased, parameters::Path};
 
 pub(super) fn routes(scheme: &'static str) -> Router {
     Router::new()
-        .route("/brokers", get(brokers))
-        .route("/topics", get(topics))
-        .route("/topics/{topic}", get(topic).post(produce))
-        .route("/topics/{topic}/partitions", get(partitions))
-        .route("/topics/{topic}/partitions/{partition}", get(partition).post(produce))
-        .route("/topics/{topic}/partitions/{partition}/offsets", get(offsets))
+        .route("/brokers", get(erased(brokers)))
+        .route("/topics", get(erased(topics)))
+        .route("/topics/{topic}", get(erased(topic)).post(erased(produce)))
+        .route("/topics/{topic}/partitions", get(erased(partitions)))
+        .route("/topics/{topic}/partitions/{partition}", get(erased(partition)).post(erased(produce)))
+        .route("/topics/{topic}/partitions/{partition}/offsets", get(erased(offsets)))
         .merge(consumers::routes(scheme))
         .route_layer(middleware::map_response(async |mut response: Response| {
             if let Some(kind) = response

@@ -8,21 +8,19 @@ use alluvium_service::{
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent, failure::HttpError};
-use crate::parameters::Path;
+use super::{Reply, User, body::Sent, failure::HttpError};
+use crate::{openapi::routes, parameters::Path};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(list_schedules)).routes(routes!(
-        set_schedule,
-        show_schedule,
-        delete_schedule
-    ))
+routes! {
+    get "/v1/jobs/{queue}/schedules" => list_schedules,
+    put "/v1/jobs/{queue}/schedules/{name}" => set_schedule,
+    get "/v1/jobs/{queue}/schedules/{name}" => show_schedule,
+    delete "/v1/jobs/{queue}/schedules/{name}" => delete_schedule,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewSchedule {
     /// `[SECOND] MINUTE HOUR DAY MONTH WEEKDAY`, or a name such as `@daily`.
@@ -30,12 +28,13 @@ struct NewSchedule {
     /// An IANA name, such as `Europe/Berlin`. The default is `UTC`.
     time_zone: Option<String>,
     /// The payload of each job, at most 4 KiB, written like a record's value.
-    #[schema(value_type = Option<Object>)]
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
     payload: Option<Box<RawValue>>,
     priority: Option<u8>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Schedule {
     name: String,
     cron: String,
@@ -63,14 +62,15 @@ impl From<Described> for Schedule {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Schedules {
     schedules: Vec<Schedule>,
 }
 
 /// List the schedules of a job queue
-#[utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
-    responses((status = 200, body = Schedules), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/schedules",
+    responses((status = 200, body = Schedules), (status = "default", body = crate::Failure))))]
 async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedules> {
     Ok(Json(Schedules {
         schedules: schedules::list(&user, &queue).await?.into_iter().map(Into::into).collect(),
@@ -78,8 +78,8 @@ async fn list_schedules(user: User, Path(queue): Path<String>) -> Reply<Schedule
 }
 
 /// Create or replace a schedule, which submits the job `NAME@TIME` at each tick
-#[utoipa::path(put, path = "/v1/jobs/{queue}/schedules/{name}", request_body = NewSchedule,
-    responses((status = 200, body = Schedule), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/jobs/{queue}/schedules/{name}", request_body = NewSchedule,
+    responses((status = 200, body = Schedule), (status = "default", body = crate::Failure))))]
 async fn set_schedule(
     user: User,
     Path((queue, name)): Path<(String, String)>,
@@ -97,14 +97,14 @@ async fn set_schedule(
 }
 
 /// Show a schedule
-#[utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
-    responses((status = 200, body = Schedule), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/jobs/{queue}/schedules/{name}",
+    responses((status = 200, body = Schedule), (status = "default", body = crate::Failure))))]
 async fn show_schedule(user: User, Path((queue, name)): Path<(String, String)>) -> Reply<Schedule> {
     Ok(Json(schedules::get(&user, &queue, &name).await?.into()))
 }
 
 /// Delete a schedule; the jobs that it has submitted stay
-#[utoipa::path(delete, path = "/v1/jobs/{queue}/schedules/{name}", responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/jobs/{queue}/schedules/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_schedule(
     user: User,
     Path((queue, name)): Path<(String, String)>,

@@ -10,21 +10,20 @@ use alluvium_service::{
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent, reading::Record};
-use crate::parameters::Path;
+use super::{Reply, User, body::Sent, reading::Record};
+use crate::{openapi::routes, parameters::Path};
 
 /// The longest text to search for.
 const MAX_CONDITION_BYTES: usize = 4096;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(search_records))
+routes! {
+    post "/v1/topics/{topic}/search" => search_records,
 }
 
 /// All conditions that are given must hold. Text is compared in any case, unless `match_case` is set.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct SearchRequest {
     /// Search from old to new. The default is from new to old.
@@ -43,7 +42,7 @@ struct SearchRequest {
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
     /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`.
-    #[schema(example = "customer.id = 7")]
+    #[cfg_attr(test, schema(example = "customer.id = 7"))]
     field: Option<String>,
     match_case: bool,
     /// Match and show keys and values that name a schema as JSON text.
@@ -64,7 +63,8 @@ impl SearchRequest {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SearchPage {
     /// In the order of the search: by timestamp across partitions, and by offset within each.
     records: Vec<FoundRecord>,
@@ -81,7 +81,8 @@ struct SearchPage {
     unavailable: Vec<i32>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct FoundRecord {
     #[serde(flatten)]
     record: Record,
@@ -96,8 +97,8 @@ struct FoundRecord {
 /// Page through a topic's records, or search them
 ///
 /// A response takes about a second at most, so it may hold fewer records than `limit` although more match.
-#[utoipa::path(post, path = "/v1/topics/{topic}/search", request_body = Option<SearchRequest>,
-    responses((status = 200, body = SearchPage), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/search", request_body = Option<SearchRequest>,
+    responses((status = 200, body = SearchPage), (status = "default", body = crate::Failure))))]
 async fn search_records(
     user: User,
     Path(topic): Path<String>,

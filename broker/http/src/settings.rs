@@ -9,24 +9,25 @@ use alluvium_service::{
 use axum::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent};
-use crate::parameters::Path;
+use super::{Reply, User, body::Sent};
+use crate::{openapi::routes, parameters::Path};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(topic_settings, change_topic_settings))
-        .routes(routes!(group_settings, change_group_settings))
+routes! {
+    get "/v1/topics/{topic}/settings" => topic_settings,
+    patch "/v1/topics/{topic}/settings" => change_topic_settings,
+    get "/v1/groups/{group}/settings" => group_settings,
+    patch "/v1/groups/{group}/settings" => change_group_settings,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Settings {
     pub(super) settings: Vec<Setting>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Setting {
     pub(super) name: String,
     pub(super) value: String,
@@ -36,8 +37,9 @@ pub(super) struct Setting {
 }
 
 /// New values by setting name. A null value resets the setting to its default.
-#[derive(Deserialize, ToSchema)]
-#[schema(value_type = BTreeMap<String, serde_json::Value>)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(value_type = BTreeMap<String, serde_json::Value>))]
 struct Changes(Values);
 
 /// Values are kept as raw JSON so that arrays and objects can be rejected unparsed; parsing them would use many times
@@ -76,15 +78,15 @@ async fn change(user: &User, kind: ResourceKind, name: &str, Changes(changes): C
 }
 
 /// Show a topic's settings
-#[utoipa::path(get, path = "/v1/topics/{topic}/settings",
-    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn topic_settings(user: User, Path(topic): Path<String>) -> Reply<Settings> {
     show(&user, TOPIC, &topic).await
 }
 
 /// Change a topic's settings atomically
-#[utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
-    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_topic_settings(
     user: User,
     Path(topic): Path<String>,
@@ -94,15 +96,15 @@ async fn change_topic_settings(
 }
 
 /// Show a group's settings
-#[utoipa::path(get, path = "/v1/groups/{group}/settings",
-    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/groups/{group}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn group_settings(user: User, Path(group): Path<String>) -> Reply<Settings> {
     show(&user, GROUP, &group).await
 }
 
 /// Change a group's settings atomically
-#[utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
-    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = crate::Failure))))]
 async fn change_group_settings(
     user: User,
     Path(group): Path<String>,

@@ -5,21 +5,22 @@ use std::cmp::Ordering;
 use alluvium_service::operations::monitoring::{self, PartitionStatus, TopicStatus, Traffic};
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, history::rounded};
-use crate::parameters::{Path, Query};
+use super::{Reply, User, history::rounded};
+use crate::{
+    openapi::routes,
+    parameters::{Path, Query},
+};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(list_topic_stats))
-        .routes(routes!(topic_stats))
-        .routes(routes!(list_group_stats))
+routes! {
+    get "/v1/stats/topics" => list_topic_stats,
+    get "/v1/stats/topics/{topic}" => topic_stats,
+    get "/v1/stats/groups" => list_group_stats,
 }
 
 /// Rates per second, over the last sampling interval.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Rates {
     records_in: f32,
     records_out: f32,
@@ -54,7 +55,8 @@ fn page<T>(
     total
 }
 
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum TopicOrder {
     #[default]
@@ -68,27 +70,30 @@ enum TopicOrder {
     Retention,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct TopicParams {
     /// Only names that contain this text, in any case.
     filter: Option<String>,
     /// Whether to include internal topics.
     internal: Option<bool>,
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     sort: Option<TopicOrder>,
     descending: Option<bool>,
     limit: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicList {
     /// The number of topics before `limit` applies.
     total: usize,
     topics: Vec<TopicStats>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicStats {
     name: String,
     internal: bool,
@@ -129,8 +134,8 @@ impl TopicStats {
 }
 
 /// List topics with their sizes and rates
-#[utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
-    responses((status = 200, body = TopicList), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/topics", params(TopicParams),
+    responses((status = 200, body = TopicList), (status = "default", body = crate::Failure))))]
 async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply<TopicList> {
     let (mut all, is_selected) = (monitoring::topics(&user).await?, name_filter(query.filter.as_deref()));
     all.retain(|it| {
@@ -155,13 +160,15 @@ async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply
     Ok(Json(TopicList { total, topics }))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicDetails {
     topic: TopicStats,
     partitions: Vec<PartitionStats>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct PartitionStats {
     topic: String,
     partition: usize,
@@ -175,7 +182,8 @@ pub(super) struct PartitionStats {
     offline: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReplicaStats {
     broker: i32,
     in_sync: bool,
@@ -209,15 +217,16 @@ impl PartitionStats {
 }
 
 /// Show a topic's size and rates, with the replicas and size of each partition
-#[utoipa::path(get, path = "/v1/stats/topics/{topic}",
-    responses((status = 200, body = TopicDetails), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/topics/{topic}",
+    responses((status = 200, body = TopicDetails), (status = "default", body = crate::Failure))))]
 async fn topic_stats(user: User, Path(topic): Path<String>) -> Reply<TopicDetails> {
     let status = monitoring::topic(&user, &topic).await?;
     let partitions = (0..status.partitions.len()).map(|index| PartitionStats::of(&status, index)).collect();
     Ok(Json(TopicDetails { topic: TopicStats::of(&user, &status), partitions }))
 }
 
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum GroupOrder {
     #[default]
@@ -228,7 +237,8 @@ enum GroupOrder {
     Behind,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct GroupParams {
     /// Only names that contain this text, in any case.
@@ -237,13 +247,14 @@ struct GroupParams {
     queues: Option<bool>,
     /// Only groups with offsets in this topic. Their lag then covers only this topic.
     topic: Option<String>,
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     sort: Option<GroupOrder>,
     descending: Option<bool>,
     limit: Option<usize>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct GroupList {
     /// The number of groups before `limit` applies.
     total: usize,
@@ -252,7 +263,8 @@ struct GroupList {
     groups: Vec<GroupStats>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct GroupStats {
     name: String,
     /// `classic`, `consumer`, or `share` for a queue.
@@ -269,8 +281,8 @@ struct GroupStats {
 }
 
 /// List groups and queues with their lag
-#[utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
-    responses((status = 200, body = GroupList), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/stats/groups", params(GroupParams),
+    responses((status = 200, body = GroupList), (status = "default", body = crate::Failure))))]
 async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
     let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));
     let groups = all.groups.into_iter().filter_map(|(name, mut it)| {

@@ -13,32 +13,33 @@ use alluvium_service::{
 use axum::{Json, http::StatusCode};
 use replication::PartitionName;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    Failure, Reply, User,
+    Reply, User,
     body::Sent,
     settings::{Values, values_of},
 };
-use crate::failure::HttpError;
 use crate::parameters::Path;
+use crate::{failure::HttpError, openapi::routes};
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(list_topics, create_topic))
-        .routes(routes!(describe_topic, delete_topic))
-        .routes(routes!(add_partitions))
-        .routes(routes!(trim_topic))
-        .routes(routes!(describe_cluster))
+routes! {
+    get "/v1/topics" => list_topics,
+    post "/v1/topics" => create_topic,
+    get "/v1/topics/{topic}" => describe_topic,
+    delete "/v1/topics/{topic}" => delete_topic,
+    post "/v1/topics/{topic}/partitions" => add_partitions,
+    post "/v1/topics/{topic}/trim" => trim_topic,
+    get "/v1/cluster" => describe_cluster,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Topics {
     topics: Vec<ListedTopic>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ListedTopic {
     name: String,
     partitions: usize,
@@ -48,8 +49,8 @@ struct ListedTopic {
 }
 
 /// List topics
-#[utoipa::path(get, path = "/v1/topics",
-    responses((status = 200, body = Topics), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics",
+    responses((status = 200, body = Topics), (status = "default", body = crate::Failure))))]
 async fn list_topics(user: User) -> Reply<Topics> {
     let topics = topics::list(&user).await?.topics.into_iter().map(|topic| ListedTopic {
         name: topic.name.unwrap_or_default().to_string(),
@@ -61,20 +62,21 @@ async fn list_topics(user: User) -> Reply<Topics> {
 }
 
 /// A topic to create. Omitted fields use the broker's defaults.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewTopic {
     name: String,
     partitions: Option<i32>,
     replicas: Option<i16>,
     #[serde(default)]
-    #[schema(value_type = Object)]
+    #[cfg_attr(test, schema(value_type = Object))]
     settings: Values,
 }
 
 /// Create a topic
-#[utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
-    responses((status = 201, body = Topic), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
+    responses((status = 201, body = Topic), (status = "default", body = crate::Failure))))]
 async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCode, Json<Topic>), HttpError> {
     let topic = TopicSpec {
         name: new.name.as_str().into(),
@@ -89,13 +91,15 @@ async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCo
     Ok((StatusCode::CREATED, Json(Topic { name: new.name, partitions })))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Topic {
     name: String,
     partitions: Vec<Partition>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Partition {
     pub(super) partition: i32,
     /// The leader's node ID, or -1 if there is no leader.
@@ -125,21 +129,22 @@ pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Par
 }
 
 /// Describe a topic's partitions
-#[utoipa::path(get, path = "/v1/topics/{topic}",
-    responses((status = 200, body = Topic), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/topics/{topic}",
+    responses((status = 200, body = Topic), (status = "default", body = crate::Failure))))]
 async fn describe_topic(user: User, Path(topic): Path<String>) -> Reply<Topic> {
     Ok(Json(Topic { partitions: partitions_of(&user, &topic).await?, name: topic }))
 }
 
 /// Delete a topic with its records
-#[utoipa::path(delete, path = "/v1/topics/{topic}",
-    responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/topics/{topic}",
+    responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCode, HttpError> {
     topics::delete(&user, &topic).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct PartitionCount {
     /// The number of partitions that the topic has afterwards.
@@ -147,8 +152,8 @@ struct PartitionCount {
 }
 
 /// Add partitions to a topic; keys may then map to other partitions
-#[utoipa::path(post, path = "/v1/topics/{topic}/partitions", request_body = PartitionCount,
-    responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/partitions", request_body = PartitionCount,
+    responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn add_partitions(
     user: User,
     Path(topic): Path<String>,
@@ -158,7 +163,8 @@ async fn add_partitions(
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Trim {
     /// The records before this position are deleted. It has the format of `offset` for reading records.
@@ -172,7 +178,8 @@ struct Trim {
     topic_id: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Trimmed {
     /// The number of offsets deleted.
     records: i64,
@@ -197,8 +204,8 @@ pub(super) async fn previewed(
 }
 
 /// Delete the oldest records of a topic
-#[utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
-    responses((status = 200, body = Trimmed), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/topics/{topic}/trim", request_body = Trim,
+    responses((status = 200, body = Trimmed), (status = "default", body = crate::Failure))))]
 async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
     let topic = previewed(&user, &topic, trim.topic_id.as_deref()).await?;
     let wanted = locate(&user, &topic, trim.partition, &trim.before).await?;
@@ -220,7 +227,8 @@ async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim
     Ok(Json(trimmed))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Cluster {
     id: String,
     /// Whether the cluster passes all checks of `alluvium cluster health`.
@@ -234,7 +242,8 @@ struct Cluster {
     under_replicated: Vec<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Node {
     id: i32,
     address: Option<String>,
@@ -249,8 +258,8 @@ struct Node {
 }
 
 /// Show nodes and cluster health, listing only topics that the caller may describe
-#[utoipa::path(get, path = "/v1/cluster",
-    responses((status = 200, body = Cluster), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster",
+    responses((status = 200, body = Cluster), (status = "default", body = crate::Failure))))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {
     let status = topics::cluster_status(&user).await?;
     let nodes = status.nodes.into_iter().map(|node| Node {

@@ -9,21 +9,21 @@ use alluvium_service::{
 };
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, body::Sent};
-use crate::{failure::HttpError, parameters::Path};
+use super::{Reply, User, body::Sent};
+use crate::{failure::HttpError, openapi::routes, parameters::Path};
 
 /// The longest user name, client ID or password.
 const MAX_TEXT_BYTES: usize = 1000;
 
-pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(describe_session))
-        .routes(routes!(list_users, create_user))
-        .routes(routes!(change_password, delete_user))
-        .routes(routes!(list_quotas, change_quotas))
+routes! {
+    get "/v1/session" => describe_session,
+    get "/v1/users" => list_users,
+    post "/v1/users" => create_user,
+    patch "/v1/users/{name}" => change_password,
+    delete "/v1/users/{name}" => delete_user,
+    get "/v1/quotas" => list_quotas,
+    patch "/v1/quotas" => change_quotas,
 }
 
 pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
@@ -33,7 +33,8 @@ pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Session {
     /// Null if the client has not authenticated.
     user: Option<String>,
@@ -44,26 +45,28 @@ struct Session {
 }
 
 /// Show who the caller is
-#[utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/session", responses((status = 200, body = Session), (status = "default", body = crate::Failure))))]
 async fn describe_session(user: User) -> Reply<Session> {
     let (principal, config) = (&user.context.principal, &user.broker.config);
     let name = (!principal.is_anonymous()).then(|| principal.name().to_owned());
     Ok(Json(Session { user: name, broker: config.node_id, acls: config.security.authorizer.is_some() }))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Users {
     users: Vec<ListedUser>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ListedUser {
     name: String,
     mechanisms: Vec<&'static str>,
 }
 
 /// List the users that have a stored password
-#[utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/users", responses((status = 200, body = Users), (status = "default", body = crate::Failure))))]
 async fn list_users(user: User) -> Reply<Users> {
     let users = security::describe_credentials(&user.broker, &user.context, [])?.into_iter();
     let users = users.map(|(name, credentials)| ListedUser {
@@ -79,7 +82,8 @@ fn exists(user: &User, name: &str) -> Result<bool, ServiceError> {
     Ok(described.iter().any(|(_, credentials)| credentials.is_ok()))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewUser {
     name: String,
@@ -87,7 +91,7 @@ struct NewUser {
 }
 
 /// Create a user with a password
-#[utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode, HttpError> {
     if exists(&user, &new.name)? {
         return Err(ServiceError::new(
@@ -101,14 +105,15 @@ async fn create_user(user: User, Sent(new): Sent<NewUser>) -> Result<StatusCode,
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct NewPassword {
     password: String,
 }
 
 /// Change a user's password
-#[utoipa::path(patch, path = "/v1/users/{name}", request_body = NewPassword, responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/users/{name}", request_body = NewPassword, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_password(
     user: User,
     Path(name): Path<String>,
@@ -125,31 +130,33 @@ async fn change_password(
 }
 
 /// Delete a user's password; its ACLs and quotas stay
-#[utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/users/{name}", responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_user(user: User, Path(name): Path<String>) -> Result<StatusCode, HttpError> {
     check_text("the user name", &name)?;
     routed::delete_user(&user, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct QuotaList {
     quotas: Vec<Quotas>,
 }
 
-#[derive(Deserialize, Serialize, ToSchema)]
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Quotas {
     /// Names by entity type: `user`, `client-id` or `ip`. A null name is the default for its type.
-    #[schema(example = json!({"user": "ann"}))]
+    #[cfg_attr(test, schema(example = json!({"user": "ann"})))]
     entity: BTreeMap<String, Option<String>>,
     /// Values by quota name. In a change, null removes the quota.
-    #[schema(example = json!({"producer_byte_rate": 1_000_000}))]
+    #[cfg_attr(test, schema(example = json!({"producer_byte_rate": 1_000_000})))]
     values: BTreeMap<String, Option<f64>>,
 }
 
 /// List the quotas
-#[utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/quotas", responses((status = 200, body = QuotaList), (status = "default", body = crate::Failure))))]
 async fn list_quotas(user: User) -> Reply<QuotaList> {
     let quotas =
         security::describe_quotas(&user.broker, &user.context, &[], false)??.into_iter().map(|it| Quotas {
@@ -168,7 +175,7 @@ async fn list_quotas(user: User) -> Reply<QuotaList> {
 }
 
 /// Set or remove quotas of a user, a client ID or an address
-#[utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn change_quotas(
     user: User,
     Sent(Quotas { entity, values }): Sent<Quotas>,

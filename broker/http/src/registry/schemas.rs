@@ -19,22 +19,23 @@ use serde_json::{Value, json};
 use super::{Options, Rejection, Reply};
 use crate::{
     User,
+    erased::erased,
     parameters::{Path, Query},
 };
 
 pub(super) fn routes() -> Router {
     Router::new()
-        .route("/schemas", get(list))
+        .route("/schemas", get(erased(list)))
         .route("/schemas/types", get(async || Json(Format::ALL)))
-        .route("/schemas/ids/{id}", get(schema))
+        .route("/schemas/ids/{id}", get(erased(schema)))
         .route(
             "/schemas/ids/{id}/schema",
             get(async |user, id, options| schema(user, id, options).await.map(|it| bare_text(&it))),
         )
-        .route("/schemas/ids/{id}/subjects", get(subjects))
-        .route("/schemas/ids/{id}/versions", get(versions))
-        .route("/schemas/guids/{id}", get(schema))
-        .route("/schemas/guids/{id}/ids", get(ids))
+        .route("/schemas/ids/{id}/subjects", get(erased(subjects)))
+        .route("/schemas/ids/{id}/versions", get(erased(versions)))
+        .route("/schemas/guids/{id}", get(erased(schema)))
+        .route("/schemas/guids/{id}/ids", get(erased(ids)))
 }
 
 pub(super) fn bare_text(described: &Value) -> Response {

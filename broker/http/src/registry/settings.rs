@@ -8,11 +8,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Options, Rejection, Reply, Target};
-use crate::{User, body::parse, parameters::Query};
+use crate::{User, body::parse, erased::erased, parameters::Query};
 
 pub(super) fn routes() -> Router {
-    let (config, mode) =
-        (get(config).put(configure).delete(delete_config), get(mode).put(set_mode).delete(delete_mode));
+    let (config, mode) = (
+        get(erased(config)).put(erased(configure)).delete(erased(delete_config)),
+        get(erased(mode)).put(erased(set_mode)).delete(erased(delete_mode)),
+    );
     Router::new()
         .route("/config", config.clone())
         .route("/config/{subject}", config)

@@ -15,23 +15,21 @@ use axum::{
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::json;
-use utoipa::ToSchema;
-use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Options, Rejection, Reply, Target, new_schema, schemas::bare_text};
-use crate::{Failure, User, parameters::Query};
+use crate::{User, erased::erased, openapi::routes, parameters::Query};
 
 pub(super) fn routes() -> Router {
     Router::new()
-        .route("/subjects", get(subjects))
-        .route("/subjects/{subject}", post(look_up).delete(delete))
-        .route("/subjects/{subject}/metadata", get(with_metadata))
-        .route("/subjects/{subject}/versions", get(versions).post(register))
-        .route("/subjects/{subject}/versions/{version}", get(version).delete(delete))
-        .route("/subjects/{subject}/versions/{version}/schema", get(schema))
-        .route("/subjects/{subject}/versions/{version}/referencedby", get(referenced_by))
-        .route("/compatibility/subjects/{subject}/versions", post(check))
-        .route("/compatibility/subjects/{subject}/versions/{version}", post(check))
+        .route("/subjects", get(erased(subjects)))
+        .route("/subjects/{subject}", post(erased(look_up)).delete(erased(delete)))
+        .route("/subjects/{subject}/metadata", get(erased(with_metadata)))
+        .route("/subjects/{subject}/versions", get(erased(versions)).post(erased(register)))
+        .route("/subjects/{subject}/versions/{version}", get(erased(version)).delete(erased(delete)))
+        .route("/subjects/{subject}/versions/{version}/schema", get(erased(schema)))
+        .route("/subjects/{subject}/versions/{version}/referencedby", get(erased(referenced_by)))
+        .route("/compatibility/subjects/{subject}/versions", post(erased(check)))
+        .route("/compatibility/subjects/{subject}/versions/{version}", post(erased(check)))
 }
 
 impl Target {
@@ -152,16 +150,19 @@ async fn delete(user: User, target: Target, Query(options): Query<Options>) -> R
     })
 }
 
-pub(crate) fn summaries() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(list_subjects)).routes(routes!(adopt_schemas))
+routes! {
+    get "/v1/subjects" => list_subjects,
+    post "/v1/schemas/adopt" => adopt_schemas,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Subjects {
     subjects: Vec<Subject>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Subject {
     subject: String,
     /// `AVRO`, `PROTOBUF` or `JSON`.
@@ -175,7 +176,7 @@ struct Subject {
 }
 
 /// List the schema registry's subjects with their latest versions
-#[utoipa::path(get, path = "/v1/subjects", responses((status = 200, body = Subjects), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/subjects", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
 async fn list_subjects(user: User) -> crate::Reply<Subjects> {
     let (registry, mut subjects) = (Registry::current(&user).await?, Vec::new());
     for mut versions in registry.subjects() {
@@ -194,7 +195,7 @@ async fn list_subjects(user: User) -> crate::Reply<Subjects> {
 }
 
 /// Take over the schemas topic of another registry or of a backup, and skip 1,000 schema IDs
-#[utoipa::path(post, path = "/v1/schemas/adopt", responses((status = 200, body = Subjects), (status = "default", body = Failure)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/schemas/adopt", responses((status = 200, body = Subjects), (status = "default", body = crate::Failure))))]
 async fn adopt_schemas(user: User) -> crate::Reply<Subjects> {
     change(&user, Change::Adopt).await?;
     list_subjects(user).await

@@ -38,12 +38,15 @@ use super::{
     Format, Number,
     instance::{Instance, Subscription},
 };
-use crate::parameters::{Path, Query};
 use crate::{
     Reply, User,
     admin::pages::text,
     body::{BODY_BYTES, Sent, parse},
     failure::HttpError,
+};
+use crate::{
+    erased::erased,
+    parameters::{Path, Query},
 };
 
 const MAX_INSTANCES: usize = 10_000;
@@ -73,16 +76,16 @@ impl Instances {
 
 pub(super) fn routes(scheme: &'static str) -> Router {
     let instance_routes = Router::new()
-        .route("/", delete(close))
-        .route("/subscription", get(subscription).post(subscribe).delete(unsubscribe))
-        .route("/assignments", get(assignments).post(assign))
-        .route("/offsets", get(offsets).post(commit))
-        .route("/positions", post(seek))
-        .route("/positions/beginning", post(seek))
-        .route("/positions/end", post(seek))
-        .route("/records", get(records));
+        .route("/", delete(erased(close)))
+        .route("/subscription", get(erased(subscription)).post(erased(subscribe)).delete(erased(unsubscribe)))
+        .route("/assignments", get(erased(assignments)).post(erased(assign)))
+        .route("/offsets", get(erased(offsets)).post(erased(commit)))
+        .route("/positions", post(erased(seek)))
+        .route("/positions/beginning", post(erased(seek)))
+        .route("/positions/end", post(erased(seek)))
+        .route("/records", get(erased(records)));
     let routes = Router::new()
-        .route("/consumers/{group}", post(create))
+        .route("/consumers/{group}", post(erased(create)))
         .nest("/consumers/{group}/instances/{name}", instance_routes);
     routes.with_state(Arc::new(Instances { scheme, all: Mutex::default() }))
 }

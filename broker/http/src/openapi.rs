@@ -1,0 +1,103 @@
+//! The OpenAPI document. A test generates `openapi.json` from the doc comments on the handlers and their types, so that
+//! only tests compile the generator.
+
+use axum::{http::header, response::IntoResponse};
+
+const DOCUMENT: &str = include_str!("../openapi.json");
+
+/// Defines a module's `api` router from lines of the form `get "/path" => handler,`, or from a list of modules that do so.
+/// Each handler needs a `utoipa::path` attribute.
+macro_rules! routes {
+    ($($method:ident $path:literal => $handler:ident,)+) => {
+        pub(crate) fn api() -> axum::Router {
+            axum::Router::new()$(.route($path, axum::routing::$method(crate::erased::erased($handler))))+
+        }
+
+        #[cfg(test)]
+        pub(crate) fn operations() -> Vec<crate::openapi::tests::Operation> {
+            vec![$({
+                #[derive(utoipa::OpenApi)]
+                #[openapi(paths($handler))]
+                struct Document;
+                let document = <Document as utoipa::OpenApi>::openapi();
+                crate::openapi::tests::Operation { method: stringify!($method), path: $path, document }
+            }),+]
+        }
+    };
+    ($($module:ident,)+) => {
+        pub(crate) fn api() -> axum::Router {
+            axum::Router::new()$(.merge($module::api()))+
+        }
+
+        #[cfg(test)]
+        pub(crate) fn operations() -> Vec<crate::openapi::tests::Operation> {
+            [$($module::operations()),+].into_iter().flatten().collect()
+        }
+    };
+}
+pub(crate) use routes;
+
+pub(crate) async fn document() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use axum::http::StatusCode;
+    use utoipa::openapi::{
+        Info, OpenApi, Paths, RefOr,
+        security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
+    };
+
+    /// A route, and the description of its handler.
+    pub(crate) struct Operation {
+        pub(crate) method: &'static str,
+        pub(crate) path: &'static str,
+        pub(crate) document: OpenApi,
+    }
+
+    fn generate() -> OpenApi {
+        let mut all = OpenApi::new(Info::new("Alluvium", env!("CARGO_PKG_VERSION")), Paths::new());
+        for Operation { method, path, document } in crate::operations() {
+            let described = serde_json::to_value(&document.paths).unwrap();
+            assert!(described[path][method].is_object(), "{method} {path} is described as {described}");
+            all.merge(document);
+        }
+        // List every authentication scheme as optional, because the listener's settings decide which apply.
+        let mut requirements = vec![SecurityRequirement::default()];
+        for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
+            let components = all.components.get_or_insert_default();
+            components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+            requirements.push(SecurityRequirement::new(name, [""; 0]));
+        }
+        all.security = Some(requirements);
+        let paths = all.paths.paths.values_mut();
+        for operation in paths
+            .flat_map(|it| [&mut it.get, &mut it.post, &mut it.put, &mut it.patch, &mut it.delete])
+            .flatten()
+        {
+            operation.tags = None;
+            // OpenAPI requires a description of each response.
+            for (status, response) in &mut operation.responses.responses {
+                if let RefOr::T(response) = response {
+                    let reason = status.parse().ok().and_then(|it: StatusCode| it.canonical_reason());
+                    response.description = reason.unwrap_or("An error").to_owned();
+                }
+            }
+        }
+        all
+    }
+
+    #[test]
+    fn the_openapi_document_is_current() {
+        let generated = generate().to_pretty_json().unwrap() + "\n";
+        if std::env::var_os("ALLUVIUM_BLESS").is_some() {
+            std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), generated).unwrap();
+        } else {
+            assert!(
+                generated == super::DOCUMENT,
+                "run: ALLUVIUM_BLESS=1 cargo test --lib the_openapi_document"
+            );
+        }
+    }
+}
