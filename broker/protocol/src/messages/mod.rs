@@ -177,11 +177,17 @@ macro_rules! message {
                         super::write_field(&self.$field, writer, nullable_in!(version $(, $null)?));
                     }
                 )*
-                if writer.flexible() {
+                if !writer.flexible() {
+                    return;
+                }
+                if const { $(tag_of!($($tag)?).is_none() &&)* true } {
+                    writer.unsigned_varint(0);
+                } else {
+                    let _defaults = Self::default();
                     super::write_tagged(writer, &[$($(
                         super::TaggedField {
                             tag: $tag,
-                            is_present: carries(&($range), version) && self.$field != Self::default().$field,
+                            is_present: carries(&($range), version) && self.$field != _defaults.$field,
                             write: &|writer| self.$field.write(writer),
                         },
                     )?)*]);
