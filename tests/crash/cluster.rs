@@ -33,7 +33,7 @@ enum Scenario {
     Silence,
     /// Nodes shut down gracefully.
     Stops,
-    /// Nodes shut down gracefully and restart with a different version: this commit, or else the last landed one.
+    /// Nodes shut down gracefully and restart with a different version: the given commit, or else the last landed one.
     Upgrades(Option<&'static str>),
     /// The leader of a partition is killed.
     Leaders,
