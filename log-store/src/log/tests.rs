@@ -30,10 +30,11 @@ impl Known {
     }
 }
 
-/// A directory in memory, where the system has one. The random tests simulate their crashes, and would otherwise spend most
-/// of their time on creating and syncing files.
+/// A directory in memory, unless `TMPDIR` is set or the system has none. The random tests simulate their crashes, and would
+/// otherwise spend most of their time on creating and syncing files.
 fn memory_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+    let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| "/dev/shm".into());
+    tempfile::tempdir_in(parent).or_else(|_| tempfile::tempdir()).unwrap()
 }
 
 fn batch_of(timestamps: &[i64], padding: usize, codec: Codec) -> RecordBatch {
