@@ -31,6 +31,7 @@ use crate::{
         compression::{self, Codec},
         record::{Header, Record, put_record},
     },
+    coverage,
 };
 
 /// Maps the 128-bit hash of each key to its latest offset. The hash seeds are random, so clients cannot craft
@@ -173,8 +174,10 @@ impl Filter<'_> {
             }
         }
         let deadline = self.deadline(&header).filter(|_| has_tombstones);
+        coverage::mark_if("compaction removes a tombstone", || self.is_past_delete_horizon(&header));
         Ok(match retained {
             0 if is_last_of_active_producer => {
+                coverage::mark("compaction empties the last batch of a producer");
                 Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
             }
             0 => Retained::Nothing,
@@ -218,7 +221,10 @@ impl Filter<'_> {
         Ok(match self.deadline(header) {
             _ if is_needed => Retained::All,
             Some(deadline) => Retained::Some(rewrite(batch, header.base_offset, Some(deadline), |_| true)?),
-            None if self.is_past_delete_horizon(header) && is_gone_everywhere => Retained::Nothing,
+            None if self.is_past_delete_horizon(header) && is_gone_everywhere => {
+                coverage::mark("compaction removes a commit marker");
+                Retained::Nothing
+            }
             None => Retained::All,
         })
     }
@@ -355,6 +361,7 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
     if header.base_offset == next_offset {
         return Ok(batch);
     }
+    coverage::mark("a follower copies logs that were compacted differently");
     if header.record_count == 0 && !header.has_producer() {
         let gap = Gap::of(&header);
         let end = gap.next_offset.max(next_offset + i64::from(gap.entries));

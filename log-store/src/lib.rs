@@ -29,10 +29,12 @@
 //! | [`config`], [`retention`], [`compaction`] | topic settings and cleanup policies |
 //! | [`repair`] | tools for a stopped node |
 //! | [`disk`], [`sys`] | file system interface and system calls |
+//! | [`threshold`], [`coverage`] | how randomized tests reach the rare paths, of the crates above this one too |
 
 pub mod batch;
 pub mod compaction;
 pub mod config;
+pub mod coverage;
 pub mod data_directory;
 pub mod disk;
 pub mod error;
@@ -48,6 +50,7 @@ pub mod repair;
 pub mod retention;
 pub mod segment;
 pub mod sys;
+pub mod threshold;
 pub mod unclaimed;
 pub mod wal;
 
@@ -59,4 +62,5 @@ pub use log::{Entry, EntryHead, Log, LogRead, LogSlice, QueuedWrite, Waiting};
 pub use partition_files::sync_directory;
 pub use raft::{ControlEntry, LogEnd, LogId, ReplicaId, TermStart, Vote};
 pub use segment::{Segment, SegmentPool, SegmentSummary};
+pub use threshold::Threshold;
 pub use wal::WalRecord;

@@ -49,7 +49,7 @@ pub use self::{
 };
 pub use crate::disk::Waiting;
 use crate::{
-    BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, TermStart,
+    BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, TermStart, Threshold,
     config::LogConfig,
     disk::DiskFile,
     partition_files::write_partition_metadata,
@@ -98,7 +98,7 @@ pub struct LogRead {
 
 /// Minimum number of log bytes between offset index entries. Kafka's interval of 4 KiB would cost more memory for
 /// little gain: each search would read only a few batch headers less.
-const MIN_INDEX_INTERVAL: u64 = 32 << 10;
+const MIN_INDEX_INTERVAL: Threshold<u64> = Threshold::new("index interval", 1..=32 << 10);
 
 /// The log of one partition. All methods may be called from any thread.
 #[derive(Debug)]
@@ -221,7 +221,7 @@ impl State {
     }
 
     fn interval(&self) -> u64 {
-        u64::from(self.config.index_interval_bytes).max(MIN_INDEX_INTERVAL)
+        u64::from(self.config.index_interval_bytes).max(MIN_INDEX_INTERVAL.get())
     }
 
     fn begin_term(&mut self, log_id: LogId) {

@@ -21,7 +21,7 @@ use std::{
 };
 
 use log_store::{
-    BatchHeader, ReplicaId,
+    BatchHeader, ReplicaId, Threshold,
     compaction::Rules,
     log::{CompactionJob, CompactionResult, DirtyRange, Waiting},
     producer_state::EndedTransaction,
@@ -122,7 +122,8 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
             let (limits, everywhere) = {
                 let Some(cleaner) = cleaner.upgrade() else { return };
                 let (image, id) = (cleaner.context.metadata(), cleaner.context.node_id());
-                let limits = Limits { memory: image.cleaner_memory(id), pace: image.cleaner_rate(id) };
+                let memory = Threshold::new("offset map", 2048..=image.cleaner_memory(id)).get();
+                let limits = Limits { memory, pace: image.cleaner_rate(id) };
                 (limits, cleaner.compacted_by_others(&partition).await)
             };
             let of = Arc::clone(&partition);

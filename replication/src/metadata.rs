@@ -38,14 +38,17 @@ use std::{
 use bytes::Bytes;
 use imbl::OrdMap;
 use log_store::{
-    Log, LogSlice, RecordBatch, ReplicaId,
+    Log, LogSlice, RecordBatch, ReplicaId, Threshold,
     batch::compression::RecordDecompressor,
     config::{LogConfig, TOPIC_SETTINGS},
+    coverage,
 };
 use uuid::Uuid;
 
 pub(crate) use self::record::MetadataRecord;
 use self::{access::Access, features::FeatureLevels};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
 use crate::{Partition, ReplicationError, Waiting};
 
 /// The metadata topic's name, which also names its directory.
@@ -59,12 +62,12 @@ pub(crate) const METADATA_REPLICAS: Range<u64> = 1..FIRST_REPLICA;
 /// The first replica ID for ordinary partitions.
 const FIRST_REPLICA: u64 = 1 << 20;
 /// The metadata log is compacted once it has at least this many records, most of them obsolete.
-pub(crate) const REWRITE_RECORDS: usize = 10_000;
+pub(crate) const REWRITE_RECORDS: Threshold<usize> = Threshold::new("metadata rewrite records", 1..=10_000);
 /// The metadata log is compacted by appending the whole image again. Each batch of that image holds up to this many
 /// records.
-pub(crate) const REWRITE_BATCH: usize = 500;
+pub(crate) const REWRITE_BATCH: Threshold<usize> = Threshold::new("metadata rewrite batch", 1..=500);
 /// Number of bytes of the log to read at a time.
-const READ_CHUNK_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: Threshold<usize> = Threshold::new("metadata read", 1..=1 << 20);
 /// Number of producer IDs allocated per record.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
 /// Placeholder for a node that has no metadata replica ID yet.
@@ -432,6 +435,7 @@ impl MetadataImage {
                 self.topics_by_id.insert(topic.id, topic);
             }
             MetadataRecord::TopicChanged(delta) => {
+                coverage::mark("a topic changes by a delta");
                 // The topic is unknown only in the obsolete start of a log that has been compacted since.
                 if let Some(topic) =
                     self.topics_by_id.get(&delta.id).and_then(|topic| delta.applied_to(topic))
@@ -505,7 +509,7 @@ impl MetadataImage {
         let mut image = Self { next_offset: log.log_start(), ..Self::default() };
         let end = log.next_offset();
         while image.next_offset < end {
-            let read = log.read(image.next_offset, READ_CHUNK_BYTES, true, end, Waiting::ForDisk)?;
+            let read = log.read(image.next_offset, READ_CHUNK_BYTES.get(), true, end, Waiting::ForDisk)?;
             if read.slices.is_empty() {
                 break;
             }
@@ -526,14 +530,21 @@ impl MetadataImage {
             // A leader has applied all that was committed.
             let is_complete = partition.offsets().is_ok_and(|led| led.high_watermark <= applied.end)
                 || partition.rewrite_end(applied.start).is_some_and(|end| end <= applied.end);
+            test_hook! { let is_complete = is_complete || planted::has(Bug::PartialImage); }
             if !is_complete {
+                coverage::mark_if("a running node has a part of a metadata rewrite", || {
+                    self.next_offset > 0 && applied.end > applied.start
+                });
                 return Ok(());
             }
+            coverage::mark_if("a running node rebuilds its image after a metadata snapshot", || {
+                self.next_offset > 0
+            });
             let static_settings = Arc::clone(&self.static_settings);
             *self = Self { next_offset: applied.start, static_settings, ..Self::default() };
         }
         while self.next_offset < applied.end {
-            let slices = partition.read_applied(self.next_offset, READ_CHUNK_BYTES, applied.end)?;
+            let slices = partition.read_applied(self.next_offset, READ_CHUNK_BYTES.get(), applied.end)?;
             if slices.is_empty() {
                 break;
             }
@@ -575,7 +586,7 @@ impl MetadataImage {
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
     pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
         let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
-        records >= REWRITE_RECORDS.max(4 * self.live_records())
+        records >= REWRITE_RECORDS.get().max(4 * self.live_records())
     }
 
     /// The whole image as records.
@@ -615,7 +626,7 @@ impl MetadataImage {
         records
     }
 
-    fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), ReplicationError> {
+    pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), ReplicationError> {
         if batch.next_offset() <= self.next_offset {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! The options that a node starts with.
 use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
-use log_store::{ReplicaId, config::LogConfig, disk::Disk, recovery::Progress};
+use log_store::{ReplicaId, Threshold, config::LogConfig, disk::Disk, recovery::Progress};
 
 use crate::{
     metadata::{BrokerInfo, Configs},
@@ -115,7 +115,7 @@ impl ClusterOptions {
     }
 }
 
-/// Thresholds that are not settings. A server uses the defaults; tests lower them to reach rare paths sooner.
+/// The thresholds that a test can set for one node. A server uses the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// A replica hibernates (stops its Raft task) after being idle for one to two times this duration. Short in tests,
@@ -132,11 +132,13 @@ pub struct Tuning {
 
 impl Default for Tuning {
     fn default() -> Self {
+        let after =
+            |name, secs| Threshold::new(name, Duration::from_millis(200)..=Duration::from_secs(secs)).get();
         Self {
-            hibernate_after: Duration::from_secs(10),
-            idle_after: Duration::from_secs(30),
-            producer_snapshot_entries: 256,
-            producer_snapshot_bytes: 1 << 20,
+            hibernate_after: after("hibernation", 10),
+            idle_after: after("idle node", 30),
+            producer_snapshot_entries: Threshold::new("producer snapshot", 1..=256).get(),
+            producer_snapshot_bytes: Threshold::new("producer snapshot", 0..=1 << 20).get(),
         }
     }
 }

@@ -33,6 +33,8 @@ mod corruption;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;
 pub(crate) mod producers;
+#[cfg(test)]
+mod rebuild;
 mod recover;
 mod replica;
 pub(crate) mod replicas;
@@ -56,6 +58,7 @@ use futures_util::future::BoxFuture;
 use log_store::{
     GroupState, Log, LogId, LogSlice, ReplicaId, Vote,
     config::LogConfig,
+    coverage,
     leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
     producer_state::Producer,
@@ -788,6 +791,7 @@ impl Partition {
             marks.boundary = Some((boundary, members));
             marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
             marks.purge_target = boundary.log_id.index;
+            coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target > 0);
         }
         // When a replica loses leadership, openraft forgets a purge that was waiting for a follower. So request the
         // purge again. The new request takes effect once the idle Raft task has been stopped and restarted. If the task

@@ -179,17 +179,7 @@ pub(crate) fn values(partition: &Arc<Partition>, from: i64) -> Vec<(i64, String)
 /// Collects the record values in `slices`, starting at offset `from`. Returns the next offset.
 fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>) -> i64 {
     let mut next = from;
-    let pieces = slices.into_iter().map(|slice| match slice {
-        LogSlice::Bytes(bytes) => bytes.to_vec(),
-        LogSlice::File { file, position, len } => {
-            let mut bytes = vec![0; len];
-            file.read_exact_at(&mut bytes, position).unwrap();
-            bytes
-        }
-    });
-    // Concatenate the slices, because a batch not yet written to its segment is returned as two slices.
-    let mut bytes = pieces.collect::<Vec<_>>().concat().into();
-    while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
+    for batch in batches_of(slices) {
         assert!(batch.is_crc_valid());
         let mut decompressor = log_store::batch::compression::RecordDecompressor::default();
         for record in batch.records_in(&mut decompressor).unwrap() {
@@ -201,6 +191,20 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
         next = next.max(batch.next_offset());
     }
     next
+}
+
+fn batches_of(slices: Vec<LogSlice>) -> Vec<RecordBatch> {
+    let pieces = slices.into_iter().map(|slice| match slice {
+        LogSlice::Bytes(bytes) => bytes.to_vec(),
+        LogSlice::File { file, position, len } => {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, position).unwrap();
+            bytes
+        }
+    });
+    // Concatenate the slices, because a batch not yet written to its segment is returned as two slices.
+    let mut bytes = pieces.collect::<Vec<_>>().concat().into();
+    std::iter::from_fn(|| RecordBatch::take_first(&mut bytes).unwrap()).collect()
 }
 
 /// The leadership change counter must not repeat after a restart: other nodes use it to tell whether their view of this

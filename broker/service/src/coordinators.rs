@@ -38,7 +38,7 @@ use std::{
 use alluvium_formats::records::joined;
 use consumer_groups::{Outcome, Record, Token, partition_for};
 use log_store::{
-    Marker, RecordBatch,
+    Marker, RecordBatch, Threshold,
     batch::{BatchBuilder, TRANSACTIONAL_BIT, compression::RecordDecompressor},
     log::Waiting,
 };
@@ -59,15 +59,16 @@ use crate::{
 };
 
 /// Maximum size of the records in one batch. A single record may exceed it.
-const BATCH_BYTES: usize = 512 << 10;
+const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);
 /// Read size when loading a partition.
-const LOAD_BYTES: usize = 1 << 20;
+const LOAD_BYTES: Threshold<usize> = Threshold::new("coordinator read", 1..=1 << 20);
 /// A coordinator log below this size is not replaced by a snapshot of its state. A new coordinator may therefore have
 /// to replay this much per partition, even if the state is small.
-const REWRITE_ABOVE: u64 = 256 << 10;
+const REWRITE_ABOVE: Threshold<u64> = Threshold::new("coordinator rewrite", 2048..=256 << 10);
 /// Delay between appending a state snapshot and deleting the log records that precede it. This limits how often a busy
 /// partition takes snapshots, and gives followers and consumers time to read past the records to be deleted.
-const TRIM_DELAY: Duration = Duration::from_secs(1);
+const TRIM_DELAY: Threshold<Duration> =
+    Threshold::new("coordinator trim delay", Duration::from_millis(50)..=Duration::from_secs(1));
 /// A load that takes longer than this is logged.
 const SLOW_LOAD: Duration = Duration::from_secs(1);
 /// How long requests wait for the commit of an append; the default of Kafka's `offsets.commit.timeout.ms`.
@@ -484,7 +485,7 @@ impl<M: StateMachine> Active<M> {
 
 /// The log size above which the log is replaced by a snapshot of the state.
 fn rewrite_above(live_bytes: usize) -> u64 {
-    REWRITE_ABOVE.max(live_bytes as u64 * 4)
+    REWRITE_ABOVE.get().max(live_bytes as u64 * 4)
 }
 
 impl<M: StateMachine> Host<M> {
@@ -782,7 +783,7 @@ impl<M: StateMachine> Host<M> {
         while offset < offsets.high_watermark {
             let read = self.partition.read(
                 offset,
-                LOAD_BYTES,
+                LOAD_BYTES.get(),
                 true,
                 Isolation::ReadUncommitted,
                 Waiting::ForDisk,
@@ -908,7 +909,7 @@ impl<M: StateMachine> Host<M> {
     /// Trims the records that precede the state snapshot at `offset`. The snapshot is fully committed, so trimming is
     /// safe even if the leader epoch has changed since.
     async fn trim(self: Arc<Self>, offset: i64) {
-        tokio::time::sleep(TRIM_DELAY).await;
+        tokio::time::sleep(TRIM_DELAY.get()).await;
         let trimmed = self.partition.trim(offset).await;
         if let Err(error @ ReplicationError::Storage(_)) = &trimmed {
             tracing::warn!(partition = ?self.partition, "failed to trim the coordinator's log: {error}");
@@ -931,7 +932,9 @@ fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
     let mut last = None;
     for record in records {
         let is_other = last.replace(record.transaction).is_some_and(|last| last != record.transaction);
-        if !builder.is_empty() && (is_other || builder.uncompressed_size() + record.size() > BATCH_BYTES) {
+        if !builder.is_empty()
+            && (is_other || builder.uncompressed_size() + record.size() > BATCH_BYTES.get())
+        {
             batches.push(std::mem::take(&mut builder).build());
         }
         if let Some((producer_id, epoch)) = record.transaction.filter(|_| builder.is_empty()) {
@@ -1012,7 +1015,7 @@ mod tests {
         let record =
             |size: usize| Record::new(Bytes::from(vec![b'k'; 4]), Some(Bytes::from(vec![b'v'; size])));
         assert!(batches(&[], 0).is_empty());
-        let made = batches(&[record(10), record(BATCH_BYTES), record(20), record(30)], 7);
+        let made = batches(&[record(10), record(BATCH_BYTES.get()), record(20), record(30)], 7);
         assert_eq!(made.iter().map(RecordBatch::record_count).collect::<Vec<_>>(), [1, 1, 2]);
         assert!(made.iter().all(|batch| batch.is_crc_valid() && batch.max_timestamp() == 7));
         let of = |producer| Record { transaction: Some((producer, 3)), ..record(1) };

@@ -15,9 +15,10 @@ use std::{
 
 use super::{Log, Slot, read::View};
 use crate::{
-    BatchHeader, LogStoreError, RecordBatch,
+    BatchHeader, LogStoreError, RecordBatch, Threshold,
     batch::{BatchError, HEADER_BYTES},
     compaction::{Filter, Gap, OffsetMap, Retained, Rules},
+    coverage,
     disk::{Access, DiskFile, temporary_name, write_cache_file},
     partition_files::remove_file,
     segment::{HeaderWalk, Segment, SegmentIndex, raft_file::SegmentStats},
@@ -32,9 +33,9 @@ pub(crate) const CLEANED: &str = "cleaner-offset-checkpoint";
 const CLEANED_VERSION: &str = "\nversion 2\n";
 
 /// Read size in bytes.
-const READ_CHUNK_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: Threshold<usize> = Threshold::new("compaction read", 128..=1 << 20);
 /// Write size in bytes. Kept small because other I/O waits for each write.
-const WRITE_CHUNK_BYTES: usize = 128 << 10;
+const WRITE_CHUNK_BYTES: Threshold<usize> = Threshold::new("compaction write", 1..=128 << 10);
 
 /// The range of a log that is eligible for compaction.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -154,6 +155,7 @@ impl Log {
                     && header.last_offset() >= dirty_range.from
                     && !(header.is_transactional() && (rules.is_aborted)(header));
                 if has_keys && !keys.insert_batch(batch, dirty_range.from)? {
+                    coverage::mark("the offset map fills up");
                     upto = header.base_offset;
                     return Ok(false);
                 }
@@ -297,6 +299,7 @@ impl Log {
             state.hints = Default::default();
             first
         };
+        coverage::mark_if("compaction merges segments", || old.len() > 1);
         self.replace_files(old, &segment, &path)?;
         if segment.is_gone() {
             // Retention has deleted the segment in the meantime. If that happened before the rename, the rename
@@ -366,7 +369,7 @@ fn each_batch(
     let open = view.segment.handle()?;
     let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.stats.bytes)
         .expecting(view.segment.base_offset())
-        .reading(READ_CHUNK_BYTES);
+        .reading(READ_CHUNK_BYTES.get());
     while let Some(found) = walk.next_waiting()? {
         if !should_continue(found.header.size()) {
             return Ok(None);
@@ -474,7 +477,7 @@ impl<'a> Output<'a> {
         index.add(stats, self.base_offset, &batch.head, &header, self.interval, appended_ms);
         self.buffer.extend_from_slice(&batch.head);
         self.buffer.extend_from_slice(&batch.records);
-        if self.buffer.len() >= WRITE_CHUNK_BYTES { self.write() } else { Ok(()) }
+        if self.buffer.len() >= WRITE_CHUNK_BYTES.get() { self.write() } else { Ok(()) }
     }
 
     /// Writes the buffer and forces write-back, so the final sync has little to do.

@@ -12,7 +12,7 @@ use std::{io, path::Path, sync::Arc};
 
 use super::{Log, Slot};
 use crate::{
-    GroupState, LogEnd, LogId, LogStoreError,
+    GroupState, LogEnd, LogId, LogStoreError, Threshold,
     config::LogConfig,
     disk::Access,
     leader_epochs,
@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// Read size when verifying whole batches.
-const VERIFY_CHUNK_BYTES: usize = 1 << 20;
+const VERIFY_CHUNK_BYTES: Threshold<usize> = Threshold::new("verification read", 128..=1 << 20);
 /// Read size when scanning only headers.
-const HEADER_SCAN_CHUNK_BYTES: usize = 64 << 10;
+const HEADER_SCAN_CHUNK_BYTES: Threshold<usize> = Threshold::new("header scan", 128..=64 << 10);
 
 /// Error reason for a segment file that may have been replaced by another of the same name.
 const BATCH_MISMATCH: &str =
@@ -221,13 +221,17 @@ impl Log {
         let below = target.unchecked.max(stats.bytes).min(end);
         let mut walk = HeaderWalk::new(path.clone(), &open, stats.bytes, stats.batches, end)
             .expecting(stats.end_offset)
-            .reading(if stats.bytes < below { HEADER_SCAN_CHUNK_BYTES } else { VERIFY_CHUNK_BYTES });
+            .reading(if stats.bytes < below {
+                HEADER_SCAN_CHUNK_BYTES.get()
+            } else {
+                VERIFY_CHUNK_BYTES.get()
+            });
         while stats.end_offset < target.end_offset {
             let Some(found) = walk.next_waiting()? else { break };
             if found.position >= target.unchecked {
                 walk.body(&found)?;
             } else if found.position + found.header.size() as u64 >= target.unchecked {
-                walk = walk.reading(VERIFY_CHUNK_BYTES);
+                walk = walk.reading(VERIFY_CHUNK_BYTES.get());
             }
             let expected = leader_epochs::epoch_of(&state.terms, found.header.base_offset);
             if expected.is_some_and(|epoch| epoch != found.header.partition_leader_epoch) {
@@ -348,7 +352,7 @@ impl Log {
         }
         let open = slot.segment.handle()?;
         let mut walk = HeaderWalk::new(slot.segment.path(), &open, 0, 0, slot.stats.bytes)
-            .reading(HEADER_SCAN_CHUNK_BYTES);
+            .reading(HEADER_SCAN_CHUNK_BYTES.get());
         while let Some(found) = walk.next_waiting()? {
             if found.header.last_offset() >= floor_offset {
                 // A batch merged by compaction stands for several Raft entries, one per offset; see
@@ -431,7 +435,7 @@ fn check_last_batches(
 ) -> Result<(), LogStoreError> {
     let (position, ordinal) = index.offsets.last().map_or((0, 0), |it| (u64::from(it.position), it.ordinal));
     let mut walk = HeaderWalk::new(path.to_owned(), open, position, ordinal, stats.bytes)
-        .reading(HEADER_SCAN_CHUNK_BYTES);
+        .reading(HEADER_SCAN_CHUNK_BYTES.get());
     if position == 0 {
         walk = walk.expecting(base_offset);
     }

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::{Boundary, Hint, Log, LogRead, LogSlice, Slot, State};
 use crate::{
-    BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch,
+    BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch, Threshold,
     batch::HEADER_BYTES,
     disk::Waiting,
     partition_files::is_missing,
@@ -28,7 +28,7 @@ use crate::{
 /// `sendfile` avoids the copy. A larger value would also serve small partitions almost entirely from the map, even data
 /// just read from disk. In a test that read 64 partitions of 11 MB, a value of 16 MiB took 50% more CPU per byte. This
 /// held with both a cold and a warm cache.
-const TAIL_BYTES: u64 = 1 << 20;
+const TAIL_BYTES: Threshold<u64> = Threshold::new("tail read", 0..=1 << 20);
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
 fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
@@ -510,7 +510,7 @@ impl Log {
             // enough for older bytes: header reads or read-ahead may have cached just the two ends of the range, and
             // this thread would block on the pages in between.
             let resident = waiting == Waiting::Never
-                && view.written - start <= TAIL_BYTES
+                && view.written - start <= TAIL_BYTES.get()
                 && handle.is_resident(start, len).map_err(failed("read"))?;
             if resident || handle.file.descriptor().is_none() {
                 let bytes = handle.bytes(start, len).map_err(failed("map"))?;

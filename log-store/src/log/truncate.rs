@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use super::{Boundary, Hint, Log, Slot, State};
-use crate::{LogEnd, LogId, LogStoreError, partition_files::remove_file, segment::Segment};
+use crate::{LogEnd, LogId, LogStoreError, coverage, partition_files::remove_file, segment::Segment};
 
 impl Log {
     /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned log end
@@ -52,6 +52,7 @@ impl Log {
         first_removed: &Boundary,
     ) -> Result<(), LogStoreError> {
         while state.active().base_offset() > first_removed.segment {
+            coverage::mark("a truncation crosses a segment boundary");
             let gone = state.segments.pop_back().expect("a batch lies in an older segment");
             state.pending_deletion.push(gone.segment);
         }
@@ -83,6 +84,7 @@ impl Log {
                 // Either the first removed batch has left the in-memory tail, or the segment's index is no longer in
                 // memory. Rebuild the statistics and the index from the file.
                 _ => {
+                    coverage::mark("a truncation rebuilds the index");
                     let open = slot.segment.handle()?;
                     let append_ms = slot.stats.last_append_ms;
                     let (stats, index) =
@@ -164,6 +166,7 @@ impl Log {
         }
         let next_offset = state.next_offset;
         let slot = state.segments.front_mut().expect("a log has an active segment");
+        coverage::mark_if("a purge leaves no batch", || first_kept.is_none());
         if first_kept.is_none() && !slot.is_empty() {
             obsolete.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
         } else if let Some(kept) = first_kept {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     BatchHeader, GroupState, Log, LogEnd, LogStoreError, RecordBatch, ReplicaId, Segment, SegmentPool,
-    WalRecord,
+    Threshold, WalRecord,
     batch::HEADER_BYTES,
     data_directory::{DataDirectory, META},
     disk::{Access, Advice, Disk, DiskFile},
@@ -35,10 +35,10 @@ use crate::{
 };
 
 /// Number of segment files that recovery keeps open while it writes batches.
-const OPEN_FILES: usize = 256;
+const OPEN_FILES: Threshold<usize> = Threshold::new("files open in recovery", 1..=256);
 /// Up to this many files are synced individually. Above that, the whole file system is synced if the platform supports
 /// it.
-const MAX_INDIVIDUAL_SYNCS: usize = 256;
+const MAX_INDIVIDUAL_SYNCS: Threshold<usize> = Threshold::new("syncs in recovery", 1..=256);
 
 /// A batch whose data is stored in the WAL.
 struct WalBatch {
@@ -674,7 +674,7 @@ impl<'a> Redo<'a> {
         if let Some(file) = self.open.get(&(replica, segment)) {
             return Ok(Arc::clone(file));
         }
-        if self.open.len() >= OPEN_FILES {
+        if self.open.len() >= OPEN_FILES.get() {
             self.open.clear();
         }
         let path = self.segment_path(replica, segment);
@@ -748,7 +748,7 @@ impl<'a> Redo<'a> {
 
     /// Makes the changed segments and their directories durable.
     pub(super) fn sync(&self, mutation: Mutation) -> Result<(), LogStoreError> {
-        if self.touched.len() > MAX_INDIVIDUAL_SYNCS && !crate::sys::IS_PORTABLE {
+        if self.touched.len() > MAX_INDIVIDUAL_SYNCS.get() && !crate::sys::IS_PORTABLE {
             return self.disk.sync_file_system(self.data).map_err(LogStoreError::io("sync", self.data));
         }
         for (replica, segment) in

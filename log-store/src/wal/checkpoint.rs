@@ -38,7 +38,8 @@ use super::{
     take_sized,
 };
 use crate::{
-    ControlEntry, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, Segment, TermStart, Vote,
+    ControlEntry, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, Segment, TermStart, Threshold,
+    Vote,
     disk::{Access, Disk, write_file_atomically},
     error::doctor,
     partition_files::is_missing,
@@ -51,7 +52,7 @@ const HEADER: usize = 42;
 const TABLE_ROW: usize = 16;
 /// A checkpoint syncs up to this many segments individually. Above that, it syncs the whole file system if the platform
 /// supports it.
-const MAX_INDIVIDUAL_SYNCS: usize = 256;
+const MAX_INDIVIDUAL_SYNCS: Threshold<usize> = Threshold::new("syncs of a checkpoint", 1..=256);
 
 /// File name of the checkpoint.
 pub const CHECKPOINT: &str = "checkpoint";
@@ -223,7 +224,7 @@ pub fn sync_segments(
     dirty: &[Arc<Segment>],
     before_sync: impl Fn(&Segment) -> Result<(), LogStoreError>,
 ) -> Result<(), LogStoreError> {
-    if dirty.len() > MAX_INDIVIDUAL_SYNCS && !crate::sys::IS_PORTABLE {
+    if dirty.len() > MAX_INDIVIDUAL_SYNCS.get() && !crate::sys::IS_PORTABLE {
         dirty
             .iter()
             .try_for_each(|segment| before_sync(segment).and_then(|()| segment.rewrite_all_recovered()))?;

@@ -31,7 +31,7 @@ use std::{
 
 use bytes::{BufMut, BytesMut};
 use futures_util::{StreamExt, future::join_all, stream};
-use log_store::{ReplicaId, Vote};
+use log_store::{ReplicaId, Threshold, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
 use self::scan::Scan;
@@ -64,7 +64,7 @@ const MAX_BACKOFF: u32 = 16;
 /// It still campaigns eventually, because a peer's replica may be offline.
 const UNREACHABLE_RANK: usize = 40;
 /// Maximum concurrent elections per node. Thousands at once would time out and restart.
-const MAX_CONCURRENT_ELECTIONS: usize = 256;
+const MAX_CONCURRENT_ELECTIONS: Threshold<usize> = Threshold::new("concurrent elections", 2..=256);
 /// Timeout for a leadership transfer. After it, the target is asked to start an election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for leadership transfers: this time, plus `SHUTDOWN_TIME_PER_LEADER` for each of them, up
@@ -469,11 +469,11 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
     let mut scan = Scan::default();
     let queue = Arc::new(ElectionQueue {
         waiting: Mutex::default(),
-        turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
+        turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS.get()),
     });
     loop {
         // Scanning thousands of Raft groups slows down elections, so scan less often while many elections are queued.
-        let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS;
+        let ahead = lock(&queue.waiting).len() / MAX_CONCURRENT_ELECTIONS.get();
         tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
         // A queued replica is checked when its turn comes, or if it changes before that.

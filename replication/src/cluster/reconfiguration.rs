@@ -23,7 +23,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
-use log_store::{EntryHead, ReplicaId};
+use log_store::{EntryHead, ReplicaId, Threshold};
 use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// Maximum concurrent membership changes per node.
-const MAX_CONCURRENT_CHANGES: usize = 16;
+const MAX_CONCURRENT_CHANGES: Threshold<usize> = Threshold::new("concurrent membership changes", 2..=16);
 
 /// If a membership change takes longer than this, it gives up its slot so that another Raft group can proceed. The
 /// change is retried later.
@@ -315,7 +315,7 @@ impl Reconfiguration {
             // A new node must join the metadata group before the other Raft groups can use it. The metadata group is
             // therefore exempt from the limit on concurrent changes.
             let has_room =
-                changing.len() < MAX_CONCURRENT_CHANGES || replica == self.context.metadata.replica();
+                changing.len() < MAX_CONCURRENT_CHANGES.get() || replica == self.context.metadata.replica();
             if !has_room || !changing.insert(replica) {
                 return None;
             }

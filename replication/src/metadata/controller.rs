@@ -14,7 +14,10 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use log_store::config::{JOB_SETTINGS, QUEUE_SETTINGS, SCHEMA_SETTINGS};
+use log_store::{
+    Threshold,
+    config::{JOB_SETTINGS, QUEUE_SETTINGS, SCHEMA_SETTINGS},
+};
 use uuid::Uuid;
 
 use super::{
@@ -26,7 +29,7 @@ use crate::{ReplicationError, context::NodeContext, membership::Membership, task
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this number of partitions on, a topic's record is worth replacing with deltas.
-const LARGE_TOPIC: usize = 1000;
+const LARGE_TOPIC: Threshold<usize> = Threshold::new("large topic", 1..=1000);
 
 /// Makes metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
@@ -337,7 +340,9 @@ impl Controller {
     /// topics do not raise the level, because that prevents a downgrade.
     fn deltas_for(&self, records: &[MetadataRecord]) -> Option<MetadataRecord> {
         let is_large_move = |record: &MetadataRecord| match record {
-            MetadataRecord::Topic(topic) => topic.partitions.len() >= LARGE_TOPIC && !topic.is_settled(),
+            MetadataRecord::Topic(topic) => {
+                topic.partitions.len() >= LARGE_TOPIC.get() && !topic.is_settled()
+            }
             _ => false,
         };
         let sets_levels = records.iter().any(|record| matches!(record, MetadataRecord::Features(_)));

@@ -2,6 +2,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
+use log_store::Threshold;
 
 use super::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK};
 use crate::{
@@ -11,6 +12,9 @@ use crate::{
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT},
     raft::transport::Target,
 };
+
+/// How many IDs of a block a node gives out.
+const USED_PRODUCER_IDS: Threshold<i64> = Threshold::new("producer ID block", 1..=PRODUCER_ID_BLOCK);
 
 /// Sends requests to the active controller, which may be this node.
 pub(crate) struct ControllerClient {
@@ -105,6 +109,7 @@ impl ControllerClient {
                 }
                 false => self.request_producer_ids().await?,
             };
+            ids.end = ids.start + USED_PRODUCER_IDS.get();
         }
         ids.next().ok_or(ReplicationError::NotLeader)
     }

@@ -122,7 +122,7 @@ impl MetadataRecord {
         const MAX_BYTES: usize = 256 << 10;
         std::iter::from_fn(move || {
             let mut bytes = 0;
-            let fitting = records.iter().take(super::REWRITE_BATCH).take_while(|record| {
+            let fitting = records.iter().take(super::REWRITE_BATCH.get()).take_while(|record| {
                 bytes += record.encode().len();
                 bytes <= MAX_BYTES
             });

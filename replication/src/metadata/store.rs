@@ -8,13 +8,14 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
 use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features};
 use crate::{Partition, ReplicationError, lock};
 
 /// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
-const REWRITE_BYTES: u64 = 32 << 20;
+const REWRITE_BYTES: Threshold<u64> = Threshold::new("metadata rewrite bytes", 4096..=32 << 20);
 
 /// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
 /// and IDs. The guard is valid only in the leader epoch in which it was acquired. After that epoch, another controller
@@ -45,6 +46,7 @@ impl MetadataStore {
     pub(crate) fn new(metadata: Arc<Partition>, static_settings: Configs) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
         image.catch_up(&metadata)?;
+        test_hook! { crate::tests::cluster::rare::images::check(&image, &metadata); }
         Ok(Self {
             metadata,
             image: ArcSwap::from_pointee(image),
@@ -77,6 +79,7 @@ impl MetadataStore {
         if image.next_offset == before.next_offset {
             return Ok(before);
         }
+        test_hook! { crate::tests::cluster::rare::images::check(&image, &self.metadata); }
         let image = Arc::new(image);
         self.image.store(Arc::clone(&image));
         Ok(image)
@@ -131,6 +134,7 @@ impl MetadataStore {
         // The metadata change that triggered this compaction is already committed, so log a compaction error instead of
         // returning it.
         if let Err(error) = self.rewrite_if_long(**change_lock).await {
+            coverage::mark("a metadata rewrite is interrupted");
             tracing::warn!(%error, "failed to compact the metadata log; will retry after the next change");
         }
     }
@@ -138,7 +142,7 @@ impl MetadataStore {
     async fn rewrite_if_long(&self, epoch: i32) -> Result<(), ReplicationError> {
         let image = self.image();
         let is_large =
-            self.log_bytes()? >= REWRITE_BYTES.max(4 * self.compacted_bytes.load(Ordering::Relaxed));
+            self.log_bytes()? >= REWRITE_BYTES.get().max(4 * self.compacted_bytes.load(Ordering::Relaxed));
         if !is_large && !image.wants_rewrite(self.metadata.offsets()?.log_start) {
             return Ok(());
         }

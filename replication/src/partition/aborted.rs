@@ -10,7 +10,7 @@ use std::{
 };
 
 use log_store::{
-    Entry, Log, LogId, Marker,
+    Entry, Log, LogId, Marker, coverage,
     log::Waiting,
     producer_state::{EndedTransaction, ProducerState},
 };
@@ -94,6 +94,7 @@ impl Partition {
         let at = Boundary { log_id: LogId { term: 0, index: first - 1 }, next_offset: end };
         let mut state = producers_at(at, &self.directory(), &log, &self.files, self.now_ms())?;
         let read = Closed::take(&mut state);
+        coverage::mark_if("aborted transactions are loaded from a snapshot", || !read.aborted.is_empty());
         let mut closed = lock(&self.closed);
         let gone = closed.keys().take_while(|end| **end <= log.log_start()).count();
         (0..gone).for_each(|_| _ = closed.pop_first());

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use log_store::{RecordBatch, batch::marker::Marker};
+use log_store::{RecordBatch, batch::marker::Marker, coverage};
 use tokio::{
     sync::{Notify, oneshot},
     task::unconstrained,
@@ -233,6 +233,7 @@ impl Partition {
             Submit::Hibernating(waiting) => {
                 waiting.push((batch, ticket));
                 if waiting.len() == 1 {
+                    coverage::mark("an append wakes a hibernating leader");
                     self.start_waking();
                 }
             }

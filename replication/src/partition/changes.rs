@@ -8,13 +8,13 @@ use std::{
     },
 };
 
-use log_store::ReplicaId;
+use log_store::{ReplicaId, Threshold};
 use uuid::Uuid;
 
 use crate::lock;
 
 /// The number of changes that are kept. A reader that falls further behind must look at all replicas.
-const KEPT_CHANGES: usize = 32 << 10;
+const KEPT_CHANGES: Threshold<usize> = Threshold::new("kept changes", 1..=32 << 10);
 
 /// A replica that has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +52,7 @@ impl ChangeLog {
     /// Records a change. Call this once the change is visible to other threads, because a reader looks only once.
     pub(crate) fn note(&self, changed: Changed) {
         let mut recent = lock(&self.recent);
-        if recent.len() == KEPT_CHANGES {
+        if recent.len() == KEPT_CHANGES.get() {
             recent.pop_front();
         }
         recent.push_back(changed);
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(log.since(102).1, Some([changed(1)].into()));
         assert_eq!(log.since(103).1, Some([].into()));
         assert_eq!((log.since(99).1, log.since(104).1), (None, None), "versions of another process");
-        (0..KEPT_CHANGES).for_each(|_| log.note(changed(3)));
+        (0..KEPT_CHANGES.get()).for_each(|_| log.note(changed(3)));
         assert_eq!((log.since(102).1, log.since(103).1), (None, Some([changed(3)].into())));
         let before = log.version();
         log.note_all();

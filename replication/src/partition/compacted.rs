@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use log_store::LogId;
+use log_store::{LogId, coverage};
 use openraft::raft::AppendEntriesRequest;
 
 use super::{Partition, Role, recover::HEADS_AT_A_TIME, replicas::RaftSetup};
@@ -57,6 +57,7 @@ impl Partition {
         if !self.flushed().await || self.is_flushing() {
             return Err(self.rejection());
         }
+        coverage::mark("a follower appends compacted entries without its Raft task");
         let applied = self.apply_committed(last);
         applied.inspect_err(|error| self.fail(&error.to_string()))?;
         Ok(None)
@@ -83,7 +84,7 @@ impl Partition {
         let mut results = Vec::new();
         loop {
             let next = lock(&self.marks).applied.map_or(0, |applied| applied.index + 1);
-            let heads = self.log().merged_heads(next..last.index + 1, HEADS_AT_A_TIME)?;
+            let heads = self.log().merged_heads(next..last.index + 1, HEADS_AT_A_TIME.get())?;
             if heads.is_empty() {
                 break;
             }

@@ -28,7 +28,7 @@ use std::{
 };
 
 use log_store::{
-    BatchHeader, Marker,
+    BatchHeader, Marker, Threshold, coverage,
     producer_state::{EndedTransaction, Producer, ProducerState, SequenceCheck, check_sequence},
 };
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ const VERIFICATION_TTL: Duration = Duration::from_secs(60);
 /// batch. A client chooses the epoch, so without a limit it could add 32,767 entries for each producer.
 const MAX_PENDING_EPOCHS: usize = 2;
 /// A partition remembers the producers whose first batch it rejected. This is the maximum number that it remembers.
-const MAX_REJECTED_PRODUCERS: usize = 1024;
+const MAX_REJECTED_PRODUCERS: Threshold<usize> = Threshold::new("rejected producers", 2..=1024);
 
 /// The result of checking a batch.
 #[derive(Debug, PartialEq, Eq)]
@@ -180,6 +180,7 @@ pub(crate) struct Producers {
 impl Producers {
     /// Records that this replica became leader. It may not know which batches were rejected before the election.
     pub(crate) fn elected(&mut self) {
+        coverage::mark_if("the same replica leads again", || self.untracked_until.is_some());
         self.untracked_until = Some(Instant::now());
     }
 
@@ -192,7 +193,10 @@ impl Producers {
             return;
         }
         let now = Instant::now();
-        if self.rejected.len() >= MAX_REJECTED_PRODUCERS && !self.rejected.contains_key(&(producer, epoch)) {
+        if self.rejected.len() >= MAX_REJECTED_PRODUCERS.get()
+            && !self.rejected.contains_key(&(producer, epoch))
+        {
+            coverage::mark("too many producers are rejected to track");
             self.rejected.clear();
             self.untracked_until = Some(now);
         }

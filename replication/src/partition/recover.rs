@@ -9,7 +9,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use log_store::{GroupState, Log, LogId, log::EntryHead, producer_state::ProducerState};
+use log_store::{GroupState, Log, LogId, Threshold, coverage, log::EntryHead, producer_state::ProducerState};
 use openraft::StoredMembership;
 
 use super::{
@@ -169,6 +169,7 @@ fn recovered(
             let saved = saved_producers::read(state, log, files, (floor.max(covered), applied), now_ms);
             match saved.filter(|(saved, _)| Some(saved.next_offset) > begun) {
                 Some((saved, producers)) => {
+                    coverage::mark("recovery uses the producer state of a checkpoint");
                     marks.producers_saved = saved.log_id.index;
                     replayed(producers, log, saved.log_id.index + 1, applied, now_ms)?
                 }
@@ -193,7 +194,7 @@ pub(super) fn boundary_at(log: &Log, index: u64) -> Result<Boundary, Replication
 }
 
 /// Number of headers to read at a time.
-pub(super) const HEADS_AT_A_TIME: usize = 1024;
+pub(super) const HEADS_AT_A_TIME: Threshold<usize> = Threshold::new("headers to replay", 1..=1024);
 
 /// Rebuilds the committed producer state as of entry `at`: loads the newest `.snapshot` file at or below that entry's
 /// offset, then replays the later batch headers.
@@ -227,12 +228,13 @@ pub(super) fn producers_at(
             }
             break;
         }
+        coverage::mark("a producer snapshot is missing");
     }
     replayed(producers, log, next, applied, now_ms)
 }
 
 /// Replays the entries from `next` through `applied` into the producer state.
-fn replayed(
+pub(super) fn replayed(
     mut producers: ProducerState,
     log: &Log,
     mut next: u64,
@@ -240,7 +242,7 @@ fn replayed(
     now_ms: i64,
 ) -> Result<ProducerState, ReplicationError> {
     while next <= applied.index {
-        let heads = log.merged_heads(next..applied.index + 1, HEADS_AT_A_TIME)?;
+        let heads = log.merged_heads(next..applied.index + 1, HEADS_AT_A_TIME.get())?;
         let Some(last) = heads.last() else { break };
         next = last.last_entry().index + 1;
         for head in heads {

@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use log_store::{
-    Log, LogId, LogStoreError, RecordBatch, ReplicaId, Vote, batch::crc32c, producer_state::ProducerState,
-    wal::WalRecord,
+    Log, LogId, LogStoreError, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage,
+    producer_state::ProducerState, wal::WalRecord,
 };
 use openraft::{EmptyNode, Membership, StoredMembership};
 use tokio::sync::oneshot;
@@ -384,6 +384,7 @@ impl Partition {
         }
         self.set_commits(Commits::Timely);
         if removed {
+            coverage::mark("a leader is removed from its voters");
             // openraft lets a leader keep leading after it is demoted to learner, so stop serving explicitly. The
             // periodic check for leaderless partitions then starts an election. For the metadata group, the progress
             // watchdog triggers the election instead.
@@ -409,6 +410,7 @@ impl Partition {
             }
             self.in_sync.store(u32::MAX, Ordering::Relaxed);
             *submit = self.raft_handle().map_or(Submit::Closed, Submit::Open);
+            coverage::mark_if("a leader inherits an open transaction", || marks.unstable.is_some());
             (marks.role, marks.epoch) = (Role::Serving, epoch_of(term));
         }
         tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
@@ -533,6 +535,7 @@ impl Partition {
             ticket.fail(&error);
         }
         let joined = lock(&self.producers).lose_in_flight();
+        coverage::mark_if("a retry waits for a batch whose leader is deposed", || !joined.is_empty());
         for completion in joined {
             completion.complete(Err(error.clone()));
         }
@@ -722,6 +725,9 @@ impl Partition {
         };
         self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
         let replica = self.replica;
+        coverage::mark_if("a snapshot replaces a replica's log", || !self.internal && !self.is_blank());
+        coverage::mark_if("a new replica starts from a snapshot", || self.is_blank());
+        coverage::mark_if("a snapshot has an open transaction", || known.first_unstable_offset().is_some());
         let (sender, durable) = oneshot::channel();
         let snapshot = contents.encode();
         let work = if self.log().last_log_id().is_some_and(|end| end.index >= last.index) {

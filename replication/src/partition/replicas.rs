@@ -31,8 +31,8 @@ use std::{
 use futures_util::future::join_all;
 use imbl::ordmap::DiffItem;
 use log_store::{
-    GroupState, Log, LogId, ReplicaId, config::LogConfig, recovery::RecoveredGroup, segment::SegmentPool,
-    wal::WalRecord,
+    GroupState, Log, LogId, ReplicaId, Threshold, config::LogConfig, coverage, recovery::RecoveredGroup,
+    segment::SegmentPool, wal::WalRecord,
 };
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
@@ -74,7 +74,7 @@ use crate::{
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 /// After creating this many replicas, `Replicas::reconcile` lets other tasks run.
-const CREATIONS_PER_TURN: usize = 32;
+const CREATIONS_PER_TURN: Threshold<usize> = Threshold::new("creations per turn", 1..=32);
 
 pub(crate) struct Replicas {
     options: NodeOptions,
@@ -419,6 +419,7 @@ impl Replicas {
                     found.configure(log_config(topic, &defaults));
                     if found.is_blank() && topic.begins(replica) {
                         // The node stopped after creating the replica but before initializing its Raft group.
+                        coverage::mark("a replica is recovered before its group began");
                         reconciled.made.push(self.begin(found, topic.initial_voters(partition)));
                     }
                 } else {
@@ -428,7 +429,7 @@ impl Replicas {
         }
         self.remove_unassigned_recovered(image);
         for (count, (topic, partition, replica)) in (1_usize..).zip(missing) {
-            if count.is_multiple_of(CREATIONS_PER_TURN) {
+            if count.is_multiple_of(CREATIONS_PER_TURN.get()) {
                 tokio::task::yield_now().await;
             }
             let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
@@ -502,6 +503,7 @@ impl Replicas {
     fn remove_unassigned_recovered(&self, image: &MetadataImage) {
         let found = std::mem::take(&mut *lock(&self.found));
         for partition in found.open.into_values() {
+            coverage::mark("a replica was unassigned while its node was down");
             let disposition = if found.may_be_newer {
                 FileDisposition::Kept
             } else {
@@ -675,6 +677,7 @@ impl Replicas {
             Some(topic) => log_config(topic, &defaults),
             None => defaults,
         };
+        coverage::mark("a replica restarts on a running node");
         let dir = self.options.data_dir.join(state.directory());
         let (pool, now_ms, reopened) = (Arc::clone(&self.pool), (self.options.now)(), Arc::clone(&partition));
         // Use a blocking thread, because this reads and verifies a whole segment.

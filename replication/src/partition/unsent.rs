@@ -6,14 +6,14 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, task::Waker};
 
-use log_store::{LogId, RecordBatch};
+use log_store::{LogId, RecordBatch, Threshold};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The cache budget in bytes, shared by all partitions that use the same flush queue (`Lane`).
-pub(crate) const UNSENT_BYTES: usize = 32 << 20;
+pub(crate) const UNSENT_BYTES: Threshold<usize> = Threshold::new("unsent bytes", 0..=32 << 20);
 /// A cached batch keeps its whole receive buffer in memory. Each batch therefore counts as at least this many bytes
 /// against the cache budget.
-const MIN_BYTES: usize = 16 << 10;
+const MIN_BYTES: Threshold<usize> = Threshold::new("unsent batch", 1..=16 << 10);
 
 /// The batches of one partition, in the order of the log.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl Unsent {
         if self.batches.back().is_some_and(|last| last.log_id.term != log_id.term) {
             self.batches.clear();
         }
-        let bytes = u32::try_from(batch.size().max(MIN_BYTES)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(batch.size().max(MIN_BYTES.get())).unwrap_or(u32::MAX);
         loop {
             if let Ok(_permit) = Arc::clone(budget).try_acquire_many_owned(bytes) {
                 return self.batches.push_back(Kept { log_id, batch: batch.clone(), followers, _permit });
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn batches_are_cached_until_sent_or_evicted() {
-        let budget = Arc::new(Semaphore::new(3 * MIN_BYTES));
+        let budget = Arc::new(Semaphore::new(3 * MIN_BYTES.get()));
         let mut unsent = Unsent::default();
         for index in [1, 2, 3, 5] {
             unsent.keep(LogId { term: 7, index }, &one_record_batch(), 2, &budget);
@@ -121,8 +121,8 @@ mod tests {
         assert!(take(8, 2, 1000).is_empty(), "a later leader may have other entries there");
         assert_eq!(take(7, 2, 1000), [2, 3], "no entry is left out");
         assert_eq!(take(7, 2, 1), [2]);
-        assert_eq!(budget.available_permits(), MIN_BYTES, "both followers have taken one");
+        assert_eq!(budget.available_permits(), MIN_BYTES.get(), "both followers have taken one");
         unsent.forget(5);
-        assert_eq!(budget.available_permits(), 3 * MIN_BYTES);
+        assert_eq!(budget.available_permits(), 3 * MIN_BYTES.get());
     }
 }

@@ -15,7 +15,7 @@ use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
 use futures_util::stream::{self, Stream};
 use log_store::{
-    Entry, Log, LogId, LogStoreError, Vote,
+    Entry, Log, LogId, LogStoreError, Threshold, Vote,
     compaction::follow,
     log::{EntryHead, QueuedWrite},
     wal::WalRecord,
@@ -41,17 +41,17 @@ use crate::{
 };
 
 /// Number of bytes that one read for replication loads into memory.
-const REPLICATION_BYTES: u64 = 1 << 20;
+const REPLICATION_BYTES: Threshold<u64> = Threshold::new("replication read", 256..=1 << 20);
 /// Replaces `REPLICATION_BYTES` for non-sequential reads. Such reads occur when a new leader finds a follower's log end
 /// by binary search. The follower probably already has the entries sent during that search, so the reads are kept
 /// small.
-const PROBE_BYTES: u64 = 16 << 10;
+const PROBE_BYTES: Threshold<u64> = Threshold::new("probe read", 1..=16 << 10);
 /// Entries more than this many bytes from the log end may no longer be in the page cache.
-const OLD_BYTES: u64 = 8 << 20;
+const OLD_BYTES: Threshold<u64> = Threshold::new("old entries", 0..=8 << 20);
 /// Backoff after failing to read entries for a follower.
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 /// Number of batch headers loaded into memory at a time when reading entries to apply them.
-const APPLY_HEADS: u64 = 256;
+const APPLY_HEADS: Threshold<u64> = Threshold::new("headers to apply", 1..=256);
 
 /// The storage of one group's log and vote.
 #[derive(Clone)]
@@ -155,7 +155,7 @@ impl RaftLog {
         // Uncommitted entries could be truncated while the blocking thread reads them, so that thread reads only
         // committed entries.
         let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
-        if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
+        if range.start < end && log.bytes_after(range.start) > OLD_BYTES.get() {
             let read = tasks::spawn_blocking(move || read_committed(&log, range.start..end, max_bytes));
             // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
@@ -234,7 +234,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             return Ok(guess.into());
         }
         let is_sequential = self.read_upto.unwrap_or(0) == start;
-        let max_bytes = if is_sequential { REPLICATION_BYTES } else { PROBE_BYTES };
+        let max_bytes = if is_sequential { REPLICATION_BYTES.get() } else { PROBE_BYTES.get() };
         let unsent = self.partition.take_unsent(range.clone(), max_bytes);
         let entries = match unsent.is_empty() {
             true => Box::pin(self.read(range, max_bytes, is_sequential)).await,
@@ -320,7 +320,7 @@ impl Iterator for Heads {
         if self.next >= self.end {
             return None;
         }
-        let until = self.end.min(self.next + APPLY_HEADS);
+        let until = self.end.min(self.next + APPLY_HEADS.get());
         match self.log.heads(self.next..until) {
             Ok(entries) if entries.is_empty() => {
                 self.next = self.end;

@@ -8,7 +8,7 @@
 //! | `Skipped`, `Skipped` | a guess that the follower has all entries up to the second one | no entries, and that one as the previous log ID |
 //! | …, a merged batch, `Skipped`, … | entries that compaction has emptied | the merged batch; or some of its entries one by one, if the follower needs that |
 
-use log_store::LogId;
+use log_store::{LogId, Threshold};
 use openraft::raft::AppendEntriesRequest;
 
 use super::entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft};
@@ -16,7 +16,7 @@ use super::entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft};
 type Request = AppendEntriesRequest<TypeConfig>;
 
 /// How many of a merged batch's entries one request lists one by one.
-const EXPANDED_ENTRIES: u32 = 1024;
+const EXPANDED_ENTRIES: Threshold<u32> = Threshold::new("expanded entries", 1..=1024);
 
 pub(super) fn skipped(log_id: LogId) -> RaftEntry {
     RaftEntry { log_id: to_raft(log_id), payload: Payload::Skipped }
@@ -59,7 +59,7 @@ pub(crate) fn has_merged(request: &Request) -> bool {
 /// Lists the entries of merged batches one by one, as openraft needs them on a follower. Drops the end of the request
 /// if it would get too long.
 pub(crate) fn expand(request: &mut Request) {
-    let mut left = EXPANDED_ENTRIES;
+    let mut left = EXPANDED_ENTRIES.get();
     for entry in std::mem::take(&mut request.entries) {
         let (Payload::Copy { batch, appended_ms }, entries @ 2..) = (&entry.payload, count(&entry)) else {
             request.entries.push(entry);

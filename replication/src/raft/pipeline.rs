@@ -17,7 +17,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture};
-use log_store::LogId;
+use log_store::{LogId, Threshold};
 use openraft::{
     AnyError,
     errors::{RPCError, Unreachable},
@@ -39,7 +39,7 @@ type Request = AppendEntriesRequest<TypeConfig>;
 type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Maximum number of requests in flight to one follower.
-const MAX_IN_FLIGHT: usize = 8;
+const MAX_IN_FLIGHT: Threshold<usize> = Threshold::new("pipeline depth", 1..=8);
 /// How long a commit index update is delayed if consumers read from the follower. They see the last records of a burst
 /// this much later.
 const COMMIT_DELAY_WITH_READERS: Duration = Duration::from_millis(2);
@@ -118,7 +118,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
     /// Whether another request may be taken from openraft.
     fn has_room(&self, own: &Partition, context: &Context<'_>) -> bool {
         self.in_flight.back().is_none_or(|last| {
-            self.in_flight.len() < MAX_IN_FLIGHT
+            self.in_flight.len() < MAX_IN_FLIGHT.get()
                 && !last.is_exclusive
                 && own.has_entries_after(last.last.map(|it| it.index), context.waker())
                 && own.lane().window().has_room()

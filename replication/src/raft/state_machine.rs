@@ -7,7 +7,7 @@
 use std::{io, sync::Arc};
 
 use futures_util::{Stream, TryStreamExt};
-use log_store::LogId;
+use log_store::{LogId, Threshold};
 use openraft::{
     OptionalSend, RaftSnapshotBuilder,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine},
@@ -21,7 +21,7 @@ use super::{
 use crate::Partition;
 
 /// Number of entries that are applied under one lock.
-const APPLY_BATCH: usize = 256;
+const APPLY_BATCH: Threshold<usize> = Threshold::new("entries to apply", 1..=256);
 
 pub(crate) struct StateMachine {
     partition: Arc<Partition>,
@@ -60,7 +60,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 batch.push((from_raft(&entry.log_id), entry.payload));
                 responders.push(responder);
             }
-            if ended || batch.len() == APPLY_BATCH {
+            if ended || batch.len() == APPLY_BATCH.get() {
                 if let Err(violation) = partition.apply(batch, results) {
                     partition.fail(&violation.to_string());
                     return Err(io::Error::other(violation));

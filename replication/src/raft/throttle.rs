@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
+use log_store::{Threshold, coverage};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{Partition, lock};
 
 /// Replication to a replica is throttled if the replica is missing more than this many bytes of committed data. The
 /// throttle does not apply while a commit is waiting for that replica.
-pub(crate) const FAR_BEHIND: u64 = 4 << 20;
+pub(crate) const FAR_BEHIND: Threshold<u64> = Threshold::new("far behind", 1024..=4 << 20);
 /// How often a throttled replication request checks whether it is holding up a commit.
 const URGENCY_CHECK: Duration = Duration::from_millis(100);
 
@@ -88,14 +89,15 @@ impl Backlog {
         let log = leader.log();
         let missing = log.bytes_after(last);
         let uncommitted = || log.bytes_after(leader.committed().map_or(0, |it| it.index));
-        if missing <= FAR_BEHIND || missing.saturating_sub(uncommitted()) <= FAR_BEHIND {
+        if missing <= FAR_BEHIND.get() || missing.saturating_sub(uncommitted()) <= FAR_BEHIND.get() {
             *self = Self::default();
             return None;
         }
+        coverage::mark("a follower is far behind");
         // `missing` is an estimate, so the difference can be negative.
         let written = self.missing.map_or(0, |before| missing.cast_signed() - before.cast_signed());
         self.missing = Some(missing.saturating_sub(bytes));
-        self.credit = (self.credit + written).clamp(-FAR_BEHIND.cast_signed(), MAX_CREDIT);
+        self.credit = (self.credit + written).clamp(-FAR_BEHIND.get().cast_signed(), MAX_CREDIT);
         let free = self.credit.clamp(0, bytes.cast_signed());
         self.credit -= free;
         Some(bytes - free.cast_unsigned())

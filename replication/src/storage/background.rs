@@ -21,10 +21,10 @@ use std::{
 };
 
 use log_store::{
-    GroupStates, LogStoreError, ReplicaId, Segment,
+    GroupStates, LogStoreError, ReplicaId, Segment, Threshold,
     disk::{Access, Disk, DiskFile, write_cache_file, write_file_atomically},
     producer_state::ProducerState,
-    sync_directory,
+    sync_directory, threshold,
     wal::{
         NewWalFile, WalFile, WalPosition,
         checkpoint::{Checkpoint, CorruptGroup, sync_segments},
@@ -37,12 +37,12 @@ use crate::{Partition, lock, wait, wait_for};
 /// After a segment becomes dirty, the node writes this many bytes before it fsyncs the segment. The value is large
 /// because each fsync of a file that has grown costs a file system journal commit, however little data is flushed. With
 /// 64 busy partitions, a third of this value caused three times as many journal commits.
-const SYNC_AFTER: u64 = 96 << 20;
+const SYNC_AFTER: Threshold<u64> = Threshold::new("writeback", 8192..=96 << 20);
 
 /// Writeback of a dirty segment starts each time the node has written this many more bytes. Without this, Linux writes
 /// back a whole file at once after the file has been dirty for 30 s. One such burst, 77 MB in 12 segments, delayed each
 /// WAL fsync by 170 ms.
-const WRITE_BACK_AFTER: u64 = 8 << 20;
+const WRITE_BACK_AFTER: Threshold<u64> = Threshold::new("writeback", 4096..=8 << 20);
 
 /// Minimum size of a chunk in throttled writeback. A smaller remainder is left to the segment's fsync. Writeback is
 /// throttled because large flushes delay WAL fsyncs. An unthrottled run wrote 100,000 records/s to a 260 MB/s disk.
@@ -315,8 +315,10 @@ impl Files {
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
         let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
+        let seed = threshold::seed();
         let run = move || {
             let _panic_guard = panic_guard;
+            threshold::draw_for_thread(seed);
             run();
         };
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
@@ -404,7 +406,7 @@ impl Files {
     pub(crate) fn wrote(&self, dirty: Vec<Arc<Segment>>, bytes: u64) {
         let mut syncing = lock(&self.syncing);
         let since = syncing.written;
-        let due = since + WRITE_BACK_AFTER;
+        let due = since + WRITE_BACK_AFTER.get();
         syncing.dirty.extend(dirty.into_iter().map(|segment| Dirty { segment, since, due }));
         syncing.written += bytes;
         if syncing.wake_at.is_some_and(|at| syncing.written >= at) {
@@ -591,14 +593,14 @@ impl Files {
                     Err(error) => return (self.fatal)(&error),
                 }
             } else if let Some(dirty) = syncing.dirty.pop_front().filter(|_| !syncing.stopping) {
-                let is_synced = syncing.written >= dirty.since + SYNC_AFTER;
+                let is_synced = syncing.written >= dirty.since + SYNC_AFTER.get();
                 drop(syncing);
                 let mut done = self.write_back(&dirty.segment);
                 if is_synced {
                     done = done.and_then(|()| dirty.segment.sync());
                 } else {
                     let mut syncing = lock(&self.syncing);
-                    let due = syncing.written + WRITE_BACK_AFTER;
+                    let due = syncing.written + WRITE_BACK_AFTER.get();
                     syncing.dirty.push_back(Dirty { due, ..dirty });
                 }
                 if let Err(error) = done {

@@ -18,6 +18,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use log_store::Threshold;
 use tokio::{
     runtime::Handle,
     sync::{Notify, Semaphore},
@@ -36,7 +37,7 @@ use crate::{
 /// run. This lets disk and CPU work overlap. If the threshold were above the bytes that producers have in flight,
 /// batches would move in lockstep: all received, then all written, then all acknowledged. Six producers, each with
 /// eight 16 KiB batches in flight, were 10% to 60% faster with this threshold than with 1 MiB.
-const SUBMIT_BYTES: usize = 128 << 10;
+const SUBMIT_BYTES: Threshold<usize> = Threshold::new("submitted bytes", 1..=128 << 10);
 
 /// One runtime's flush queue, and the other state that its partitions share.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ impl Lane {
             submit_signal: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
-            unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES)),
+            unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES.get())),
             proposals: Proposals::default(),
             window: Arc::default(),
             has_committed: AtomicBool::new(true),
@@ -141,7 +142,7 @@ impl Lane {
             let mut queued = lock(&self.queued);
             queued.bytes += work.bytes();
             queued.work.push(work.of_lane(self.number));
-            if queued.bytes >= SUBMIT_BYTES {
+            if queued.bytes >= SUBMIT_BYTES.get() {
                 self.submit(&mut queued);
             }
             !std::mem::replace(&mut queued.announced, true)

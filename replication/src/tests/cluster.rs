@@ -15,6 +15,8 @@
 //! These simulations heal every fault before checking the result. The `liveness` module tests faults that persist. It
 //! uses a wider set of faults, which `Fault` lists.
 //!
+//! The `rare` module also draws the thresholds, and adds transactions, compaction and restores.
+//!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
 mod faults;
@@ -23,6 +25,7 @@ mod lasting;
 mod liveness;
 mod metadata_rewrite;
 mod network;
+pub(crate) mod rare;
 mod recovery;
 pub(crate) mod scale;
 mod scenarios;
@@ -119,16 +122,20 @@ struct Member {
 
 impl Member {
     fn new(id: i32) -> Self {
-        let (dir, disk) = (super::memory_dir(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
         Self {
             id,
-            dir,
-            disk,
+            dir: super::memory_dir(),
+            disk: Arc::new(OverlayDisk::new(OverlayFaults::default())),
             limited: Mutex::default(),
             node: None,
             ahead_ms: Arc::default(),
             replica_limit: u64::MAX,
         }
+    }
+
+    /// Discards the unsynced writes of a node that is not running.
+    fn cut_power(&mut self, write_back_seed: u64) {
+        self.disk = Arc::new(OverlayDisk::new(OverlayFaults { write_back_seed, ..Default::default() }));
     }
 }
 
@@ -152,7 +159,7 @@ struct Cluster {
     /// Topic, offset and value of each acknowledged record sent by `Cluster::write`.
     acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
     /// The latest incarnation of each node, registered as soon as it starts serving.
-    running: Mutex<BTreeMap<i32, Weak<Node>>>,
+    running: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
 }
 
 const TOPICS: [&str; 2] = ["orders", "events"];
@@ -178,7 +185,7 @@ impl Cluster {
             seeds: (1..=nodes).collect(),
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
-            running: Mutex::default(),
+            running: Arc::default(),
         }
     }
 
@@ -250,7 +257,7 @@ impl Cluster {
             seeds: Vec::new(),
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
-            running: Mutex::default(),
+            running: Arc::default(),
         };
         for at in 0..cluster.members.len() {
             cluster.start_node(at).await;
@@ -299,6 +306,7 @@ impl Cluster {
             }),
             ..options_on(Arc::new(disk), member.dir.path(), &super::Clock::new())
         };
+        let options = rare::with_drawn_settings(options);
         let fatal = Arc::clone(&self.fatal);
         let mut faults = Faults::new(Arc::new(move |error| lock(&fatal).push(error.to_string())));
         faults.mutation = self.mutation;
@@ -337,12 +345,14 @@ impl Cluster {
         let Some(node) = member.node.take() else { return };
         tracing::info!(node = member.id, fall = ?crash_kind, "ends");
         self.network.leave(member.id);
+        lock(&self.running).remove(&member.id);
         let mut partitions = node.context.replicas.partitions();
         partitions.push(Arc::clone(&node.context.metadata));
         if let Some(peer_transport) = &node.context.peer_transport {
             peer_transport.stop();
         }
         // nothing more reaches the disk from here on
+        partitions.iter().for_each(|it| *lock(it.directory_owner()) = false);
         node.abandon();
         crate::partition::replicas::stop_raft_tasks(&partitions).await;
         let gone = Arc::downgrade(&node.context);
@@ -352,8 +362,7 @@ impl Cluster {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if crash_kind == CrashKind::PowerCut {
-            let write_back_seed = self.chance.below(1000);
-            member.disk = Arc::new(OverlayDisk::new(OverlayFaults { write_back_seed, ..Default::default() }));
+            member.cut_power(self.chance.below(1000));
         }
     }
 

@@ -1208,8 +1208,8 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
         is_pinned: false,
     };
     let known = MetadataRecord::Broker(bench.node.metadata().brokers[&1].clone());
-    for _ in 0..REWRITE_RECORDS.div_ceil(REWRITE_BATCH) {
-        let records = vec![known.clone(); REWRITE_BATCH];
+    for _ in 0..REWRITE_RECORDS.get().div_ceil(REWRITE_BATCH.get()) {
+        let records = vec![known.clone(); REWRITE_BATCH.get()];
         bench.node.context.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
     }
     bench.disk.fail_writes_after(1, ".log", io::ErrorKind::StorageFull);

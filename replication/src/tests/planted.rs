@@ -12,6 +12,8 @@ pub(crate) enum Bug {
     ProducerErrorWithoutQuorum,
     /// Entries replaced by a new leader are truncated only in memory.
     CutForgotten,
+    /// A node that got the metadata as a snapshot takes the first batch of the rewrite for the whole image.
+    PartialImage,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });

@@ -41,7 +41,7 @@ impl Elections {
         });
         let moves: Vec<_> = moves
             .take(if self.context.space.admit().is_err() {
-                MAX_CONCURRENT_ELECTIONS
+                MAX_CONCURRENT_ELECTIONS.get()
             } else {
                 MAX_CONCURRENT_TRANSFERS
             })

@@ -23,7 +23,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use futures_util::{FutureExt, future::join_all};
-use log_store::{LogId, ReplicaId, Vote};
+use log_store::{LogId, ReplicaId, Vote, coverage};
 use openraft::{
     EmptyNode,
     raft::{AppendEntriesRequest, AppendEntriesResponse},
@@ -372,6 +372,7 @@ impl UncleanElections {
         self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;
         drop(change_lock);
         self.held.fetch_add(names.len() as u64, Ordering::Relaxed);
+        coverage::mark("an unclean election");
         self.context.note("unclean leader election: acknowledged records may be lost", names);
         let led = self
             .request_for_replicas(

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use log_store::ReplicaId;
+use log_store::{ReplicaId, Threshold};
 use uuid::Uuid;
 
 use super::{Move, NodeState, Pinning, meter::Meter};
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum number of concurrent reassignments.
-const MAX_CONCURRENT_MOVES: usize = 50;
+const MAX_CONCURRENT_MOVES: Threshold<usize> = Threshold::new("concurrent moves", 1..=50);
 /// Maximum number of large replicas being copied to one node at a time. Small replicas copy quickly and are not
 /// counted.
 const INCOMING: usize = 4;
@@ -60,7 +60,7 @@ impl Plan {
         let eligible_nodes = image.eligible_nodes().into_iter().filter(|node| presence.alive.contains(node));
         let load: BTreeMap<_, _> = eligible_nodes.map(|node| (node, 0)).collect();
         let full = survey.used_percent.iter().filter(|(node, used)| image.is_too_full(**node, **used));
-        let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND);
+        let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND.get());
         let mut plan = Self {
             image: image.clone(),
             presence,
@@ -72,7 +72,7 @@ impl Plan {
             limits: BTreeMap::new(),
             incoming: BTreeMap::new(),
             next: image.next_replica(),
-            remaining_moves: MAX_CONCURRENT_MOVES,
+            remaining_moves: MAX_CONCURRENT_MOVES.get(),
         };
         for topic in image.topics.values() {
             for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
@@ -649,8 +649,8 @@ mod tests {
         let mut image = image();
         assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
         let remaining_moves = |presence| Plan::new(&image, presence, &Survey::default()).remaining_moves;
-        assert_eq!(remaining_moves(presence(&[1, 2, 3, 4, 5], &[])), MAX_CONCURRENT_MOVES - 1);
-        assert_eq!(remaining_moves(presence(&[1, 2, 3, 5], &[4])), MAX_CONCURRENT_MOVES);
-        assert_eq!(remaining_moves(presence(&[1, 4, 5], &[])), MAX_CONCURRENT_MOVES);
+        assert_eq!(remaining_moves(presence(&[1, 2, 3, 4, 5], &[])), MAX_CONCURRENT_MOVES.get() - 1);
+        assert_eq!(remaining_moves(presence(&[1, 2, 3, 5], &[4])), MAX_CONCURRENT_MOVES.get());
+        assert_eq!(remaining_moves(presence(&[1, 4, 5], &[])), MAX_CONCURRENT_MOVES.get());
     }
 }

@@ -12,7 +12,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use log_store::ReplicaId;
+use log_store::{ReplicaId, coverage};
 
 use super::Registration;
 use crate::{
@@ -108,6 +108,7 @@ impl Registration {
         peer.replica = replica;
         let mut plan = Plan::of_all(&image);
         plan.renew_node(node);
+        coverage::mark("a node returns with an empty directory");
         let mut records = vec![
             MetadataRecord::BrokerGone {
                 directory: replaced.directory,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::{LogId, ReplicaId};
+use log_store::{LogId, ReplicaId, coverage};
 use openraft::{
     AnyError,
     errors::Unreachable,
@@ -72,6 +72,7 @@ impl Replicas {
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
         let appended = partition.append_compacted(request, self.raft_setup(partition)).await;
         let Some(mut request) = appended.map_err(ended)? else { return Ok(AppendEntriesResponse::Success) };
+        coverage::mark("a follower expands compacted entries");
         expand(&mut request);
         let last = last_entry(&request).map(to_raft);
         Ok(match append_entries(partition, request).await? {

@@ -5,12 +5,14 @@ use std::{
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
+use log_store::Threshold;
+
 use super::{Durable, Flusher, RETRY_BACKOFF, round::STORED_TO_WAL_RATIO};
 use crate::{lock, read, storage::background::Job, wait};
 
 /// Unless the node is busy, a checkpoint starts once recovery would have to replay this many bytes, even if the WAL has
 /// space left.
-const CHECKPOINT_AFTER: u64 = 256 << 20;
+const CHECKPOINT_AFTER: Threshold<u64> = Threshold::new("checkpoint interval", 64 << 10..=256 << 20);
 
 /// Minimum number of WAL files that an idle node shrinks to: the current one and a spare.
 pub(super) const IDLE_WAL_FILES: usize = 2;
@@ -69,9 +71,9 @@ impl Flusher {
                 self.growth_failed(durable, &error);
             }
         }
-        let much = durable.wal.uncovered_bytes() >= CHECKPOINT_AFTER && !self.files.is_busy();
+        let much = durable.wal.uncovered_bytes() >= CHECKPOINT_AFTER.get() && !self.files.is_busy();
         if (much || durable.wal.checkpoint_due()) && self.may_checkpoint(durable) {
-            let large = durable.wal.uncovered_bytes() >= 2 * CHECKPOINT_AFTER;
+            let large = durable.wal.uncovered_bytes() >= 2 * CHECKPOINT_AFTER.get();
             self.begin_checkpoint(durable, large);
         }
     }

@@ -62,7 +62,7 @@ impl Round {
     /// Adds a WAL record to the group commit. If the record is a batch, `segment` is the segment that the batch was
     /// written to.
     pub(super) fn add(&mut self, record: WalRecord, segment: Option<&Arc<Segment>>) {
-        let is_large = matches!(&record, WalRecord::Batch { batch, .. } if batch.size() >= LARGE_BATCH);
+        let is_large = matches!(&record, WalRecord::Batch { batch, .. } if batch.size() >= LARGE_BATCH.get());
         if is_large || !self.deferred.is_empty() {
             self.deferred.push((record, segment.cloned()));
         } else {

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use log_store::{LogStoreError, Segment, WalRecord};
+use log_store::{LogStoreError, Segment, Threshold, WalRecord, coverage};
 
 use super::faults::{Fatal, FatalOnPanic};
 use crate::{lock, wait};
@@ -24,19 +24,19 @@ use crate::{lock, wait};
 /// For a batch of at least this size, the WAL may store only a pointer into the segment. The batch's WAL record is
 /// therefore not encoded until its group commit is written. Smaller batches are encoded earlier, during the previous
 /// group commit's fsync.
-pub(super) const LARGE_BATCH: usize = 64 << 10;
+pub(super) const LARGE_BATCH: Threshold<usize> = Threshold::new("large write", 100..=64 << 10);
 
 /// If a group commit adds at least this many bytes to a segment, the segment can be fsynced directly. The WAL then gets
 /// pointers instead of the batches. Each such fsync costs a journal commit or a disk cache flush. A microbenchmark
 /// compared syncing six files directly with writing to one shared file first. At 64 KiB per file, direct syncs were
 /// slower: 94 and 104 MB/s against 142. At 128 KiB, they were at least as fast: 144 and 161 MB/s against 144.
-const MIN_PLACED: usize = 96 << 10;
+const MIN_PLACED: Threshold<usize> = Threshold::new("large write", 200..=96 << 10);
 
 /// Replaces `MIN_PLACED` on a fast disk. There the node is CPU-bound, and segment fsyncs can cost more CPU than
 /// copying. This was measured with 64 busy segments, each receiving about 128 KiB per group commit. Copying the batches
 /// into the WAL cost 0.93 to 0.97 CPU seconds per gigabyte. Fsyncing the segments and writing pointers to the WAL cost
 /// 1.10 to 1.32. Throughput was the same.
-const MIN_PLACED_FAST: usize = 256 << 10;
+const MIN_PLACED_FAST: Threshold<usize> = Threshold::new("large write", 200..=256 << 10);
 
 /// The durable write rate, in bytes per second, at which a disk counts as fast.
 const FAST: u64 = 500 << 20;
@@ -50,11 +50,11 @@ const AVERAGED: u64 = 16;
 /// A large group commit can write its batches only to their segments, and put pointers to them in the WAL. This is the
 /// minimum total size for that, in bytes. For smaller group commits, copying the batches into the WAL gives a
 /// synchronous producer lower latency.
-const MIN_ROUND: usize = 512 << 10;
+const MIN_ROUND: Threshold<usize> = Threshold::new("large write", 200..=512 << 10);
 
 /// Replaces `MIN_ROUND` if the previous group commit already wrote pointers to the WAL instead of batches. Producers
 /// that pipeline requests add fewer bytes to each group commit, so this threshold is lower.
-const MIN_NEXT_ROUND: usize = 256 << 10;
+const MIN_NEXT_ROUND: Threshold<usize> = Threshold::new("large write", 200..=256 << 10);
 
 /// Number of helper threads for segment fsyncs. They saved 20% in a microbenchmark with 32 files of 128 KiB each.
 const HELPERS: usize = 7;
@@ -127,7 +127,7 @@ impl SegmentSyncer {
     /// The current threshold for writing pointers to the WAL. If a group commit adds at least this many bytes to a
     /// segment, the WAL stores pointers to those batches instead of copies.
     fn min_placed_bytes(&self) -> usize {
-        if self.rate.load(Ordering::Relaxed) >= FAST { MIN_PLACED_FAST } else { MIN_PLACED }
+        if self.rate.load(Ordering::Relaxed) >= FAST { MIN_PLACED_FAST.get() } else { MIN_PLACED.get() }
     }
 
     /// Chooses the segments to fsync, so that the WAL can store pointers to their batches instead of copies. A segment
@@ -146,12 +146,13 @@ impl SegmentSyncer {
         }
         let min_placed_bytes = self.min_placed_bytes();
         bytes.retain(|_, (bytes, _)| *bytes >= min_placed_bytes);
-        let min = if self.placed.load(Ordering::Relaxed) { MIN_NEXT_ROUND } else { MIN_ROUND };
+        let min = if self.placed.load(Ordering::Relaxed) { MIN_NEXT_ROUND.get() } else { MIN_ROUND.get() };
         let is_enough = bytes.values().map(|(bytes, _)| bytes).sum::<usize>() >= min;
         self.placed.store(is_enough, Ordering::Relaxed);
         if !is_enough {
             return Vec::new();
         }
+        coverage::mark("batches bypass the write-ahead log");
         bytes.into_values().map(|(_, segment)| Arc::clone(segment)).collect()
     }
 
@@ -214,21 +215,21 @@ mod tests {
     fn fast_disk_is_detected_from_large_rounds() {
         let syncer = SegmentSyncer::new(Arc::new(|error| panic!("{error}")));
         let millisecond = Duration::from_millis(1);
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "nothing is known");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED.get(), "nothing is known");
         syncer.note_round(MIN_SAMPLE_BYTES - 1, millisecond / 100);
         syncer.note_round(8 << 20, Duration::ZERO);
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "neither sample is conclusive");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED.get(), "neither sample is conclusive");
         syncer.note_round(1 << 20, millisecond);
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST, "1 GiB/s");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "1 GiB/s");
         syncer.note_round(1 << 20, 100 * millisecond);
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST, "one that waited");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "one that waited");
         for _ in 0..AVERAGED / 2 {
             syncer.note_round(1 << 20, 4 * millisecond);
         }
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST, "not yet");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "not yet");
         for _ in 0..2 * AVERAGED {
             syncer.note_round(1 << 20, 4 * millisecond);
         }
-        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED, "250 MiB/s");
+        assert_eq!(syncer.min_placed_bytes(), MIN_PLACED.get(), "250 MiB/s");
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 use log_store::{
-    LogStoreError, Segment,
+    LogStoreError, Segment, Threshold,
     log::{QueuedWrite, write_to_segments},
 };
 
@@ -21,7 +21,7 @@ use super::{
 use crate::Partition;
 
 /// A thread is given at least this much work. Less would not be worth waking it.
-const SHARE_BYTES: usize = 64 << 10;
+const SHARE_BYTES: Threshold<usize> = Threshold::new("share of a segment writer", 4096..=64 << 10);
 /// A write system call costs about as much as copying this many bytes.
 const CALL_BYTES: usize = 4 << 10;
 
@@ -69,7 +69,7 @@ impl SegmentWriter {
     pub(super) fn write(&self, mut all: Vec<Writes>) -> Vec<Writes> {
         let cost = |writes: &Writes| writes.bytes() + CALL_BYTES;
         let total: usize = all.iter().map(cost).sum();
-        let threads = self.threads.min(all.len()).min(total / SHARE_BYTES);
+        let threads = self.threads.min(all.len()).min(total / SHARE_BYTES.get());
         let mut results = Vec::new();
         if threads > 1 {
             for helper in self.helpers().iter().take(threads - 1) {

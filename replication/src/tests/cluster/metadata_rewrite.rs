@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The number of padding records. They fill several batches, and several requests to a follower.
-const PADDING: usize = 3 * REWRITE_BATCH;
+const PADDING: usize = 1500;
 
 /// Returns a cluster, and the index of a node that has installed a snapshot and applied only a part of the rewrite.
 /// `padding` makes a record from a key and a value.
@@ -26,12 +26,12 @@ async fn in_the_middle_of_a_rewrite(padding: fn(&str, String) -> MetadataRecord)
         cluster.network.cut(other.id, cluster.members[at].id, true);
     }
     let store = &controller.context.store;
-    let rounds = REWRITE_RECORDS / REWRITE_BATCH;
+    let rounds = REWRITE_RECORDS.get() / REWRITE_BATCH.get();
     for round in 0..rounds {
         // Only the last value of each key is large.
-        let bytes = if round < rounds - PADDING / REWRITE_BATCH { 1 } else { 2000 };
+        let bytes = if round < rounds - PADDING / REWRITE_BATCH.get() { 1 } else { 2000 };
         let change = |number| padding(&format!("key-{}", number % PADDING), "x".repeat(bytes));
-        let records: Vec<_> = (round * REWRITE_BATCH..).take(REWRITE_BATCH).map(change).collect();
+        let records: Vec<_> = (round * REWRITE_BATCH.get()..).take(REWRITE_BATCH.get()).map(change).collect();
         store.commit(&store.change_lock().await, &records).await.unwrap();
     }
     sleep_ms(15_000).await;

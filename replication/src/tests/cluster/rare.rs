@@ -1,0 +1,146 @@
+//! The simulation of the rare paths. Each seed draws every [`Threshold`] and the settings of sizes and times, so that a
+//! history of half a minute rewrites the metadata, installs snapshots, and compacts markers away.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `workload` | producers that come and go, and metadata changes |
+//! | `events` | faults, operators' commands, restores and unclean elections |
+//! | `checks` | compares the replicas with the acknowledgements, and their derived state with a rebuild |
+//! | `images` | compares each published metadata image with the whole metadata log |
+
+mod checks;
+mod events;
+pub(crate) mod images;
+mod workload;
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use log_store::{Threshold, config::LogConfig, coverage, threshold};
+
+use self::workload::Workload;
+use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
+use crate::{
+    NodeOptions, Tuning,
+    metadata::{Configs, NewTopic},
+    storage::flusher::Mutation,
+    tests::planted::{self, Bug},
+};
+
+/// The position of the compacted topic in [`TOPICS`].
+const COMPACTED: usize = 1;
+/// The number of events in a history.
+const EVENTS: usize = 24;
+/// A run of at least this many seeds must reach every coverage mark.
+const LONG_RUN: u64 = 1000;
+
+/// Draws a node's settings, if the thread draws thresholds.
+pub(super) fn with_drawn_settings(options: NodeOptions) -> NodeOptions {
+    if threshold::seed().is_none() {
+        return options;
+    }
+    let backoff_ms = Threshold::new("cleaner backoff", 100..=2000_u64).get();
+    NodeOptions {
+        wal_file_bytes: Threshold::new("WAL file", 2..=16_u64).get() * (64 << 10),
+        open_segments: Threshold::new("open segments", 2..=64).get(),
+        written_segments: Threshold::new("written segments", 2..=64).get(),
+        tuning: Tuning::default(),
+        settings: Configs::from([("log.cleaner.backoff.ms".to_owned(), backoff_ms.to_string())]),
+        log_defaults: LogConfig {
+            // Replicas of one partition roll at different offsets.
+            segment_bytes: Threshold::new("segment", 800..=8000).get() + 100 * options.broker.id as u64,
+            index_interval_bytes: 200,
+            retention_ms: Some(Threshold::new("retention", 8000..=600_000).get()),
+            delete_retention_ms: Threshold::new("tombstone retention", 0..=5000).get(),
+            min_compaction_lag_ms: Threshold::new("compaction lag", 0..=1000).get(),
+            min_cleanable_dirty_ratio: Threshold::new("dirty percent", 1..=50_u32).get() as f64 / 100.0,
+            ..options.log_defaults.clone()
+        },
+        ..options
+    }
+}
+
+struct History {
+    cluster: Cluster,
+    workload: Arc<Workload>,
+    backup: Option<events::Backup>,
+    crashed_tasks: usize,
+}
+
+impl History {
+    async fn start(seed: u64) -> Self {
+        threshold::draw_for_thread(Some(seed));
+        images::begin();
+        let mut cluster = Cluster::unstarted(seed, if seed % 4 == 3 { 5 } else { 3 }, Mutation::None);
+        cluster.network.corrupt_no_frames();
+        cluster.heal().await;
+        let topics = TOPICS.into_iter().zip(["delete", "compact,delete"]).map(|(name, policy)| NewTopic {
+            name: name.to_owned(),
+            partitions: vec![vec![1, 2, 3]],
+            configs: Configs::from([("cleanup.policy".to_owned(), policy.to_owned())]),
+            is_pinned: true,
+        });
+        let created = cluster.elected().await.create_topics(topics.collect(), false).await;
+        cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
+        Self { workload: Workload::new(&cluster), cluster, backup: None, crashed_tasks: 0 }
+    }
+}
+
+async fn history(seed: u64) -> String {
+    let mut history = History::start(seed).await;
+    let clients = history.workload.start(seed);
+    for _ in 0..EVENTS {
+        sleep_ms(20 + history.cluster.chance.below(1500)).await;
+        history.check_while_running();
+        history.next_event().await;
+    }
+    history.cluster.heal().await;
+    let stopped = tokio::time::timeout(Duration::from_secs(90), history.workload.stop(clients)).await;
+    assert!(stopped.is_ok(), "seed {seed}: a client is stuck 90 s after all faults");
+    history.cluster.settle().await;
+    history.cluster.agree_on_metadata().await;
+    history.cluster.agree().await;
+    let records = history.check_at_rest();
+    history.cluster.stop().await;
+    format!("seed {seed}: {:.0?}, {records} records", history.cluster.begun.elapsed())
+}
+
+/// Prints how often each mark was reached, and returns those that were not.
+fn report_marks() -> Vec<String> {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = package.ancestors().find(|it| it.join("log-store").is_dir()).unwrap();
+    let mut marks =
+        ["log-store", "replication"].map(|it| coverage::marks_in(&root.join(it)).unwrap()).concat();
+    assert!(!marks.is_empty(), "the source files have no marks");
+    marks.iter().for_each(|mark| println!("{:8} {mark}", coverage::count(mark)));
+    marks.retain(|mark| coverage::count(mark) == 0);
+    marks
+}
+
+#[test]
+fn rare_paths_lose_nothing() {
+    let seeds = seeds(0..8);
+    let result = std::panic::catch_unwind(|| simulate_all(seeds.clone(), "rare_paths_lose_nothing", history));
+    let missed = report_marks();
+    assert!(result.is_ok(), "some seeds failed");
+    assert!(
+        seeds.end - seeds.start < LONG_RUN || missed.is_empty(),
+        "marks that no seed reached: {missed:#?}"
+    );
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn more_seeds_on_rare_paths() {
+    simulate_all(8..80, "rare_paths_lose_nothing", history);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn bugs_on_rare_paths_are_found() {
+    for bug in [Bug::PartialImage] {
+        planted::plant(Some(bug));
+        let run = |seed| on_virtual_time(super::bounded(seed, history(seed)));
+        let seed = seeds(0..400).find(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
+        println!("{bug:?}: found by seed {}", seed.unwrap_or_else(|| panic!("{bug:?} is not found")));
+    }
+}
