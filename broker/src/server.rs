@@ -44,7 +44,7 @@ use alluvium_service::{
         listener::Authenticator,
     },
     broker::{Broker, Endpoint, node_options},
-    clock::{CORRECTION_INTERVAL, Clock},
+    clock::{CORRECTION_INTERVAL, Clock, TOLERANCE_MS},
     config::{Config, Origin, Peers, log_filter},
     launch::{Ephemeral, Sockets},
     limits::Limits,
@@ -239,7 +239,7 @@ async fn serve(
     threads: &Threads,
     ready: impl FnOnce(&Addresses, [Option<String>; 2]),
 ) -> anyhow::Result<()> {
-    let clock = Clock::system();
+    let clock = Clock::unchecked();
     let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
@@ -299,6 +299,8 @@ async fn serve(
         };
         anyhow::Error::new(error).context(what)
     })?;
+    node.wait_for_clocks(TOLERANCE_MS).await;
+    clock.correct(node.median_time());
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
         admin: admin_address.map(|address| address.to_string()),
@@ -345,10 +347,12 @@ async fn serve(
             (Arc::clone(&kafka), Arc::clone(&by_address), Arc::clone(&balancer));
         accepting.push(tokio::spawn(accept(kafka, listener, index, authenticator, by_address, balancer)));
     }
+    let compared = Arc::downgrade(&node);
     admin_thread.runtime.spawn(async move {
         loop {
             tokio::time::sleep(CORRECTION_INTERVAL).await;
-            clock.correct();
+            let Some(node) = compared.upgrade() else { return };
+            clock.correct(node.median_time());
             repeats::report();
         }
     });
@@ -432,7 +436,7 @@ const PASSWORD_NICE: i32 = 19;
 async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
-    let now_ms = || broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
+    let now_ms = || broker.clock.expiry_ms();
     loop {
         let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
         while tokio::time::timeout_at(due, tokio::time::sleep(QUEUE_TRIM_INTERVAL)).await.is_ok() {

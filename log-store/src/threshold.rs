@@ -6,7 +6,7 @@
 use std::{cell::Cell, ops::RangeInclusive, sync::OnceLock, time::Duration};
 
 /// Whether this build can draw thresholds.
-pub const CAN_DRAW: bool = cfg!(any(debug_assertions, feature = "mutants"));
+const CAN_DRAW: bool = cfg!(any(debug_assertions, feature = "mutants"));
 
 static PROCESS_SEED: OnceLock<u64> = OnceLock::new();
 

@@ -65,6 +65,8 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         written_segments: usize::MAX,
         replica_limit: u64::MAX,
         now: Arc::new(now),
+        system_now: Arc::new(now),
+        expiry_now: Arc::new(now),
         monotonic: {
             let begun = Instant::now();
             Arc::new(move || begun.elapsed())

@@ -32,6 +32,8 @@ fn options(dir: &Path) -> NodeOptions {
         written_segments: usize::MAX,
         replica_limit: u64::MAX,
         now: Arc::new(now),
+        system_now: Arc::new(now),
+        expiry_now: Arc::new(now),
         monotonic: Arc::new(move || begun.elapsed()),
         entropy: Arc::new(move || {
             let seed = seed.fetch_add(0x9e37_79b9_7f4a_7c15, std::sync::atomic::Ordering::Relaxed);

@@ -3,6 +3,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `heartbeat` | exchanges heartbeats |
+//! | `clocks` | compares the nodes' clocks |
 //! | `leaders` | encodes the lists of leaders that nodes exchange |
 //! | `liveness` | decides when a silent node counts as down |
 //! | `progress` | detects a stalled local disk, and local leaders that do not commit |
@@ -10,6 +11,7 @@
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `health` | summarizes the cluster's health |
+mod clocks;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod leaders;

@@ -234,6 +234,14 @@ impl Node {
         self.membership.ended_ago(node)
     }
 
+    pub fn median_time(&self) -> std::ops::RangeInclusive<i64> {
+        self.membership.median_time()
+    }
+
+    pub fn wait_for_clocks(&self, tolerance_ms: i64) -> BoxFuture<'_, ()> {
+        Box::pin(self.membership.wait_for_clocks(tolerance_ms))
+    }
+
     pub fn is_cut_off(&self) -> bool {
         self.membership.is_cut_off()
     }

@@ -24,6 +24,10 @@ pub struct NodeOptions {
     pub heartbeat_runtime: tokio::runtime::Handle,
     /// Wall clock, milliseconds since the epoch.
     pub now: Arc<dyn Fn() -> i64 + Send + Sync>,
+    /// The host's own wall clock, which the nodes compare. `now` may follow the other nodes' clocks instead.
+    pub system_now: Arc<dyn Fn() -> i64 + Send + Sync>,
+    /// The time by which data expires. It is behind `now` while that may be wrong.
+    pub expiry_now: Arc<dyn Fn() -> i64 + Send + Sync>,
     /// Monotonic time since an arbitrary moment.
     pub monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// Returns a fresh random number at each call.

@@ -82,6 +82,7 @@ pub(crate) fn options(dir: &Path, clock: &Clock) -> NodeOptions {
 
 pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> NodeOptions {
     let clock = clock.clone();
+    let now = Arc::new(move || clock.now());
     // All nodes in this process share one generator, because these tests need unique numbers rather than random ones.
     static SEED: AtomicU64 = AtomicU64::new(0x9e37_79b9_7f4a_7c15);
     NodeOptions {
@@ -93,7 +94,9 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         heartbeat_runtime: tokio::runtime::Handle::current(),
         written_segments: 64,
         replica_limit: u64::MAX,
-        now: Arc::new(move || clock.now()),
+        system_now: now.clone(),
+        expiry_now: now.clone(),
+        now,
         monotonic: Arc::new(|| Duration::ZERO),
         entropy: Arc::new(|| {
             let seed = SEED.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);

@@ -44,6 +44,8 @@ fn options(data: &Path) -> NodeOptions {
         written_segments: 64,
         replica_limit: u64::MAX,
         now: Arc::new(|| 1_700_000_000_000),
+        system_now: Arc::new(|| 1_700_000_000_000),
+        expiry_now: Arc::new(|| 1_700_000_000_000),
         monotonic: Arc::new(move || begun.elapsed()),
         entropy: Arc::new(|| {
             let seed = SEED.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);

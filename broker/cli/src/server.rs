@@ -3,11 +3,12 @@
 use std::{
     io::{self, Write as _},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_service::{
+    clock::SYSTEM_OFFSET_MS,
     config::{Config, ConfigError, Sources, environment_name},
     launch::{Addresses, ServerOptions, Sockets},
 };
@@ -96,6 +97,12 @@ pub(super) struct ServerArgs {
     /// optional)
     #[arg(long, hide = true, value_name = "FAULTS", value_parser = OverlayFaults::parse)]
     simulate_power_cuts: Option<OverlayFaults>,
+    /// For tests: lowers internal thresholds at random; has no effect in a release build
+    #[arg(long, hide = true, value_name = "SEED")]
+    draw_thresholds: Option<u64>,
+    /// For tests: simulates a system clock that is this far ahead
+    #[arg(long, hide = true, value_name = "MS")]
+    simulate_clock_offset: Option<i64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -158,6 +165,8 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
     let sockets = sockets.map_err(|error| {
         Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
     })?;
+    arguments.draw_thresholds.into_iter().for_each(log_store::threshold::draw_for_process);
+    SYSTEM_OFFSET_MS.store(arguments.simulate_clock_offset.unwrap_or(0), Ordering::Relaxed);
     let fault_switch = arguments.simulate_power_cuts.as_ref().and_then(|it| it.switch.clone());
     let options = ServerOptions {
         config,

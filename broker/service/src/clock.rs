@@ -7,14 +7,18 @@
 //! when it jumps forward, and by at most 1 ms per second when it jumps back, so wall time never decreases.
 //! Because it is based on Tokio's `Instant`, simulations can drive it with paused time.
 //!
+//! In a cluster, the system clock counts only as far as it is within `TOLERANCE_MS` of the median of all nodes' clocks. So
+//! one wrong clock neither expires anything early nor stamps it with a wrong time.
+//!
 //! Retention deletes data permanently, and the system clock may be wrong. Deletion therefore ignores a forward jump of
-//! more than an hour until the jump has persisted for a day (see `Clock::untrusted_skew_ms`). The time at startup is always
-//! trusted.
+//! more than an hour until the jump has persisted for a day (see `Clock::expiry_ms`). A single broker always trusts the
+//! time at startup.
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -32,6 +36,9 @@ struct Shared {
     start: Instant,
     start_ms: i64,
     correction_ms: AtomicI64,
+    /// How far wall time is ahead of the clocks of half of the nodes or more, beyond the tolerance.
+    lead_ms: AtomicI64,
+    is_outvoted: AtomicBool,
     trusted: Mutex<Trusted>,
 }
 
@@ -74,6 +81,14 @@ const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// How often to call [`Clock::correct`].
 pub const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How far a node's time may differ from the cluster's median. Heartbeats measure that to within a second.
+pub const TOLERANCE_MS: i64 = 2000;
+/// The value of `lead_ms` before the first comparison with the other nodes.
+const UNCHECKED: i64 = i64::MAX;
+/// For tests of the real program: added to the system clock.
+#[doc(hidden)]
+pub static SYSTEM_OFFSET_MS: AtomicI64 = AtomicI64::new(0);
+
 impl Clock {
     /// [`Self::now_ms`] as a function, for crates that do not depend on this one.
     pub fn timestamps(&self) -> impl Fn() -> i64 + Send + Sync + use<> {
@@ -86,11 +101,27 @@ impl Clock {
         Self::starting_at(system_ms())
     }
 
+    /// Like [`Clock::system`], but nothing expires before the first [`Clock::correct`], which may also set the time back.
+    pub fn unchecked() -> Self {
+        let clock = Self::system();
+        clock.shared.lead_ms.store(UNCHECKED, Ordering::Relaxed);
+        clock
+    }
+
     /// Starts at `start_ms`, milliseconds since the epoch; for simulations.
     pub fn starting_at(start_ms: i64) -> Self {
         let start = Instant::now();
         let trusted = Mutex::new(Trusted { at: start, ms: start_ms, untrusted_since: None });
-        Self { shared: Arc::new(Shared { start, start_ms, correction_ms: AtomicI64::new(0), trusted }) }
+        Self {
+            shared: Arc::new(Shared {
+                start,
+                start_ms,
+                correction_ms: AtomicI64::new(0),
+                lead_ms: AtomicI64::new(0),
+                is_outvoted: AtomicBool::new(false),
+                trusted,
+            }),
+        }
     }
 
     /// Wall time in milliseconds since the epoch. Never decreases.
@@ -113,14 +144,43 @@ impl Clock {
         (self.now_ms() - trusted.now_ms(Instant::now())).max(0)
     }
 
+    /// How much later data expires, because `now_ms` may be that far ahead.
+    pub fn expiry_delay_ms(&self) -> i64 {
+        self.untrusted_skew_ms().max(self.shared.lead_ms.load(Ordering::Relaxed))
+    }
+
+    /// The time by which data expires.
+    pub fn expiry_ms(&self) -> i64 {
+        (self.now_ms() - self.expiry_delay_ms()).max(0)
+    }
+
     /// Monotonic time, for intervals.
     pub fn instant(&self) -> Instant {
         Instant::now()
     }
 
-    /// Adjusts wall time toward the system clock. Call it every `CORRECTION_INTERVAL`.
-    pub fn correct(&self) {
-        self.correct_to(system_ms());
+    /// Adjusts wall time toward the system clock, as far as the `median` of the nodes' clocks allows. Call it every
+    /// `CORRECTION_INTERVAL`.
+    pub fn correct(&self, median: RangeInclusive<i64>) {
+        let Shared { correction_ms, lead_ms, is_outvoted, trusted, .. } = &*self.shared;
+        let own_ms = system_ms();
+        let agreed_ms = own_ms
+            .clamp(median.start().saturating_sub(TOLERANCE_MS), median.end().saturating_add(TOLERANCE_MS));
+        let is_wrong = (own_ms - agreed_ms).abs() > TOLERANCE_MS;
+        if !is_outvoted.swap(is_wrong, Ordering::Relaxed) && is_wrong {
+            tracing::warn!(
+                seconds = (own_ms - median.start()) / 1000,
+                "the system clock differs from the other nodes' clocks; using their time"
+            );
+        }
+        if lead_ms.load(Ordering::Relaxed) == UNCHECKED {
+            correction_ms.fetch_add(agreed_ms - self.now_ms(), Ordering::Relaxed);
+            *trusted.lock().unwrap_or_else(PoisonError::into_inner) =
+                Trusted { at: Instant::now(), ms: agreed_ms, untrusted_since: None };
+        }
+        let lead = agreed_ms.max(self.now_ms()).saturating_sub(*median.start()).saturating_sub(TOLERANCE_MS);
+        lead_ms.store(lead.max(0), Ordering::Relaxed);
+        self.correct_to(agreed_ms);
     }
 
     pub fn correct_to(&self, system_ms: i64) {
@@ -134,9 +194,11 @@ impl Clock {
     }
 }
 
-fn system_ms() -> i64 {
+pub(crate) fn system_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(since.as_millis())
+        .unwrap_or(i64::MAX)
+        .saturating_add(SYSTEM_OFFSET_MS.load(Ordering::Relaxed))
 }
 
 /// A fresh random number.
@@ -194,5 +256,20 @@ mod tests {
             at += HOUR;
         }
         assert_eq!(system(&clock, at), 0);
+    }
+
+    #[test]
+    fn a_majority_sets_the_time_and_a_tie_delays_expiry() {
+        const DAY: i64 = 86_400_000;
+        let own = system_ms();
+        let days = |ms: i64| (ms - own + DAY / 2).div_euclid(DAY);
+        for (median, expected) in
+            [([-30, -30], [-30, -30]), ([30, 30], [30, 30]), ([-30, 0], [0, -30]), ([0, 30], [0, 0])]
+        {
+            let clock = Clock::unchecked();
+            assert_eq!(clock.expiry_ms(), 0);
+            clock.correct(own + median[0] * DAY..=own + median[1] * DAY);
+            assert_eq!([clock.now_ms(), clock.expiry_ms()].map(days), expected, "{median:?}");
+        }
     }
 }

@@ -163,7 +163,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             continue;
         }
         expire_marker_only(&broker);
-        let now_ms = broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
+        let now_ms = broker.clock.expiry_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let pools = pools(&broker);
         if pools.iter().any(|pool| pool.entries() > pool.limit / 2) {

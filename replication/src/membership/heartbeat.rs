@@ -66,8 +66,8 @@ pub(super) struct PeerStatus {
     address: Arc<str>,
     /// The IDs of the nodes that the peer can reach, followed by its heartbeat flags.
     reaches: Vec<i32>,
-    /// How far the peer's clock is ahead of the local clock.
-    ahead_ms: i64,
+    /// How far the peer's clock is ahead of the local monotonic clock.
+    pub(super) ahead_ms: i64,
     /// The peer's leadership change counter when `leads` was fetched.
     version: u64,
     leads: LedPartitions,
@@ -86,7 +86,7 @@ impl PeerStatus {
 impl ClusterView {
     /// Locks the peers' status. The lock is deliberately a mutex: locking it recursively by accident then deadlocks in
     /// every test. An `RwLock` would deadlock only if a writer happened to be waiting.
-    fn peer_status(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
+    pub(super) fn peer_status(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
         crate::lock(&self.peer_status)
     }
 
@@ -124,7 +124,7 @@ impl Membership {
         let mut out = BytesMut::with_capacity(32);
         out.put_i32(self.context.node_id());
         out.put_u64(self.context.replicas.changes().version());
-        out.put_i64((self.context.options.now)());
+        out.put_i64((self.context.options.system_now)());
         let (is_full, progress) = (self.context.space.admit().is_err(), self.context.replicas.progress());
         let (cannot_lead, is_on_probation) = (is_full || self.is_leaving(), progress.is_on_probation());
         let flags = [
@@ -169,7 +169,7 @@ impl Membership {
         let (Ok(node), Ok(version)) = (node_heartbeat.try_get_i32(), node_heartbeat.try_get_u64()) else {
             return Ok(());
         };
-        let ahead_ms = node_heartbeat.try_get_i64().unwrap_or(0) - (self.context.options.now)();
+        let ahead_ms = node_heartbeat.try_get_i64().unwrap_or(0).saturating_sub(self.monotonic_ms());
         let at = Some(Instant::now());
         let mut reaches = Vec::with_capacity(node_heartbeat.len() / 4);
         while let Ok(node) = node_heartbeat.try_get_i32() {
@@ -423,16 +423,6 @@ impl Membership {
             peer_status.iter().filter(|(_, it)| it.is_alive()).map(|(node, _)| *node).collect();
         live.sort_unstable();
         live
-    }
-
-    /// How far the local clock is behind the median of the live nodes' clocks.
-    pub(crate) fn behind_ms(&self) -> i64 {
-        let Some(cluster) = &self.cluster else { return 0 };
-        let peer_status = cluster.peer_status();
-        let others = peer_status.values().filter(|it| it.is_alive()).map(|it| it.ahead_ms);
-        let mut ahead: Vec<i64> = others.chain([0]).collect();
-        ahead.sort_unstable();
-        ahead[(ahead.len() - 1) / 2]
     }
 
     /// Maps each live peer to the nodes that the peer can reach. The results of `Self::is_gone` cannot change unless

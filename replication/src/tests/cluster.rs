@@ -285,10 +285,13 @@ impl Cluster {
         ));
         let workers = 1 + lock(&own).below(4) as usize;
         let disk = lock(&member.limited).insert(TestDisk::over(member.disk.clone())).clone();
+        let now = Arc::new(move || {
+            1_700_000_000_000 + ahead_ms.load(Ordering::Relaxed) + begun.elapsed().as_millis() as i64
+        });
         let options = NodeOptions {
-            now: Arc::new(move || {
-                1_700_000_000_000 + ahead_ms.load(Ordering::Relaxed) + begun.elapsed().as_millis() as i64
-            }),
+            system_now: now.clone(),
+            expiry_now: now.clone(),
+            now,
             monotonic: Arc::new(move || begun.elapsed()),
             entropy: Arc::new(move || lock(&own).next()),
             // Each start has one to four workers. They share the simulation's thread, which keeps it deterministic.

@@ -9,7 +9,7 @@ use tokio::runtime;
 
 use super::Endpoint;
 use crate::{
-    clock::{Clock, entropy},
+    clock::{Clock, entropy, system_ms},
     config::Config,
     limits::Limits,
     topics,
@@ -37,7 +37,9 @@ pub fn node_options(
         disk,
         runtimes: vec![runtime::Handle::current()],
         heartbeat_runtime: runtime::Handle::current(),
-        now: Arc::new(move || clock.now_ms()),
+        now: Arc::new(clock.timestamps()),
+        system_now: Arc::new(system_ms),
+        expiry_now: Arc::new(move || clock.expiry_ms()),
         monotonic,
         entropy: Arc::new(entropy),
         progress: Arc::new(progress),

@@ -90,7 +90,7 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Resul
             (rolled, dead) = (Some(Instant::now()), view.call_roll(&broker, &topic).await);
         }
         // A clock that is not trusted could end every session.
-        let now_ms = if broker.clock.untrusted_skew_ms() == 0 { broker.clock.now_ms() } else { 0 };
+        let now_ms = broker.clock.expiry_ms();
         let due = view.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms).take(CHANGES_PER_ROUND);
         let mut work = dead.split_off(dead.len().saturating_sub(CHANGES_PER_ROUND));
         work.extend(due.map(|(_, key)| (key.clone(), None)));
