@@ -111,6 +111,9 @@ pub struct Rules<'a> {
     /// Whether the batch is the last one of a producer that may still be active, so its sequence number must be
     /// retained.
     pub is_last_of_active_producer: &'a dyn Fn(&BatchHeader) -> bool,
+    /// The transactions that are open in the log's producer snapshots, as (offset of the snapshot, producer ID), sorted.
+    /// Their markers are retained, because state that is rebuilt from such a snapshot would hold them open for ever.
+    pub open_in_snapshots: &'a [(i64, i64)],
 }
 
 /// The part of a batch that compaction retains.
@@ -133,7 +136,7 @@ pub(crate) struct Filter<'a> {
     pub(crate) compacted_before: i64,
     /// The producers whose next transaction marker must be retained. A producer is added when this compaction pass sees
     /// a transactional batch that still needs its marker. A batch needs its marker if it has records, or if it
-    /// preserves the producer's last sequence number.
+    /// preserves the producer's last sequence number. See also `Rules::open_in_snapshots`.
     pub(crate) in_transactions: HashSet<i64>,
 }
 
@@ -143,6 +146,10 @@ impl Filter<'_> {
         if header.base_offset >= self.upto {
             return Ok(Retained::All);
         }
+        let open = self.rules.open_in_snapshots;
+        let here = open[open.partition_point(|(offset, _)| *offset < header.base_offset)..].iter();
+        self.in_transactions
+            .extend(here.take_while(|(offset, _)| *offset <= header.last_offset()).map(|(_, id)| id));
         if header.is_control() {
             return self.apply_to_marker(batch, &header);
         }
@@ -408,6 +415,7 @@ mod tests {
     use crate::batch::{BatchBuilder, TRANSACTIONAL_BIT};
 
     const RULES: Rules<'static> = Rules {
+        open_in_snapshots: &[],
         now_ms: 1000,
         delete_retention_ms: 100,
         peers_compacted_upto: i64::MAX,
@@ -521,6 +529,8 @@ mod tests {
         assert_eq!(Marker::read(&dated), Marker::read(&marker));
         assert_eq!(filter.apply(&dated), Ok(Retained::All));
         assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Retained::Nothing);
+        let in_snapshot = Rules { now_ms: 1100, open_in_snapshots: &[(dated.base_offset(), 7)], ..RULES };
+        assert_eq!(filtered(&keys, &in_snapshot, &dated), Retained::All);
         let lagging = Rules { now_ms: 1100, peers_compacted_upto: 3, ..RULES };
         assert_eq!(
             filtered(&keys, &lagging, &dated),

@@ -231,7 +231,9 @@ impl ProducerState {
         if header.base_sequence >= 0 {
             producer.remember(RecentBatch::of(header));
         }
-        if header.is_transactional() && producer.transaction_start.is_none() {
+        // A batch that compaction has emptied belongs to a transaction that has ended. Its marker may be gone from the
+        // replica that the rest of the log is copied from.
+        if header.is_transactional() && header.record_count > 0 && producer.transaction_start.is_none() {
             producer.transaction_start = Some(header.base_offset);
             self.open.insert((header.base_offset, header.producer_id));
         }
@@ -274,6 +276,14 @@ impl ProducerState {
     /// First offset of the earliest open transaction; nothing from there on is stable.
     pub fn first_unstable_offset(&self) -> Option<i64> {
         self.open.first().map(|(offset, _)| *offset)
+    }
+
+    /// Closes the transactions that have ended in `later`, a later state of the same log. Their remaining batches, if
+    /// any, open them again.
+    pub fn close_ended(&mut self, later: &Self) {
+        for (_, id) in self.open.extract_if(.., |it| !later.open.contains(it)) {
+            self.producers.entry(id).and_modify(|producer| producer.transaction_start = None);
+        }
     }
 
     /// The transactions that were aborted since [`ProducerState::begin_segment`].

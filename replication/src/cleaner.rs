@@ -119,15 +119,17 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
             continue;
         }
         while let Some((partition, dirty_range)) = next_log(&cleaner).await {
-            let (limits, everywhere) = {
+            let compact = {
                 let Some(cleaner) = cleaner.upgrade() else { return };
                 let (image, id) = (cleaner.context.metadata(), cleaner.context.node_id());
                 let memory = Threshold::new("offset map", 2048..=image.cleaner_memory(id)).get();
                 let limits = Limits { memory, pace: image.cleaner_rate(id) };
-                (limits, cleaner.compacted_by_others(&partition).await)
+                let everywhere = cleaner.compacted_by_others(&partition).await;
+                let expiry_ms = (cleaner.context.options.expiry_now)();
+                let partition = Arc::clone(&partition);
+                move || partition.compact(dirty_range, limits, everywhere, expiry_ms)
             };
-            let of = Arc::clone(&partition);
-            let compacted = tasks::spawn_blocking(move || of.compact(dirty_range, limits, everywhere)).await;
+            let compacted = tasks::spawn_blocking(compact).await;
             let Some(cleaner) = cleaner.upgrade() else { return };
             match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
                 Ok(Some(cleaned)) => cleaner.compacted(&partition, cleaned),
@@ -188,7 +190,7 @@ impl Cleaner {
     /// Returns the log with the highest dirty ratio among those due for compaction, and whether any due log is waiting
     /// for a checkpoint.
     fn dirtiest(&self) -> (Option<(Arc<Partition>, DirtyRange)>, bool) {
-        let now_ms = (self.context.options.now)();
+        let now_ms = (self.context.options.expiry_now)();
         let mut lacks_checkpoint = false;
         let (mut failed, now) = (lock(&self.failed), (self.context.options.monotonic)());
         failed.retain(|replica, _| self.context.replicas.by_replica(*replica).is_some());
@@ -264,6 +266,7 @@ impl Partition {
         dirty_range: DirtyRange,
         limits: Limits,
         peers_compacted_upto: i64,
+        expiry_ms: i64,
     ) -> Result<Option<CompactionResult>, ReplicationError> {
         let log = self.log();
         // Most logs have no transactions, so load the list of aborted transactions only when the first transactional
@@ -298,9 +301,12 @@ impl Partition {
             pace.passed(bytes);
             self.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
         };
+        // New delete horizons count from the later of the two times.
+        let doubt_ms = (self.now_ms() - expiry_ms).max(0);
         let rules = Rules {
-            now_ms: self.now_ms(),
-            delete_retention_ms: log.config().delete_retention_ms,
+            now_ms: expiry_ms,
+            delete_retention_ms: log.config().delete_retention_ms.saturating_add(doubt_ms),
+            open_in_snapshots: &self.open_in_snapshots(dirty_range.upto),
             peers_compacted_upto,
             is_aborted: &is_aborted,
             is_last_of_active_producer: &is_last_of_active_producer,
@@ -320,10 +326,10 @@ impl Partition {
         }
     }
 
-    /// The last stable offset, on a leader or a follower.
+    /// The last stable offset, on a leader or a follower, but no further than a checkpoint can cover.
     fn stable_upto(&self) -> Option<i64> {
         let offsets = self.offsets().or_else(|_| self.follower_offsets()).ok()?;
-        Some(offsets.last_stable)
+        Some(offsets.last_stable.min(offsets.high_watermark - 1))
     }
 }
 

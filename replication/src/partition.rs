@@ -78,6 +78,8 @@ use self::{
     restart::Restart,
     unsent::Unsent,
 };
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError, lock,
     raft::{
@@ -632,9 +634,17 @@ impl Partition {
         &self.owns_directory
     }
 
-    /// Records that a checkpoint has synced all segments below base offset `segment`.
-    pub(crate) fn covered(&self, segment: i64) {
-        self.covered.store(segment, Ordering::Release);
+    /// The offset up to which a checkpoint that begins now covers whole segments, if its log ends in the segment with
+    /// base offset `last_segment`. A segment counts only if a committed batch follows it. No truncation can then replace
+    /// its batches or end in it, and recovery does not apply them again.
+    pub(crate) fn coverable(&self, last_segment: i64) -> i64 {
+        test_hook! { if planted::has(Bug::UncommittedCovered) { return last_segment; } }
+        last_segment.min(lock(&self.marks).high_watermark - 1)
+    }
+
+    /// Records that a checkpoint is complete. `offset` comes from [`Partition::coverable`].
+    pub(crate) fn covered(&self, offset: i64) {
+        self.covered.store(offset, Ordering::Release);
     }
 
     /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.

@@ -14,11 +14,13 @@ pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 's
 
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     test_hook! {
-        let seed = log_store::threshold::seed();
-        let work = move || {
-            log_store::threshold::draw_for_thread(seed);
-            work()
-        };
-    }
+            let seed = log_store::threshold::seed();
+            let bug = crate::tests::planted::current();
+    let work = move || {
+    crate::tests::planted::plant(bug);
+                log_store::threshold::draw_for_thread(seed);
+                work()
+            };
+        }
     tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
 }

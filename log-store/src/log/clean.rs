@@ -124,7 +124,7 @@ impl Log {
             let youngest = slot.stats.largest_timestamp.max(slot.stats.last_append_ms);
             if slot.stats.end_offset <= from {
                 dirty_range.clean += slot.stats.bytes;
-            } else if now_ms.saturating_sub(youngest) < state.config.min_compaction_lag_ms {
+            } else if now_ms.saturating_sub(youngest).max(0) < state.config.min_compaction_lag_ms {
                 break;
             } else {
                 dirty_range.dirty += slot.stats.bytes;
@@ -223,7 +223,8 @@ impl Log {
                 let span = view.stats.end_offset - first.segment.base_offset();
                 counted.is_some() && bytes <= largest && span <= i64::from(i32::MAX)
             });
-            let (group, others) = rest.split_at(fits.count().max(1));
+            let is_deleted = first.stats.end_offset <= self.log_start();
+            let (group, others) = rest.split_at(if is_deleted { 1 } else { fits.count().max(1) });
             groups.push(group);
             rest = others;
         }
@@ -285,7 +286,9 @@ impl Log {
                 && old.iter().zip(state.segments.range(at..)).all(|(view, slot)| {
                     Arc::ptr_eq(&view.segment, &slot.segment) && view.stats == slot.stats
                 });
-            if !exists {
+            // The log is about to be purged up to a boundary below its start, and needs the producer snapshot there.
+            let merges_across_start = old.len() > 1 && old[0].stats.end_offset <= state.log_start;
+            if !exists || merges_across_start {
                 drop(guard);
                 remove_file(&**self.pool.disk(), &path)?;
                 return Ok(false);

@@ -16,6 +16,8 @@ use log_store::{
 };
 
 use super::{Boundary, Partition, recover::producers_at};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
 use crate::{ReplicationError, lock};
 
 /// Transaction state at the end of a closed segment.
@@ -76,6 +78,25 @@ impl Partition {
         found.sort_unstable_by_key(|it| (it.first_offset, it.producer_id, it.last_offset));
         found.dedup();
         Ok(Some(found))
+    }
+
+    /// See [`log_store::compaction::Rules::open_in_snapshots`]. Reads the snapshots below offset `end`.
+    pub(crate) fn open_in_snapshots(&self, end: i64) -> Vec<(i64, i64)> {
+        test_hook! { if planted::has(Bug::SnapshotsIgnored) { return Vec::new(); } }
+        let log = self.log();
+        let offsets =
+            log.segments().into_iter().map(|it| it.base_offset).chain(log.purged().map(|(_, offset)| offset));
+        let mut open = Vec::new();
+        for offset in offsets.filter(|offset| *offset < end) {
+            let bytes = self.files.producer_snapshot(&self.directory(), offset).unwrap_or_default();
+            // No state is rebuilt from a snapshot that is missing or corrupt.
+            let state = ProducerState::from_snapshot(&bytes, 0).unwrap_or_default();
+            open.extend(
+                state.iter().filter(|(_, it)| it.transaction_start.is_some()).map(|(id, _)| (offset, id)),
+            );
+        }
+        open.sort_unstable();
+        open
     }
 
     fn closed_at(&self, end: i64, waiting: Waiting) -> Result<Option<Closed>, ReplicationError> {

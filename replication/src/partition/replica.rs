@@ -671,7 +671,9 @@ impl Partition {
         let keep = move |log: &Log| {
             let bytes = match received_producers {
                 Some(bytes) => bytes,
-                None => this.producers_at(at, log)?,
+                None => {
+                    producers_at(at, &this.directory(), log, &this.files, this.now_ms())?.to_snapshot().into()
+                }
             };
             let kept = this.files.keep_producer_snapshot(&this.directory(), at.next_offset, &bytes);
             kept.map_err(|error| ReplicationError::Storage(error.to_string()))
@@ -683,11 +685,6 @@ impl Partition {
             let _ = sender.send(this.in_directory(keep).unwrap_or(Err(ReplicationError::TopicDeleted)));
         })));
         kept.await.unwrap_or(Err(ReplicationError::Stopping))
-    }
-
-    fn producers_at(&self, at: Boundary, log: &Log) -> Result<Bytes, ReplicationError> {
-        let producers = producers_at(at, &self.directory(), log, &self.files, self.now_ms())?;
-        Ok(producers.to_snapshot().into())
     }
 
     pub(super) fn directory(&self) -> String {
@@ -704,7 +701,10 @@ impl Partition {
         }
         if let Some(log_id) = snapshot.log_id {
             let at = Boundary { log_id, next_offset: snapshot.next_offset };
-            snapshot.producers = self.producers_at(at, &self.log())?;
+            let mut producers = producers_at(at, &self.directory(), &self.log(), &self.files, self.now_ms())?;
+            // The follower may get the rest of the log from another leader, which has compacted the markers away.
+            producers.close_ended(lock(&self.producers).committed_mut());
+            snapshot.producers = producers.to_snapshot().into();
         }
         Ok(Some(snapshot))
     }

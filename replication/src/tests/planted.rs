@@ -14,6 +14,10 @@ pub(crate) enum Bug {
     CutForgotten,
     /// A node that got the metadata as a snapshot takes the first batch of the rewrite for the whole image.
     PartialImage,
+    /// Compaction removes the marker of a transaction that is open in a producer snapshot.
+    SnapshotsIgnored,
+    /// Compaction relies on a checkpoint of batches that have been truncated since.
+    UncommittedCovered,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
@@ -21,6 +25,10 @@ thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
 /// Plants a bug for everything that runs on this thread.
 pub(crate) fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
+}
+
+pub(crate) fn current() -> Option<Bug> {
+    PLANTED.get()
 }
 
 /// Whether this bug is planted.

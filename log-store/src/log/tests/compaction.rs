@@ -109,6 +109,7 @@ fn compact(node: &Node, now_ms: i64, memory: usize) -> Result<Option<CompactionR
         peers_compacted_upto: i64::MAX,
         is_aborted: &|_| false,
         is_last_of_active_producer: &|_| false,
+        open_in_snapshots: &[],
     };
     let (owns_directory, should_continue) = (&Mutex::new(true), &mut |_| true);
     node.log.compact(&mut CompactionJob { dirty_range, rules, memory, owns_directory, should_continue })

@@ -146,12 +146,15 @@ impl Flusher {
         let position = durable.wal.position();
         let salt = durable.wal.salt();
         let mut states = durable.shadow.clone();
-        let (mut touched, mut saves) = (Vec::new(), Vec::new());
+        let mut touched = Vec::new();
+        let mut saves = Vec::new();
+        let mut ends = Vec::new();
         {
             let partitions = read(&self.partitions);
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
-                    // Capture the producer state first, so that it is not ahead of the checkpoint's commit index.
+                    // Capture these first, so that they are not ahead of the checkpoint's commit index.
+                    ends.push((Arc::clone(partition), partition.coverable(state.end.segment)));
                     saves.extend(partition.save_producers(state.end.last, &self.tuning));
                     let (committed, log_start) = partition.checkpoint_marks();
                     test_hook! {
@@ -172,16 +175,10 @@ impl Flusher {
                 durable.wal.release(position.round);
             }
         }
-        let ends: Vec<_> = {
-            let partitions = read(&self.partitions);
-            let open =
-                states.iter().filter_map(|state| Some((Arc::clone(partitions.get(&state.replica)?), state)));
-            open.map(|(partition, state)| (partition, state.end.segment)).collect()
-        };
         let this = Arc::clone(self);
         self.files.checkpoint(salt, position, states, touched, soon, move |written| {
             if written {
-                ends.into_iter().for_each(|(partition, segment)| partition.covered(segment));
+                ends.into_iter().for_each(|(partition, offset)| partition.covered(offset));
                 saves.into_iter().for_each(|job| this.files.add(job));
             }
             let mut durable = lock(&this.durable);

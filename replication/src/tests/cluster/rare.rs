@@ -137,7 +137,7 @@ fn more_seeds_on_rare_paths() {
 #[test]
 #[ignore = ".ci/run long"]
 fn bugs_on_rare_paths_are_found() {
-    for bug in [Bug::PartialImage] {
+    for bug in [Bug::PartialImage, Bug::SnapshotsIgnored, Bug::UncommittedCovered] {
         planted::plant(Some(bug));
         let run = |seed| on_virtual_time(super::bounded(seed, history(seed)));
         let seed = seeds(0..400).find(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
