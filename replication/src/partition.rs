@@ -16,9 +16,10 @@
 //! | --- | --- |
 //! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
+//! | `trim` | moves the log start offset |
 //! | `replica`, `status` | callbacks from Raft; queries that also work on a follower |
 //! | [`completion`], `unsent` | append results; batches cached for followers |
-//! | `producers`, `saved_producers`, `aborted` | idempotence and transactions |
+//! | `producers`, `rejections`, `saved_producers`, `aborted` | idempotence and transactions |
 //! | `changes` | which replicas have changed their leadership or ISR |
 //! | `key_files` | storage for the broker's key index |
 //! | `compacted` | how a follower copies compacted entries |
@@ -41,6 +42,7 @@ pub(crate) mod replicas;
 mod restart;
 mod saved_producers;
 mod status;
+mod trim;
 pub(crate) mod unsent;
 
 use std::{
@@ -561,45 +563,6 @@ impl Partition {
         Ok(end_offset_for(&self.log().terms(), offsets.log_end, epoch))
     }
 
-    /// Moves the log start to `offset` (-1: the high watermark) by committing a Raft entry. Returns the new log start,
-    /// once it is durable. The log start never moves back. Whole segments below it are removed.
-    ///
-    /// # Errors
-    /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`].
-    ///
-    /// Source: KIP-107 (DeleteRecords).
-    pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
-        Box::pin(async move {
-            let Offsets { log_start, high_watermark, .. } = self.offsets()?;
-            let offset = if offset == -1 { high_watermark } else { offset };
-            if offset < 0 || offset > high_watermark {
-                return Err(ReplicationError::OffsetOutOfRange {
-                    offset,
-                    start: log_start,
-                    end: high_watermark,
-                });
-            }
-            if offset <= log_start {
-                return Ok(log_start);
-            }
-            let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
-            self.close_below(offset);
-            let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
-            let log_start = match written.map(|response| response.data) {
-                Ok(Applied::Trimmed(log_start)) => log_start,
-                Ok(other) => {
-                    return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}")));
-                }
-                Err(_) => {
-                    self.check(&raft_handle);
-                    return Err(self.rejection());
-                }
-            };
-            self.release().await;
-            Ok(log_start)
-        })
-    }
-
     /// Describes the read errors and corruption found since startup, if any.
     pub fn corruption(&self) -> Option<String> {
         let unreadable = lock(&self.unreadable);
@@ -709,55 +672,6 @@ impl Partition {
         header.has_producer() && lock(&self.producers).is_duplicate(header)
     }
 
-    /// Enforces time and size retention by advancing the log start offset. Returns what was removed.
-    ///
-    /// A segment's age is measured from its largest record timestamp or from its last append, whichever is later. If
-    /// only record timestamps counted, retention would immediately empty a topic that was just filled with last year's
-    /// events.
-    ///
-    /// # Errors
-    /// As [`Partition::trim`].
-    pub(crate) async fn retain(
-        self: &Arc<Self>,
-        config: &LogConfig,
-        now_ms: i64,
-    ) -> Result<Option<Expired>, ReplicationError> {
-        let offsets = match self.offsets() {
-            Err(ReplicationError::NotLeader) => {
-                // Only the leader applies retention. After a restart, a follower may still have segments below the log
-                // start offset. The follower removes only those segments.
-                self.close_below(self.log().log_start());
-                self.release().await;
-                return Ok(None);
-            }
-            offsets => offsets?,
-        };
-        let segments = self.log().segments();
-        // Each value of `keep_from` counts once, because a group can be rewound.
-        let unfinished = self.unfinished_from.swap(0, Ordering::Relaxed);
-        let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
-        let start = |config: &LogConfig| retention_start(&segments, config, end, now_ms);
-        let Some(log_start) = start(config).filter(|start| *start > offsets.log_start) else {
-            // Retry removing any segments that are already below the log start offset.
-            self.release().await;
-            return Ok(None);
-        };
-        let by_time = start(&LogConfig { retention_bytes: None, ..config.clone() }) == Some(log_start);
-        let gone = segments.iter().filter(|segment| segment.end_offset <= log_start);
-        let expired = Expired {
-            segments: gone.clone().count(),
-            bytes: gone.map(|segment| segment.size).sum(),
-            log_start,
-            reason: match (config.retention_ms, config.retention_bytes) {
-                (Some(ms), _) if by_time => format!("older than retention.ms={ms}"),
-                (_, Some(bytes)) => format!("more than retention.bytes={bytes}"),
-                _ => "expired".to_owned(),
-            },
-        };
-        self.trim(log_start).await?;
-        Ok(Some(expired))
-    }
-
     /// Waits until this replica is serving as leader.
     ///
     /// # Errors
@@ -773,94 +687,6 @@ impl Partition {
             }
             waiter.wake.notified().await;
         }
-    }
-
-    /// Rolls the active segment if all its batches are below the new log start offset.
-    pub(crate) fn close_below(&self, log_start: i64) {
-        if self.log().segments().iter().any(|segment| segment.active && segment.end_offset <= log_start) {
-            self.log().roll();
-        }
-    }
-
-    /// Removes the segments that lie entirely below the log start offset. Takes a Raft snapshot at the end of those
-    /// segments, so that openraft purges their entries. A worker then unlinks the files.
-    pub(crate) async fn release(self: &Arc<Self>) {
-        if !self.is_online() {
-            return;
-        }
-        let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
-        let Some(raft_handle) = self.awake().await else { return };
-        if let Err(error) = self.persist_producers(boundary, None).await {
-            // A power failure could now lose the state of idle producers. Freeing disk space matters more, so continue
-            // anyway.
-            tracing::debug!(%error, partition = ?self, "failed to persist the producer state at the log start");
-        }
-        {
-            let floor = self.log().floor().map_or(0, |floor| floor.index);
-            let mut marks = lock(&self.marks);
-            marks.boundary = Some((boundary, members));
-            marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
-            marks.purge_target = boundary.log_id.index;
-            coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target > 0);
-        }
-        // When a replica loses leadership, openraft forgets a purge that was waiting for a follower. So request the
-        // purge again. The new request takes effect once the idle Raft task has been stopped and restarted. If the task
-        // is not restarted, the next purge frees the segments.
-        if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
-            let _ = raft_handle.trigger().purge_log(boundary.log_id.index).await;
-        }
-        // If the Raft task stops meanwhile, the next retention check retries.
-        let _ = raft_handle.trigger().snapshot().await;
-    }
-
-    /// Whether a follower whose log ends at index `last` is blocking a log purge that has been pending since the
-    /// previous call to `Partition::release`. The leader sends such a follower a snapshot instead of the entries that
-    /// are due to be purged.
-    pub(crate) fn is_purge_blocked_by(&self, last: u64) -> bool {
-        let blocked_purge_target = lock(&self.marks).blocked_purge_target;
-        last < blocked_purge_target
-            && self.log().floor().is_none_or(|floor| floor.index < blocked_purge_target)
-    }
-
-    /// Returns the entry up to which the log can be purged, and the Raft membership at that entry. This is the last
-    /// entry before the first segment that must be kept. Returns `None` if purging would not free a segment.
-    fn releasable(&self, marks: &Marks) -> Option<(Boundary, Members)> {
-        // Read `applied` before listing the segments, so that the list covers every batch up to `applied`. If the
-        // active segment is listed as empty, all those batches are then in earlier segments. In the opposite order, a
-        // batch could be appended to the empty active segment and applied between the two reads. The purge point would
-        // then wrongly lie after that batch.
-        let applied = marks.applied?;
-        let segments = self.log().segments();
-        let kept =
-            segments.iter().position(|segment| segment.active || segment.end_offset > marks.log_start)?;
-        if kept == 0 {
-            return None;
-        }
-        let next_offset = segments[kept].base_offset;
-        let index = segments[kept].first_index.map_or(applied.index, |first| (first - 1).min(applied.index));
-        if self.log().floor().is_some_and(|floor| index <= floor.index) {
-            return None;
-        }
-        let members = self.members_at(marks, index)?;
-        let term = self.log().terms().iter().rev().find(|row| row.first_index <= index)?.term;
-        Some((Boundary { log_id: LogId { term, index }, next_offset }, members))
-    }
-
-    /// The Raft membership that was in effect at log index `index`. The entry at `index` must be applied and not yet
-    /// purged.
-    fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
-        let is_old = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
-        if is_old(&marks.membership) {
-            return Some(marks.membership.clone());
-        }
-        let changes = self.log().controls_upto(index).into_iter().rev();
-        let mut changes = changes.filter_map(|control| match Payload::decode_control(&control.payload) {
-            Ok(Payload::Membership(members)) => Some(Members::new(Some(to_raft(control.log_id)), members)),
-            _ => None,
-        });
-        // If the membership entry was purged, the last snapshot has it.
-        let before = || marks.snapshot.as_ref().map(|snapshot| snapshot.membership.clone());
-        changes.next().or_else(before).filter(is_old)
     }
 
     /// Why the partition does not accept appends at the moment.

@@ -269,6 +269,11 @@ impl Log {
         state.controls.range(..end).cloned().collect()
     }
 
+    /// The number of entries that are not batches. Each checkpoint stores all of them.
+    pub fn control_count(&self) -> usize {
+        self.state().controls.len()
+    }
+
     /// Total size of the batches after Raft index `index`. If the first of them is no longer in memory, its file
     /// position is estimated from the segment's average batch size.
     pub fn bytes_after(&self, index: u64) -> u64 {
