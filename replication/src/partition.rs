@@ -37,6 +37,7 @@ pub(crate) mod producers;
 #[cfg(test)]
 mod rebuild;
 mod recover;
+mod rejections;
 mod replica;
 pub(crate) mod replicas;
 mod restart;

@@ -16,11 +16,6 @@
 //! A delayed transactional batch could open a hanging transaction (KIP-890). A transactional batch is therefore
 //! accepted in only two cases: its transaction is already open in this partition, or the coordinator has verified the
 //! transaction since the last marker.
-//!
-//! An unknown producer may start at any sequence number, since its state may have expired. Suppose that its first batch
-//! is rejected. If a later, pipelined batch were then accepted, the first batch could never be retried. The partition
-//! therefore remembers the rejection, and rejects later batches until the first batch is resent. A newly elected leader
-//! may not know of earlier rejections, so it briefly accepts only sequence 0 from unknown producers.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -28,27 +23,19 @@ use std::{
 };
 
 use log_store::{
-    BatchHeader, Marker, Threshold, coverage,
+    BatchHeader, Marker,
     producer_state::{EndedTransaction, Producer, ProducerState, SequenceCheck, check_sequence},
 };
 use tokio::time::Instant;
 
-use super::completion::Completion;
+use super::{completion::Completion, rejections::Rejections};
 use crate::ReplicationError;
 
-/// For this long after its election, a leader accepts only sequence 0 from unknown producers. A producer's first batch
-/// may have been rejected before the election. Its next batch may still be in flight, and must not be accepted out of
-/// order.
-const ELECTION_GRACE: Duration = Duration::from_secs(1);
-/// How long the partition waits for the retry of a producer's rejected first batch.
-const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
 const VERIFICATION_TTL: Duration = Duration::from_secs(60);
 /// The number of epochs in which one producer may have a pending verification: its current one, and that of a delayed
 /// batch. A client chooses the epoch, so without a limit it could add 32,767 entries for each producer.
 const MAX_PENDING_EPOCHS: usize = 2;
-/// A partition remembers the producers whose first batch it rejected. This is the maximum number that it remembers.
-const MAX_REJECTED_PRODUCERS: Threshold<usize> = Threshold::new("rejected producers", 2..=1024);
 
 /// The result of checking a batch.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,18 +86,6 @@ struct VerificationState {
 fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: i16) -> bool {
     committed.is_some_and(|state| state.transaction_start.is_some() && state.epoch == epoch)
         || in_flight.iter().any(|batch| batch.is_transactional && batch.epoch == epoch)
-}
-
-/// For a batch from an unknown producer: whether an earlier batch of that producer may have been rejected. If so, this
-/// batch would overtake the earlier batch's retry.
-fn overtakes(
-    rejected: &HashMap<(i64, i16), (i32, Instant)>,
-    untracked_until: Option<Instant>,
-    header: &BatchHeader,
-) -> bool {
-    let earliest = rejected.get(&(header.producer_id, header.producer_epoch));
-    earliest.is_some_and(|(sequence, at)| *sequence < header.base_sequence && at.elapsed() < RETRY_WINDOW)
-        || header.base_sequence != 0 && untracked_until.is_some_and(|at| at.elapsed() < ELECTION_GRACE)
 }
 
 impl VerificationState {
@@ -170,39 +145,34 @@ pub(crate) struct Producers {
     committed: ProducerState,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     entries: VerificationState,
-    /// Rejected batches from producers that this partition does not know. Maps (producer ID, epoch) to the lowest
-    /// rejected sequence number and the time of that rejection.
-    rejected: HashMap<(i64, i16), (i32, Instant)>,
-    /// Batches that were rejected up to this time may be missing from `rejected`.
-    untracked_until: Option<Instant>,
+    rejections: Rejections,
+}
+
+/// How far a producer has written, committed or not. Each of its batches and markers changes this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProducerPosition {
+    pub committed: Option<Producer>,
+    /// The epoch and the last sequence number of the newest batch in flight.
+    in_flight: Option<(i16, i32)>,
+    unsequenced: Option<i16>,
 }
 
 impl Producers {
-    /// Records that this replica became leader. It may not know which batches were rejected before the election.
+    /// Records that this replica became leader.
     pub(crate) fn elected(&mut self) {
-        coverage::mark_if("the same replica leads again", || self.untracked_until.is_some());
-        self.untracked_until = Some(Instant::now());
+        self.rejections.elected();
     }
 
     /// Records that a batch was rejected with a retriable error.
-    pub(crate) fn rejected(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
-        // Track rejections only for unknown producers. If this partition has seen only a transaction marker for a
-        // producer, that producer counts as unknown too. Its state may expire at any time, so sequence checks cannot
-        // rely on that state.
-        if producer < 0 || sequence < 0 || self.has_written(producer) {
-            return;
-        }
-        let now = Instant::now();
-        if self.rejected.len() >= MAX_REJECTED_PRODUCERS.get()
-            && !self.rejected.contains_key(&(producer, epoch))
-        {
-            coverage::mark("too many producers are rejected to track");
-            self.rejected.clear();
-            self.untracked_until = Some(now);
-        }
-        let earliest = self.rejected.entry((producer, epoch)).or_insert((sequence, now));
-        if sequence <= earliest.0 || now - earliest.1 >= RETRY_WINDOW {
-            *earliest = (sequence, now);
+    pub(crate) fn rejected(&mut self, producer: (i64, i16), sequence: i32) {
+        self.rejections.insert(producer, sequence);
+    }
+
+    pub(crate) fn position(&self, producer: i64) -> ProducerPosition {
+        ProducerPosition {
+            committed: self.committed.get(producer).copied(),
+            in_flight: self.in_flight.get(&producer).and_then(VecDeque::back).map(|it| (it.epoch, it.last)),
+            unsequenced: self.entries.unsequenced.get(&producer).copied(),
         }
     }
 
@@ -307,11 +277,16 @@ impl Producers {
             (_, Some(batch)) if is_newest_epoch => {
                 Ok(Admission::Duplicate { base_offset: batch.base_offset(), timestamp: batch.timestamp })
             }
-            _ if newest.is_none() && overtakes(&self.rejected, self.untracked_until, header) => {
+            _ if newest.is_none() && self.rejections.overtakes(header, None) => {
                 Err(ReplicationError::NotLeader)
             }
             _ => match check_sequence(newest, epoch, first) {
                 SequenceCheck::InOrder => Ok(Admission::New),
+                SequenceCheck::OutOfOrder { expected }
+                    if self.rejections.overtakes(header, Some(expected)) =>
+                {
+                    Err(ReplicationError::NotLeader)
+                }
                 SequenceCheck::OutOfOrder { expected } => {
                     Err(ReplicationError::OutOfOrderSequence { producer, sequence: first, expected })
                 }
@@ -323,13 +298,18 @@ impl Producers {
         let outcome = outcome.and_then(|admission| {
             if admission == Admission::New {
                 let is_open = is_open(committed, in_flight, epoch);
-                self.entries.check(header, verification, newest.is_some(), is_open)?;
+                let checked = self.entries.check(header, verification, newest.is_some(), is_open);
+                if matches!(checked, Err(ReplicationError::NotLeader)) {
+                    self.rejections.insert((producer, epoch), first);
+                }
+                checked?;
             }
             Ok(admission)
         });
         if matches!(outcome, Ok(Admission::New)) {
             let is_transactional = header.is_transactional();
             in_flight.push_back(InFlight { epoch, first, last, is_transactional, joined: Vec::new() });
+            self.rejections.accepted(header);
         } else if in_flight.is_empty() {
             self.in_flight.remove(&producer);
         }
@@ -403,11 +383,10 @@ impl Producers {
     pub(crate) fn fail_from(&mut self, producer: i64, sequence: i32) -> Vec<Completion> {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
         let Some(at) = in_flight.iter().position(|batch| batch.first == sequence) else { return Vec::new() };
-        let epoch = in_flight[at].epoch;
+        in_flight.range(at..).for_each(|batch| self.rejections.insert((producer, batch.epoch), batch.first));
         let joined = in_flight.drain(at..).flat_map(|batch| batch.joined).collect();
         if in_flight.is_empty() {
             self.in_flight.remove(&producer);
-            self.rejected((producer, epoch), sequence);
         }
         joined
     }
@@ -425,7 +404,7 @@ impl Producers {
     /// Removes producers that appended nothing since `before_ms` (`producer.id.expiration.ms`).
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
-        self.rejected.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
+        self.rejections.expire();
         let VerificationState { verifications, next, forgotten, swept, .. } = &mut self.entries;
         if swept.is_none_or(|(at, _)| at.elapsed() >= VERIFICATION_TTL) {
             let old = swept.replace((Instant::now(), *next)).map_or(0, |(_, number)| number);
