@@ -1,49 +1,66 @@
 //! Limits the rate at which a node sends old entries to replicas that are far behind.
 
 use std::{
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    pin::pin,
+    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
 use log_store::{Threshold, coverage};
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use crate::{Partition, lock};
 
 /// Replication to a replica is throttled if the replica is missing more than this many bytes of committed data. The
 /// throttle does not apply while a commit is waiting for that replica.
 pub(crate) const FAR_BEHIND: Threshold<u64> = Threshold::new("far behind", 1024..=4 << 20);
-/// How often a throttled replication request checks whether it is holding up a commit.
-const URGENCY_CHECK: Duration = Duration::from_millis(100);
+/// How often a throttled replication request checks the rate, and whether it is holding up a commit.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A request may go this early, so that late timers do not lower the rate.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 /// Rate-limits replication to replicas that are far behind.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// Bytes per second.
-    rate: AtomicU64,
-    /// The earliest time at which the next request may be sent.
-    free: Mutex<Instant>,
+    debt: Mutex<Debt>,
+    /// Keeps the waiting requests in order.
+    turn: tokio::sync::Mutex<()>,
     /// Whether replication to learners is paused.
     pub(super) paused: watch::Sender<bool>,
 }
 
+/// What has been sent ahead of the rate. It is kept in bytes rather than time, so that a new rate applies to it.
+#[derive(Debug)]
+struct Debt {
+    bytes: f64,
+    at: Instant,
+    /// Bytes per second.
+    rate: f64,
+}
+
 impl Default for Throttle {
     fn default() -> Self {
-        Self {
-            rate: AtomicU64::new(u64::MAX),
-            free: Mutex::new(Instant::now()),
-            paused: watch::Sender::default(),
-        }
+        let debt = Debt { bytes: 0.0, at: Instant::now(), rate: u64::MAX as f64 };
+        Self { debt: Mutex::new(debt), turn: Default::default(), paused: watch::Sender::default() }
     }
 }
 
 impl Throttle {
     /// Sets the rate, in bytes per second.
     pub(crate) fn set(&self, rate: u64) {
-        self.rate.store(rate.max(1), Ordering::Relaxed);
+        self.debt().rate = rate.max(1) as f64;
+    }
+
+    /// Locks the debt, less what the rate has paid off by now.
+    fn debt(&self) -> MutexGuard<'_, Debt> {
+        let mut debt = lock(&self.debt);
+        let now = Instant::now();
+        debt.bytes = (debt.bytes - debt.rate * (now - debt.at).as_secs_f64()).max(0.0);
+        debt.at = now;
+        debt
     }
 
     /// Pauses or resumes all reassignment traffic.
@@ -56,16 +73,25 @@ impl Throttle {
         if bytes == 0 || is_urgent() {
             return;
         }
-        let rate = self.rate.load(Ordering::Relaxed);
-        let begins = {
-            let mut free = lock(&self.free);
-            let begins = (*free).max(Instant::now());
-            *free = begins + Duration::from_secs_f64(bytes as f64 / rate as f64);
-            begins
+        let admitted = async {
+            let _turn = self.turn.lock().await;
+            while let Err(wait) = self.try_take(bytes) {
+                tokio::time::sleep(wait.min(CHECK_INTERVAL)).await;
+            }
         };
-        while Instant::now() < begins && !is_urgent() {
-            tokio::time::sleep_until(begins.min(Instant::now() + URGENCY_CHECK)).await;
+        let mut admitted = pin!(admitted);
+        while timeout(CHECK_INTERVAL, &mut admitted).await.is_err() && !is_urgent() {}
+    }
+
+    /// Adds `bytes` to the debt if that is nearly paid off. Otherwise returns how long to wait.
+    fn try_take(&self, bytes: u64) -> Result<(), Duration> {
+        let mut debt = self.debt();
+        let wait = Duration::from_secs_f64(debt.bytes / debt.rate);
+        if wait > TIMER_SLACK {
+            return Err(wait - TIMER_SLACK);
         }
+        debt.bytes += bytes as f64;
+        Ok(())
     }
 }
 
