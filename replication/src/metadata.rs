@@ -123,6 +123,8 @@ pub(crate) struct Moves {
     pub(crate) added: BTreeSet<ReplicaId>,
     /// Added replicas that are still catching up and do not count toward a majority yet.
     pub(crate) joining: BTreeSet<ReplicaId>,
+    /// Joining replicas that replace a lost or corrupt one. Cancelling a reassignment does not remove them.
+    pub(crate) replacements: BTreeSet<ReplicaId>,
     /// Replicas to remove when the reassignment completes. They come last in their partition's replica list.
     pub(crate) leaving: BTreeSet<ReplicaId>,
     /// Whether a low replication factor was chosen deliberately, even though the cluster had enough nodes for a higher

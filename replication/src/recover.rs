@@ -313,6 +313,7 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     // will be started by an unclean election.
     topic.moves.added = kept;
     topic.moves.joining.clear();
+    topic.moves.replacements.clear();
     topic.moves.leaving.clear();
     outcomes
 }

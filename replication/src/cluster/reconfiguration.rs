@@ -214,6 +214,7 @@ impl MetadataImage {
             moves.added.extend(&*replicas);
             replicas.iter().for_each(|it| _ = moves.joining.remove(it));
         }
+        settled.moves.replacements.retain(|it| settled.moves.joining.contains(it));
         (settled != **topic).then_some(MetadataRecord::Topic(settled))
     }
 }

@@ -32,6 +32,7 @@ macro_rules! combine {
             leaving: &$left.leaving $operator &$right.leaving,
             pinned: &$left.pinned $operator &$right.pinned,
             abandoned: &$left.abandoned $operator &$right.abandoned,
+            replacements: &$left.replacements $operator &$right.replacements,
             ..$left
         }
     };
@@ -116,7 +117,16 @@ mod tests {
                         .collect(),
                     partitions,
                     configs: retention.map(|value| ("retention.ms".to_owned(), value)).into_iter().collect(),
-                    moves: Moves { added, joining, leaving, fixed, pinned, abandoned, former_factor },
+                    moves: Moves {
+                        replacements: BTreeSet::intersection(&joining, &added).copied().collect(),
+                        added,
+                        joining,
+                        leaving,
+                        fixed,
+                        pinned,
+                        abandoned,
+                        former_factor,
+                    },
                 }
             },
         )

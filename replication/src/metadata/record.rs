@@ -38,6 +38,7 @@
 //!  0x80  a partition with an explicit assignment
 //!  0x81  a replica that an unclean election abandoned
 //!  0x82  the replication factor to grow back to
+//!  0x83  a joining replica that replaces a lost or corrupt one
 //! ```
 //!
 //! Records use the oldest version that can express them, so that older releases can read the log for as long as
@@ -106,6 +107,7 @@ const MARK_VALUE: u64 = (1 << 56) - 1;
 const PINNED: u64 = 0x80 << 56;
 const ABANDONED: u64 = 0x81 << 56;
 const FORMER_FACTOR: u64 = 0x82 << 56;
+const REPLACEMENT: u64 = 0x83 << 56;
 
 impl MetadataRecord {
     /// One batch with all these records.
@@ -341,10 +343,11 @@ fn get_assignment(bytes: &mut &[u8]) -> io::Result<(Vec<i32>, Vec<ReplicaId>)> {
 }
 
 fn put_moves(out: &mut BytesMut, moves: &Moves, version: u16) {
-    let Moves { added, joining, leaving, fixed, pinned, abandoned, former_factor } = moves;
+    let Moves { added, joining, replacements, leaving, fixed, pinned, abandoned, former_factor } = moves;
     if version >= 2 {
         let marks = (pinned.iter().map(|partition| PINNED | u64::from(partition.unsigned_abs())))
             .chain(abandoned.iter().map(|replica| ABANDONED | replica.0))
+            .chain(replacements.iter().map(|replica| REPLACEMENT | replica.0))
             .chain(former_factor.map(|factor| FORMER_FACTOR | factor as u64));
         put_replicas(out, &added.iter().copied().chain(marks.map(ReplicaId)).collect());
         out.put_u8((*fixed).into());
@@ -384,6 +387,7 @@ fn get_moves(bytes: &mut &[u8], version: u16) -> io::Result<Moves> {
             match number & !MARK_VALUE {
                 PINNED => moves.pinned.extend(i32::try_from(value).ok()),
                 ABANDONED => _ = moves.abandoned.insert(ReplicaId(value)),
+                REPLACEMENT => _ = moves.replacements.insert(ReplicaId(value)),
                 FORMER_FACTOR => moves.former_factor = usize::try_from(value).ok(),
                 _ => _ = moves.added.insert(ReplicaId(number)),
             }

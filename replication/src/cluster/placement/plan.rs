@@ -127,8 +127,10 @@ impl Plan {
         if let Some(replica) = replicas.into_iter().flatten().find(|replica| **replica == lost) {
             *replica = ReplicaId(self.next);
             self.next += 1;
-            topic.moves.added.remove(&lost);
-            topic.moves.joining.remove(&lost);
+            let was_being_added = topic.moves.added.remove(&lost) & topic.moves.joining.remove(&lost);
+            if topic.moves.replacements.remove(&lost) || !was_being_added {
+                topic.moves.replacements.insert(*replica);
+            }
             topic.moves.added.insert(*replica);
             topic.moves.joining.insert(*replica);
             if topic.moves.leaving.remove(&lost) {
@@ -422,7 +424,7 @@ impl Plan {
             None if !planned.is_moving(partition) || planned.is_reassignment_cancelled(partition) => {
                 return Err(MetadataError::NotReassigning);
             }
-            None => planned.counted_nodes(partition).collect(),
+            None => original_nodes(planned, partition)?,
         };
         let reject = |reason: String| Err(MetadataError::Assignment(reason));
         if wanted.is_empty() {
@@ -441,7 +443,7 @@ impl Plan {
         // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
         // leaves the field set, and overrides it only for that partition.
         let moves = &mut self.place(&known, index, &wanted).moves;
-        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
+        moves.fixed |= !is_cancelled && wanted.len() < STANDARD_REPLICATION_FACTOR;
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
         // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
@@ -451,6 +453,24 @@ impl Plan {
             moves.pinned.remove(&partition);
         }
         Ok(())
+    }
+}
+
+/// The nodes that a partition returns to if its reassignment is cancelled. Fails if all that is going on is a repair.
+fn original_nodes(topic: &TopicInfo, partition: i32) -> Result<Vec<i32>, MetadataError> {
+    let is_repaired =
+        |node: &i32| topic.replica(partition, *node).is_some_and(|it| topic.moves.replacements.contains(&it));
+    let nodes = topic.replicas_of(partition).iter().filter_map(|it| topic.node_of(partition, *it));
+    let original: Vec<i32> = nodes
+        .filter(|node| is_repaired(node) || topic.counted_nodes(partition).any(|it| it == *node))
+        .collect();
+    match original.iter().find(|node| is_repaired(node)) {
+        Some(node) if topic.wanted_nodes(partition).eq(original.iter().copied()) => {
+            Err(MetadataError::Assignment(format!(
+                "the replica on node {node} replaces a lost or corrupt one, and a repair cannot be cancelled"
+            )))
+        }
+        _ => Ok(original),
     }
 }
 
