@@ -15,6 +15,10 @@
 //! Kafka 4 producers get an epoch bump at the end of each transaction (`bumps`, KIP-890), so a late batch carries a
 //! stale epoch.
 //!
+//! After a restore or an unclean election, the log may lack epochs that producers and partitions have seen. A coordinator
+//! cannot tell that, so the first InitProducerId for an ID that it has loaded from the log also changes the producer ID.
+//! The epoch keeps counting, because Flink takes epoch 0 for a transactional ID that was never used.
+//!
 //! Source: KIP-98, KIP-360, KIP-890; `TransactionCoordinator` and `TransactionMetadata` of Kafka.
 
 mod stored;
@@ -37,6 +41,8 @@ pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 /// The highest epoch that a producer is given. A producer that exhausts its epochs gets a new producer ID. `i16::MAX`
 /// is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
+/// How often a delayed expiration is checked again.
+const EXPIRY_RECHECK_MS: i64 = 600_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionConfig {
@@ -223,8 +229,11 @@ pub struct Transactions {
     ending: BTreeSet<Arc<str>>,
     /// The transactional IDs that were in PrepareCommit or PrepareAbort when the coordinator was loaded.
     inherited: BTreeSet<Arc<str>>,
+    /// The transactional IDs whose producer ID was loaded from the log.
+    loaded: BTreeSet<Arc<str>>,
     deadlines: Deadlines<Arc<str>>,
     live_bytes: usize,
+    expiry_delay_ms: i64,
 }
 
 impl Transactions {
@@ -236,8 +245,10 @@ impl Transactions {
             ids,
             ending,
             inherited: BTreeSet::new(),
+            loaded: BTreeSet::new(),
             deadlines: Deadlines::default(),
             live_bytes: 0,
+            expiry_delay_ms: 0,
         }
     }
 
@@ -270,6 +281,7 @@ impl Transactions {
         let ids: Vec<_> = self.ids.keys().cloned().collect();
         ids.iter().for_each(|id| self.schedule(id));
         self.inherited = self.ending.clone();
+        self.loaded = ids.into_iter().collect();
     }
 
     /// Whether markers that a previous coordinator sent for this transactional ID may still be in flight.
@@ -287,6 +299,11 @@ impl Transactions {
         self.deadlines.shift(by_ms);
     }
 
+    /// Delays the expiration of transactional IDs by `ms`, because the clock may be that far ahead.
+    pub fn delay_expiry(&mut self, ms: i64) {
+        self.expiry_delay_ms = ms;
+    }
+
     /// Aborts timed-out transactions and removes expired transactional IDs. `Request::Decided` then lists the aborted
     /// transactions.
     pub fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
@@ -297,8 +314,15 @@ impl Transactions {
                 TransactionState::Ongoing => {
                     self.store(&id, transaction.fenced(true, now_ms), &mut outcome);
                 }
+                _ if transaction.updated_ms.saturating_add(self.config.id_expiration_ms)
+                    > now_ms - self.expiry_delay_ms
+                    && self.expiry_delay_ms > 0 =>
+                {
+                    self.deadlines.set(id, now_ms + self.expiry_delay_ms.min(EXPIRY_RECHECK_MS));
+                }
                 _ => {
                     self.put(&id, None);
+                    self.loaded.remove(&id);
                     outcome.records.push(Record::new(stored::encode_key(&id), None));
                 }
             }
@@ -376,7 +400,7 @@ impl Transactions {
             return Err(TransactionError::Ending);
         }
         if transaction.producer_id != producer_id {
-            return Err(TransactionError::OtherProducer);
+            return Err(transaction.error_for((producer_id, epoch)));
         }
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
@@ -402,9 +426,10 @@ impl Transactions {
             self.store(id, begun, outcome);
             return Ok((new_id, 0));
         };
-        // A producer that exhausts its epoch gets a new producer ID. It may have missed that response, so accept its
-        // previous ID too.
-        let had = |(id, epoch): Producer| id == known.previous_id && epoch >= LAST_EPOCH;
+        // A producer may have missed the response with its new producer ID, so accept its previous ID too.
+        let is_retry =
+            known.state == TransactionState::Empty && producer == Some((known.last_id, known.last_epoch));
+        let had = |(id, epoch): Producer| is_retry || id == known.previous_id && epoch >= LAST_EPOCH;
         let has = |id: i64| id == known.producer_id || known.is_next_id(id);
         if producer.is_some_and(|producer| !has(producer.0) && !had(producer)) {
             return Err(TransactionError::Fenced);
@@ -425,7 +450,10 @@ impl Transactions {
                     _ if known.epoch >= LAST_EPOCH => begun.renew(new_id),
                     _ => begun.epoch += 1,
                 }
-                begun.last_epoch = producer.map_or(-1, |(_, epoch)| epoch);
+                if self.loaded.remove(id) && begun.producer_id != new_id {
+                    begun.previous_id = std::mem::replace(&mut begun.producer_id, new_id);
+                }
+                (begun.last_id, begun.last_epoch) = producer.unwrap_or((-1, -1));
                 begun.state = TransactionState::Empty;
                 begun.timeout_ms = timeout_ms;
                 (begun.started_ms, begun.updated_ms) = (-1, now_ms);
@@ -552,7 +580,7 @@ impl End {
             && (producer_id == known.producer_id && epoch == known.epoch - 1
                 || producer_id == known.previous_id && epoch == LAST_EPOCH && known.epoch == 0);
         if producer_id != known.producer_id && !is_repeated {
-            return Err(TransactionError::OtherProducer);
+            return Err(known.error_for(self.producer));
         }
         let is_same = known.state.commits().map(|commits| commits == self.commits);
         match (known.state, self.bumps) {
@@ -596,6 +624,15 @@ impl Transaction {
     /// markers are written.
     fn is_next_id(&self, producer_id: i64) -> bool {
         self.next_id != -1 && self.next_id == producer_id
+    }
+
+    /// The error for a request with another producer ID. Producer IDs grow, so one up to `previous_id` was replaced by
+    /// InitProducerId, unless it ran out of epochs.
+    fn error_for(&self, (producer_id, epoch): Producer) -> TransactionError {
+        match (0..=self.previous_id).contains(&producer_id) && epoch < LAST_EPOCH {
+            true => TransactionError::Fenced,
+            false => TransactionError::OtherProducer,
+        }
     }
 
     /// Switches to a new producer ID because the epoch is exhausted.

@@ -26,6 +26,7 @@ pub(crate) mod controller_client;
 pub mod definitions;
 mod delta;
 pub mod features;
+mod producer_ids;
 mod record;
 pub(crate) mod store;
 

@@ -35,6 +35,8 @@ pub struct Transaction {
     /// The epoch before the last bump, kept while the producer may not know its new epoch. Otherwise -1. This field is
     /// not persisted.
     pub(super) last_epoch: i16,
+    /// The producer ID that the last InitProducerId request named, or -1. This field is not persisted.
+    pub(super) last_id: i64,
     /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
     pub state: TransactionState,
@@ -55,6 +57,7 @@ impl Transaction {
             next_id: -1,
             epoch,
             last_epoch: -1,
+            last_id: -1,
             timeout_ms,
             state: TransactionState::Empty,
             partitions: Partitions::new(),

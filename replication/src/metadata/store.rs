@@ -11,7 +11,10 @@ use arc_swap::ArcSwap;
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
-use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features};
+use super::{
+    Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features,
+    producer_ids::ProducerIdAllocator,
+};
 use crate::{Partition, ReplicationError, lock};
 
 /// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
@@ -32,7 +35,7 @@ pub(crate) struct MetadataStore {
     /// The mutex that serializes metadata changes. Its value is this node's metadata leader epoch at the time of
     /// locking, or -1 if this node was not the leader.
     changing: tokio::sync::Mutex<i32>,
-    taking_producer_ids: tokio::sync::Mutex<()>,
+    taking_producer_ids: tokio::sync::Mutex<ProducerIdAllocator>,
     /// Moving average of the commit latency, in microseconds.
     commit_micros: AtomicU64,
     /// Set from the start of a change until it has succeeded. A change that failed may still be committed later.
@@ -43,7 +46,11 @@ pub(crate) struct MetadataStore {
 
 impl MetadataStore {
     /// Builds the image from the metadata log.
-    pub(crate) fn new(metadata: Arc<Partition>, static_settings: Configs) -> Result<Self, ReplicationError> {
+    pub(crate) fn new(
+        metadata: Arc<Partition>,
+        static_settings: Configs,
+        entropy: u64,
+    ) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
         image.catch_up(&metadata)?;
         test_hook! { crate::tests::cluster::rare::images::check(&image, &metadata); }
@@ -52,7 +59,7 @@ impl MetadataStore {
             image: ArcSwap::from_pointee(image),
             advancing: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
-            taking_producer_ids: tokio::sync::Mutex::default(),
+            taking_producer_ids: tokio::sync::Mutex::new(ProducerIdAllocator::new(entropy)),
             commit_micros: AtomicU64::new(0),
             is_uncertain: AtomicBool::new(false),
             compacted_bytes: AtomicU64::new(0),
@@ -174,10 +181,11 @@ impl MetadataStore {
     /// lock. Only this method allocates IDs, and only one call runs at a time. Also, the append fails if the leader
     /// epoch has changed since the next free ID was read.
     pub(crate) async fn take_producer_ids(&self) -> Result<i64, ReplicationError> {
-        let _one_at_a_time = self.taking_producer_ids.lock().await;
+        let mut allocator = self.taking_producer_ids.lock().await;
         let epoch = self.metadata.offsets()?.epoch;
-        let first = self.advance()?.next_producer_id;
+        let first = allocator.next_block(self.advance()?.next_producer_id, self.metadata.now_ms());
         self.append(epoch, &[MetadataRecord::ProducerIds { next: first + PRODUCER_ID_BLOCK }]).await?;
+        allocator.committed();
         // If the change lock is held, its holder will compact the log.
         if let Ok(mut change_lock) = self.changing.try_lock() {
             *change_lock = epoch;
