@@ -19,6 +19,7 @@ use crate::{
     LogStoreError, ReplicaId,
     disk::{Access, Disk},
     partition_files::remove_file,
+    segment::raft_file::RaftHead,
 };
 
 /// Name of the quarantine directory within the data directory.
@@ -78,6 +79,25 @@ impl Replaced {
         let topic_id = Uuid::parse_str(fields.next()?).ok()?;
         Some(Self { topic_id, partition: fields.next()?.parse().ok()?, replica })
     }
+}
+
+/// The replaced replicas whose files are still kept.
+pub fn replaced(disk: &dyn Disk, data: &Path) -> Vec<Replaced> {
+    names(disk, data).iter().filter_map(|name| Replaced::parse(name)).collect()
+}
+
+/// The topic and replica IDs of the quarantined partition directories, as far as their names or files tell.
+pub fn owners(disk: &dyn Disk, data: &Path) -> Vec<(Uuid, ReplicaId)> {
+    let from_files = |name: String| {
+        let dir = data.join(UNCLAIMED).join(name);
+        let paths = disk.list(&dir).ok()?.into_iter().map(|entry| dir.join(entry.name));
+        paths.filter(|path| path.extension().is_some_and(|it| it == "raft")).find_map(|path| {
+            let owner = RaftHead::decode(&disk.open(&path, Access::Read).ok()?.read_all().ok()?).ok()?.owner;
+            Some((owner.topic_id, owner.replica))
+        })
+    };
+    let from_names = replaced(disk, data).into_iter().map(|it| (it.topic_id, it.replica));
+    from_names.chain(unclaimed(disk, data).into_iter().filter_map(from_files)).collect()
 }
 
 /// Prepares the directories of replaced replicas for deletion. Each directory that `is_obsolete` selects gets a new

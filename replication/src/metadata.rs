@@ -8,9 +8,8 @@
 //!  at 10,000 mostly obsolete records, or 32 MiB: the whole image is appended again, and everything before it is deleted
 //! ```
 //!
-//! Replica IDs are never reused. A node deletes a replica only on the evidence of a *complete* image (from `catch_up`).
-//! The image must show that the replica's ID was allocated and is no longer assigned to a partition. This proves that a
-//! metadata record deleted the replica, even if compaction has since removed that record.
+//! Replica IDs are never reused. The absence of a topic from an image never counts as its deletion: a rewrite repeats
+//! the records of recently deleted topics (`tombstones`).
 //!
 //! Successive images share their unchanged parts in memory (persistent data structures). So adding a topic costs about
 //! the same with ten topics as with ten thousand.
@@ -29,6 +28,7 @@ pub mod features;
 mod producer_ids;
 mod record;
 pub(crate) mod store;
+mod tombstones;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -330,6 +330,7 @@ pub struct MetadataImage {
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
+    deleted_topics: tombstones::Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
     broker_configs: OrdMap<Option<i32>, Configs>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
@@ -405,8 +406,7 @@ impl MetadataImage {
         self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
     }
 
-    /// Whether a replica ID has been allocated. If the ID is allocated but not assigned to any node, the replica was
-    /// deleted. If the ID is not allocated, the replica is newer than this metadata image.
+    /// Whether a replica ID has been allocated. If not, the replica is newer than this metadata image.
     pub(crate) fn is_replica_id_allocated(&self, replica: ReplicaId) -> bool {
         replica.0 < self.next_replica()
     }
@@ -449,6 +449,7 @@ impl MetadataImage {
             MetadataRecord::TopicDeleted { id } => {
                 self.remove_topic(id);
                 self.catalog.remove_topic(id);
+                self.deleted_topics.insert(id);
             }
             MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
             MetadataRecord::Definition { key, value: Some(value) } => _ = self.definitions.insert(key, value),
@@ -574,7 +575,7 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// The number of records needed to write the whole metadata image to the log again.
+    /// The number of records needed to write the metadata image to the log again, without the deleted topics.
     fn live_records(&self) -> usize {
         4 + self.gone.len()
             + self.brokers.len()
@@ -589,7 +590,7 @@ impl MetadataImage {
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
     pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
         let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
-        records >= REWRITE_RECORDS.get().max(4 * self.live_records())
+        records >= REWRITE_RECORDS.get().max(4 * self.live_records() + 3 * self.deleted_topics.len())
     }
 
     /// The whole image as records.
@@ -617,6 +618,7 @@ impl MetadataImage {
             broker: *broker,
             configs: configs.clone(),
         }));
+        records.extend(self.deleted_topics.iter().map(|id| MetadataRecord::TopicDeleted { id }));
         records.extend(self.topics.values().map(|topic| MetadataRecord::Topic((**topic).clone())));
         records.extend(self.catalog.iter().map(|(topic, name, value)| MetadataRecord::CatalogEntry {
             topic,

@@ -30,6 +30,7 @@ use crate::{
     context::NodeContext,
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
+    partition::replicas::Confirmation::Confirmed,
     peers::{known_loss, lost_writes::former_incarnation, probe::probe},
 };
 
@@ -371,7 +372,7 @@ async fn take_over_cluster(
     for records in MetadataRecord::chunks(&records) {
         context.store.commit(&change_lock, records).await?;
     }
-    context.replicas.reconcile(&context.metadata()).await.serve().await?;
+    context.replicas.reconcile(&context.metadata(), Confirmed).await.serve().await?;
     drop(change_lock);
     let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
         let here = context.partition(topic.id, partition);

@@ -259,6 +259,16 @@ impl Groups {
         }
     }
 
+    /// Leaves the offsets of a topic that no known record has deleted to [`forget_deleted_topics`].
+    fn topic_missing(&self, broker: &Broker, id: Uuid) {
+        for host in self.coordinators.all(broker) {
+            host.change(|groups, _| {
+                groups.unknown_topics.insert(id);
+                Outcome::default()
+            });
+        }
+    }
+
     /// The committed offsets of all groups and queues. The lag fields are left at zero.
     pub(crate) fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
         let (mut commits, image) = (Vec::new(), broker.node.metadata());
@@ -344,10 +354,14 @@ pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
         if !Arc::ptr_eq(&seen.1, &now.1) {
             let gone =
                 seen.1.topics_by_id.values().filter(|topic| !now.1.topics_by_id.contains_key(&topic.id));
-            gone.for_each(|topic| {
-                broker.groups.topic_deleted(&broker, &topic.name, topic.id);
-                broker.transactions.topic_deleted(topic.id);
-            });
+            for topic in gone {
+                if now.1.has_deleted(topic.id) {
+                    broker.groups.topic_deleted(&broker, &topic.name, topic.id);
+                    broker.transactions.topic_deleted(topic.id);
+                } else {
+                    broker.groups.topic_missing(&broker, topic.id);
+                }
+            }
         }
         if now.0 != seen.0 {
             broker.groups.load(&broker);
@@ -422,7 +436,7 @@ pub(crate) struct PartitionGroups {
     log_defaults: LogConfig,
     /// The largest batch that fits in a write-ahead log file.
     max_batch_bytes: usize,
-    /// Topics that have committed offsets but were missing from the local metadata when the state was loaded.
+    /// Topics that have committed offsets but are missing from the local metadata.
     unknown_topics: BTreeSet<Uuid>,
 }
 

@@ -4,12 +4,14 @@ use std::{
     time::Duration,
 };
 
-use log_store::ReplicaId;
-use tokio::sync::mpsc;
+use log_store::{ReplicaId, coverage};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     FetchWaiter, ReplicationError,
-    context::{NodeContext, selection::Subset},
+    context::{CATCH_UP, NodeContext, selection::Subset},
+    metadata::controller_client::ControllerClient,
+    partition::replicas::Confirmation,
     tasks,
 };
 
@@ -20,35 +22,58 @@ const RELEASE_MEMORY_THRESHOLD: usize = 100;
 const CREATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Applies committed metadata changes until the node is dropped.
-pub(crate) async fn follow(context: Weak<NodeContext>) {
+pub(crate) async fn follow(client: Weak<ControllerClient>) {
     let waiter = Arc::new(FetchWaiter::default());
-    let Some(metadata) = context.upgrade().map(|context| Arc::clone(&context.metadata)) else { return };
+    let Some(metadata) = client.upgrade().map(|client| Arc::clone(&client.context.metadata)) else { return };
     metadata.wait(&waiter);
-    loop {
-        let lacks_replicas = {
-            let Some(context) = context.upgrade() else { return };
-            let _change_lock = context.store.change_lock().await;
-            let caught_up = match context.store.advance() {
-                Ok(image) => context.replicas.reconcile(&image).await.serve().await,
-                Err(error) => Err(error),
-            };
-            match caught_up {
-                Ok(()) if context.metadata().gone.contains_key(&context.directory.meta().directory_id) => {
-                    if let Some(peer_transport) = &context.peer_transport {
-                        peer_transport.registry.leaves();
-                    }
-                }
-                Ok(()) => {}
-                Err(ReplicationError::Stopping) => return,
-                Err(error) => {
-                    tracing::error!(%error, "failed to apply a metadata change")
-                }
-            }
-            context.replicas.lacks_replicas()
-        };
-        let again = if lacks_replicas { CREATE_RETRY_INTERVAL } else { Duration::MAX };
-        let _ = tokio::time::timeout(again, waiter.wake.notified()).await;
+    while let Some(client) = client.upgrade() {
+        let applied = apply_changes(&client).await;
+        let mut again =
+            if client.context.replicas.lacks_replicas() { CREATE_RETRY_INTERVAL } else { Duration::MAX };
+        drop(client);
+        match applied {
+            Ok(true) => {}
+            Ok(false) => again = CATCH_UP,
+            Err(ReplicationError::Stopping) => return,
+            Err(error) => tracing::error!(%error, "failed to apply a metadata change"),
+        }
+        let _ = timeout(again, waiter.wake.notified()).await;
     }
+}
+
+/// Publishes a new image, and makes the local replicas match it. Returns `false`, and leaves the replicas alone, if the
+/// image lacks one of them and neither a record nor the controller says that it is gone.
+async fn apply_changes(client: &ControllerClient) -> Result<bool, ReplicationError> {
+    let context = &client.context;
+    let _change_lock = context.store.change_lock().await;
+    let removes = !context.replicas.unassigned_in(&*context.store.advance()?).is_empty();
+    let is_confirmed =
+        removes && matches!(timeout(CATCH_UP, catch_up_with_controller(client)).await, Ok(Ok(())));
+    let image = context.metadata();
+    if removes && !is_confirmed {
+        coverage::mark("the controller does not confirm a removal");
+        let mut unassigned = context.replicas.unassigned_in(&image).into_iter();
+        if !unassigned.all(|(topic, partition, replica)| image.has_removed(topic, partition, replica)) {
+            return Ok(false);
+        }
+    }
+    let confirmation = if is_confirmed { Confirmation::Confirmed } else { Confirmation::Unconfirmed };
+    context.replicas.reconcile(&image, confirmation).await.serve().await?;
+    if let Some(peer_transport) = &context.peer_transport
+        && image.gone.contains_key(&context.directory.meta().directory_id)
+    {
+        peer_transport.registry.leaves();
+    }
+    Ok(true)
+}
+
+/// Advances the image until it has all that the controller has committed.
+async fn catch_up_with_controller(client: &ControllerClient) -> Result<(), ReplicationError> {
+    let committed = client.committed_offset().await?;
+    while client.context.store.advance()?.next_offset < committed {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    Ok(())
 }
 
 /// Hibernates idle replicas (stops their Raft tasks). Runs until the node is dropped.

@@ -20,6 +20,7 @@ use crate::{
         BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, controller::Controller,
         controller_client::ControllerClient,
     },
+    partition::replicas::Confirmation::Confirmed,
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };
 
@@ -113,7 +114,7 @@ impl Registration {
         self.context.directory.join(&image.cluster_id)?;
         peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
-        if let Err(error) = self.context.replicas.reconcile(&image).await.serve().await {
+        if let Err(error) = self.context.replicas.reconcile(&image, Confirmed).await.serve().await {
             tracing::error!(%error, "failed to open a partition; will retry at the next start");
         }
         Ok(())

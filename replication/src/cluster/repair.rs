@@ -255,9 +255,12 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
             partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
         }
         repair.request_repairs().await;
-        let image = repair.context.metadata();
-        let dispensable = repair.dispensable_on_full_disk(&image).await;
-        repair.context.replicas.delete_replaced(image, dispensable).await;
+        if repair.context.replicas.has_replaced().await
+            && let Ok(image) = repair.controller_client.confirmed_metadata().await
+        {
+            let dispensable = repair.dispensable_on_full_disk(&image).await;
+            repair.context.replicas.delete_replaced(image, dispensable).await;
+        }
         repair
             .membership
             .report_fault(NodeFault::UnclaimedFiles, repair.context.replicas.has_unclaimed().await);

@@ -24,7 +24,10 @@ use super::{
     Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
     TopicInfo, features, store::ChangeGuard,
 };
-use crate::{ReplicationError, context::NodeContext, membership::Membership, tasks};
+use crate::{
+    ReplicationError, context::NodeContext, membership::Membership,
+    partition::replicas::Confirmation::Confirmed, tasks,
+};
 
 /// How long topic creation waits for leaders to be elected.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +108,7 @@ impl Controller {
             Ok(image) => image,
             Err(error) => return failed(results, &error),
         };
-        let Err(error) = self.context.replicas.reconcile(&image).await.serve().await else {
+        let Err(error) = self.context.replicas.reconcile(&image, Confirmed).await.serve().await else {
             for topic in created {
                 let (partitions, settings) = (topic.partitions.len(), set(&topic.configs));
                 tracing::info!(topic = %topic.name, id = %topic.id, partitions, settings, "topic created");
@@ -321,7 +324,7 @@ impl Controller {
                 larger.moves.pinned.extend(larger.indexes().skip(before));
             }
             let image = controller.context.store.commit(&change_lock, &[MetadataRecord::Topic(larger.clone())]).await?;
-            if let Err(error) = controller.context.replicas.reconcile(&image).await.serve().await {
+            if let Err(error) = controller.context.replicas.reconcile(&image, Confirmed).await.serve().await {
                 if let Err(error) = controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Topic((*topic).clone())]).await {
                     tracing::warn!(topic = %topic.name, %error, "failed to roll back partitions that could not be opened; they remain partially created");
                 }
@@ -367,7 +370,7 @@ impl Controller {
             return Err(self.context.metadata.reject());
         }
         if self.context.store.is_behind() {
-            self.context.replicas.reconcile(&self.context.store.advance()?).await.serve().await?;
+            self.context.replicas.reconcile(&self.context.store.advance()?, Confirmed).await.serve().await?;
         }
         Ok(change_lock)
     }
@@ -380,7 +383,7 @@ impl Controller {
     ) -> Result<(), ReplicationError> {
         let raised = self.deltas_for(records).map(|raise| [&[raise], records].concat());
         let image = self.context.store.commit(change_lock, raised.as_deref().unwrap_or(records)).await?;
-        self.context.replicas.reconcile(&image).await.serve().await
+        self.context.replicas.reconcile(&image, Confirmed).await.serve().await
     }
 
     fn topic(&self, id: Uuid) -> Result<Arc<TopicInfo>, MetadataError> {

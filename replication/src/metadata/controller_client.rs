@@ -18,7 +18,7 @@ const USED_PRODUCER_IDS: Threshold<i64> = Threshold::new("producer ID block", 1.
 
 /// Sends requests to the active controller, which may be this node.
 pub(crate) struct ControllerClient {
-    context: Arc<NodeContext>,
+    pub(crate) context: Arc<NodeContext>,
     membership: Arc<Membership>,
     /// The unused IDs in this node's producer ID block.
     producer_ids: tokio::sync::Mutex<Range<i64>>,
@@ -42,10 +42,15 @@ impl ControllerClient {
         if let Some(image) = self.context.complete_metadata() {
             return Ok(image);
         }
+        let committed = self.committed_offset().await?;
+        self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
+    }
+
+    /// The metadata log's high watermark, from a controller that has confirmed its leadership with a quorum.
+    pub(crate) async fn committed_offset(&self) -> Result<i64, ReplicationError> {
         let mut response =
             self.request_controller_with_retry(NodeRequest::ReadIndex, Bytes::new(), CATCH_UP).await?;
-        let committed = response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
-        self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
+        response.try_get_i64().map_err(|_| ReplicationError::NotLeader)
     }
 
     /// Forwards a client request to the controller and waits for the change to reach the local metadata.

@@ -39,6 +39,7 @@ use crate::{
         controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
     },
     options::NodeOptions,
+    partition::replicas::Confirmation::Confirmed,
     partition::replicas::{FileDisposition, Replicas, stop_raft_tasks},
     peers::{
         PeerRuntimes, PeerTransport, cannot_return,
@@ -438,7 +439,7 @@ impl Node {
 
     /// Starts the loops that only a registered member of a cluster runs.
     fn start_control_loops(&self) {
-        self.context.spawn_loop("metadata updates", &self.context, follow);
+        self.context.spawn_loop("metadata updates", &self.controller_client, follow);
         self.context.spawn_loop("heartbeats", &self.membership, poll_heartbeats);
         let membership = Arc::downgrade(&self.membership);
         let checks = supervise("thread checks", move || watch_threads(Weak::clone(&membership)));
@@ -494,7 +495,7 @@ impl Node {
         }
         // The node may have stopped after adding a topic to the metadata but before creating the topic's Raft groups.
         // Create any missing groups now.
-        if let Err(error) = self.context.replicas.reconcile(&self.metadata()).await.serve().await {
+        if let Err(error) = self.context.replicas.reconcile(&self.metadata(), Confirmed).await.serve().await {
             tracing::error!(%error, "failed to finish creating a topic; will retry at the next start unless it is deleted");
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! ```text
 //!  image ── reconcile ─┬─ assigned here and recovered   serve it with the topic's config
 //!                      ├─ assigned here but missing     create it: Created record -> membership, votes, no-op entry
+//!                      ├─ missing, but held before      keep it offline, so that the cluster replaces it
 //!                      ├─ deleted                       reject requests immediately; in the background: stop the Raft task ->
 //!                      │                                Dropped record durable -> rename the directory -> remove the files
 //!                      ├─ replaced by a new replica     the same, but keep the files until the new replica is a voter
@@ -12,10 +13,11 @@
 //!
 //! `FileDisposition::of` decides what happens to a removed replica's files.
 //!
-//! Submodules: `raft_task` starts a replica's Raft task, `requests` passes Raft requests to that task, and `removal`
-//! removes the replica.
+//! Submodules: `reconcile` applies an image, `raft_task` starts a replica's Raft task, `requests` passes Raft requests to
+//! that task, and `removal` removes the replica.
 
 mod raft_task;
+mod reconcile;
 mod removal;
 mod requests;
 
@@ -39,7 +41,7 @@ use uuid::Uuid;
 
 pub(crate) use self::{
     raft_task::{RaftSetup, stop_raft_tasks},
-    removal::{FileDisposition, Removal},
+    removal::{Confirmation, FileDisposition, Removal},
 };
 use self::{
     raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
@@ -73,9 +75,6 @@ use crate::{
 /// the node's startup time, in milliseconds, multiplied by this factor.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
-/// After creating this many replicas, `Replicas::reconcile` lets other tasks run.
-const CREATIONS_PER_TURN: Threshold<usize> = Threshold::new("creations per turn", 1..=32);
-
 pub(crate) struct Replicas {
     options: NodeOptions,
     pool: Arc<SegmentPool>,
@@ -92,6 +91,8 @@ pub(crate) struct Replicas {
     changes: Arc<Changes>,
     /// Every replica with a lower ID that is assigned to this node has been created, unless that failed.
     reconciled_replica_ids: AtomicU64,
+    /// The same, as of the last image that the controller confirmed.
+    confirmed_replica_ids: AtomicU64,
     /// The metadata image that the replicas were last reconciled with.
     image: Mutex<Arc<MetadataImage>>,
     /// Topics with a replica that could not be created.
@@ -206,6 +207,7 @@ impl Replicas {
             space,
             lanes,
             reconciled_replica_ids: AtomicU64::new(0),
+            confirmed_replica_ids: AtomicU64::new(0),
             timers,
             metadata_timers,
             transport,
@@ -381,160 +383,6 @@ impl Replicas {
         whole.unwrap_or_else(|| Partition::offline(self.setup(state), "it is corrupt"))
     }
 
-    /// Makes the replicas and their configs match the image. The caller must hold the metadata change lock.
-    pub(crate) async fn reconcile(&self, image: &Arc<MetadataImage>) -> Reconciled {
-        self.transport.learn(image);
-        self.throttle.set(image.move_rate(self.options.broker.id));
-        self.throttle.pause(image.moves_are_paused());
-        let before = std::mem::replace(&mut *lock(&self.image), Arc::clone(image));
-        let node = self.options.broker.id;
-        let mut topics = Vec::new();
-        for difference in before.topics.diff(&image.topics) {
-            let (former, topic) = match difference {
-                DiffItem::Add(_, topic) => (None, Some(topic)),
-                DiffItem::Update { old: (_, former), new: (_, topic) } => (Some(former), Some(topic)),
-                DiffItem::Remove(_, former) => (Some(former), None),
-            };
-            if let Some(former) = former {
-                self.remove_unassigned(image, former, topic.filter(|topic| topic.id == former.id));
-            }
-            topics.extend(topic.cloned());
-        }
-        for id in std::mem::take(&mut *lock(&self.failed_topics)) {
-            let topic = image.topics_by_id.get(&id).filter(|_| topics.iter().all(|topic| topic.id != id));
-            topics.extend(topic.cloned());
-        }
-        let defaults = self.log_defaults(image);
-        if self.log_defaults(&before) != defaults {
-            // existing partitions get the new defaults, too
-            topics = image.topics.values().cloned().collect();
-        }
-        let mut missing = Vec::new();
-        let mut reconciled = Reconciled::default();
-        for topic in &topics {
-            for (partition, replica) in topic.placed_on(node) {
-                if let Some(existing) = self.partition(topic.id, partition) {
-                    existing.configure(log_config(topic, &defaults));
-                } else if let Some(found) = self.take_found(topic, partition, replica) {
-                    found.configure(log_config(topic, &defaults));
-                    if found.is_blank() && topic.begins(replica) {
-                        // The node stopped after creating the replica but before initializing its Raft group.
-                        coverage::mark("a replica is recovered before its group began");
-                        reconciled.made.push(self.begin(found, topic.initial_voters(partition)));
-                    }
-                } else {
-                    missing.push((topic, partition, replica));
-                }
-            }
-        }
-        self.remove_unassigned_recovered(image);
-        for (count, (topic, partition, replica)) in (1_usize..).zip(missing) {
-            if count.is_multiple_of(CREATIONS_PER_TURN.get()) {
-                tokio::task::yield_now().await;
-            }
-            let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-            let made = self.leaving.free_directory_name(&state.directory()).await;
-            // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
-            let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
-            match made.and_then(|()| self.create(&state, log_config(topic, &defaults), voters)) {
-                Ok(opening) => {
-                    self.insert(Arc::clone(&opening.partition));
-                    reconciled.made.push(opening);
-                }
-                Err(error) => {
-                    lock(&self.failed_topics).insert(topic.id);
-                    _ = reconciled.failed.get_or_insert(error);
-                }
-            }
-        }
-        self.reconciled_replica_ids.store(image.next_replica(), Ordering::Release);
-        reconciled
-    }
-
-    /// Whether creating a replica failed. `Replicas::reconcile` will retry.
-    pub(crate) fn lacks_replicas(&self) -> bool {
-        !lock(&self.failed_topics).is_empty()
-    }
-
-    /// This broker's default topic config according to `image`.
-    pub(crate) fn log_defaults(&self, image: &MetadataImage) -> LogConfig {
-        image.log_defaults(self.options.broker.id, &self.options.log_defaults)
-    }
-
-    /// Removes a topic's replicas that are no longer assigned to this node, or all of them if the topic was deleted.
-    fn remove_unassigned(&self, image: &MetadataImage, former: &TopicInfo, topic: Option<&Arc<TopicInfo>>) {
-        for (partition, replica) in former.placed_on(self.options.broker.id) {
-            if topic.and_then(|topic| topic.replica(partition, self.options.broker.id)) == Some(replica) {
-                continue;
-            }
-            let taken = write(&self.partitions).remove(&(former.id, partition));
-            if let Some(partition) = taken {
-                let disposition = FileDisposition::of(image, &partition);
-                drop(self.remove_replica(partition, disposition));
-            }
-        }
-    }
-
-    /// Starts serving a replica that recovery found.
-    fn take_found(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Option<Arc<Partition>> {
-        let mut found = lock(&self.found);
-        let existing = match found.open.remove(&replica) {
-            Some(existing) => existing,
-            None if found.lost.remove(&replica) => self.lost(topic, partition, replica),
-            None => return None,
-        };
-        self.insert(Arc::clone(&existing));
-        Some(existing)
-    }
-
-    /// Creates an offline partition for a replica whose state is corrupt in both copies of the checkpoint. None of its
-    /// files may be changed.
-    fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Arc<Partition> {
-        let reason = "this partition's state is corrupt in both the checkpoint and its copy";
-        tracing::error!(
-            topic = %topic.name, partition, reason,
-            "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
-        );
-        let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-        Partition::offline(self.setup(&state), reason)
-    }
-
-    /// Removes the recovered replicas that the image does not assign to this node.
-    fn remove_unassigned_recovered(&self, image: &MetadataImage) {
-        let found = std::mem::take(&mut *lock(&self.found));
-        for partition in found.open.into_values() {
-            coverage::mark("a replica was unassigned while its node was down");
-            let disposition = if found.may_be_newer {
-                FileDisposition::Kept
-            } else {
-                FileDisposition::of(image, &partition)
-            };
-            match disposition {
-                FileDisposition::Removed => tracing::info!(
-                    ?partition,
-                    "removing the files of a partition that was deleted before the last shutdown"
-                ),
-                FileDisposition::Kept if !image.is_replica_id_allocated(partition.replica()) => {
-                    tracing::error!(
-                        ?partition,
-                        "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
-                     the partition. Its files are kept"
-                    )
-                }
-                FileDisposition::Kept | FileDisposition::Replaced => {}
-            }
-            drop(self.remove_replica(partition, disposition));
-        }
-        for replica in found.lost {
-            // If the metadata has allocated this replica ID, the replica must have been deleted since, so forget it.
-            // Otherwise the metadata does not know the replica. Keep such a replica in the checkpoints, so that its
-            // files are not removed.
-            if image.is_replica_id_allocated(replica) {
-                self.flusher.files().forget_corrupt(replica);
-            }
-        }
-    }
-
     /// Creates a replica. With `voters` it initializes a new Raft group; otherwise it joins an existing one.
     fn create(
         &self,
@@ -699,6 +547,11 @@ impl Replicas {
     /// background, even if the returned future is dropped.
     pub(crate) fn remove_replica(&self, partition: Arc<Partition>, disposition: FileDisposition) -> Removal {
         self.leaving.remove_replica(partition, disposition)
+    }
+
+    /// Whether the files of any replaced replica are still kept.
+    pub(crate) async fn has_replaced(&self) -> bool {
+        self.leaving.has_replaced().await
     }
 
     /// When a replica is replaced, its old files are kept. This deletes those files in two cases: the metadata in

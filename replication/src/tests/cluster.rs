@@ -70,6 +70,7 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
+    partition::replicas::Confirmation::Confirmed,
     raft::runtime::chance,
     storage::flusher::{Faults, Mutation},
     tasks,
@@ -600,7 +601,7 @@ impl Node {
         if !records.is_empty() {
             self.context.store.commit(&change_lock, &records).await.unwrap();
         }
-        self.context.replicas.reconcile(&self.metadata()).await.serve().await.unwrap();
+        self.context.replicas.reconcile(&self.metadata(), Confirmed).await.serve().await.unwrap();
     }
 }
 

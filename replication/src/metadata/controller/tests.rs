@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::{
     Node, ReplicationError,
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
+    partition::replicas::Confirmation::Confirmed,
     raft::transport::NoPeers,
     storage::{background::Job, flusher::Faults},
     tasks,
@@ -256,7 +257,7 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
         configs: Configs::new(),
         moves: Default::default(),
     }));
-    node.context.replicas.reconcile(&Arc::new(image)).await.serve().await.unwrap();
+    node.context.replicas.reconcile(&Arc::new(image), Confirmed).await.serve().await.unwrap();
     let later = node.partition(Uuid::from_u128(9), 0).unwrap();
     later.append_committed(batch(&["b"])).await.unwrap();
     node.shutdown().await;

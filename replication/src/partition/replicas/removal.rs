@@ -4,7 +4,8 @@
 //!  reject requests -> stop the Raft task -> Dropped record durable -> rename directory -> delete files, one directory at a time
 //!   (immediately)                                 the name can be reused from here on ^
 //! ```
-//! Files are deleted only if a durable record deleted their replica. All others move to `<data>/unclaimed`. A replaced replica's
+//! Deleting files needs two independent reasons: a committed record that removed their replica, and an image that the
+//! controller has confirmed. All other files move to `<data>/unclaimed`. A replaced replica's
 //! files stay there until its replacement is a voter, or needs the space while other nodes have a majority of intact replicas.
 
 use std::{
@@ -50,21 +51,32 @@ pub(crate) type Removal = Shared<BoxFuture<'static, Result<(), ReplicationError>
 pub(crate) enum FileDisposition {
     /// The replica was deleted, so its files are deleted too.
     Removed,
-    /// The replica is being replaced. Its files stay in `<data>/unclaimed` until the new replica is a voter.
+    /// The files stay in `<data>/unclaimed` until the controller has confirmed the removal, and any new replica is a voter.
     Replaced,
     /// The files may hold the only copy of some records. They stay in `<data>/unclaimed` until an operator removes
     /// them.
     Kept,
 }
 
+/// Whether the controller vouches for an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Confirmation {
+    /// The image is the controller's own, or reaches a commit offset that the controller has just reported.
+    Confirmed,
+    Unconfirmed,
+}
+
 impl FileDisposition {
     /// Decides what to do with the files of a replica that `image` does not assign to this node.
-    pub(crate) fn of(image: &MetadataImage, partition: &Partition) -> Self {
+    pub(crate) fn of(image: &MetadataImage, confirmation: Confirmation, partition: &Partition) -> Self {
         let topic = image.topics_by_id.get(&partition.topic_id());
         let is_abandoned = topic.is_some_and(|it| it.moves.abandoned.contains(&partition.replica()));
-        if is_abandoned || partition.has_diverged() || !image.is_replica_id_allocated(partition.replica()) {
+        let is_removed = image.has_removed(partition.topic_id(), partition.index(), partition.replica());
+        if is_abandoned || partition.has_diverged() || !is_removed {
             Self::Kept
-        } else if is_obsolete(image, partition.topic_id(), partition.index(), partition.replica()) {
+        } else if confirmation == Confirmation::Confirmed
+            && is_obsolete(image, partition.topic_id(), partition.index(), partition.replica())
+        {
             Self::Removed
         } else {
             Self::Replaced
@@ -72,13 +84,11 @@ impl FileDisposition {
     }
 }
 
-/// Whether a replica's files may be deleted. The metadata must show that the replica once existed. In addition, either
-/// its topic was deleted, or a completed reassignment removed the replica. The second case is safe because a
-/// reassignment completes only after the new replicas have caught up and become voters.
+/// Whether a replica's topic was deleted, or a completed reassignment removed the replica. A reassignment completes only
+/// after the new replicas have caught up and become voters.
 fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
-    let topic = image.topics_by_id.get(&topic);
-    image.is_replica_id_allocated(replica)
-        && topic.is_none_or(|it| !it.is_moving(partition) && it.node_of(partition, replica).is_none())
+    image.has_removed(topic, partition, replica)
+        && image.topics_by_id.get(&topic).is_none_or(|it| !it.is_moving(partition))
 }
 
 /// Replica removals in progress.
@@ -87,13 +97,21 @@ pub(super) struct Leaving {
     flusher: Arc<Flusher>,
     /// Pending and failed removals, by directory name.
     ends: Mutex<HashMap<String, (Removal, FileDisposition)>>,
+    /// The topic and replica IDs of the replicas that were set aside rather than deleted.
+    set_aside: Mutex<HashSet<(Uuid, ReplicaId)>>,
     trash: Arc<Trash>,
 }
 
 impl Leaving {
     pub(super) fn new(options: NodeOptions, flusher: Arc<Flusher>) -> Arc<Self> {
         let trash = Arc::new(Trash { disk: Arc::clone(&options.disk), state: Mutex::default() });
-        Arc::new(Self { options, flusher, ends: Mutex::default(), trash })
+        let set_aside =
+            Mutex::new(unclaimed::owners(&*options.disk, &options.data_dir).into_iter().collect());
+        Arc::new(Self { options, flusher, ends: Mutex::default(), set_aside, trash })
+    }
+
+    pub(super) fn was_set_aside(&self, topic: Uuid, replica: ReplicaId) -> bool {
+        lock(&self.set_aside).contains(&(topic, replica))
     }
 
     /// Removes a replica. Requests fail with `TopicDeleted` immediately; cleanup runs in the background.
@@ -103,6 +121,9 @@ impl Leaving {
         disposition: FileDisposition,
     ) -> Removal {
         partition.delete();
+        if disposition != FileDisposition::Removed {
+            lock(&self.set_aside).insert((partition.topic_id(), partition.replica()));
+        }
         let runtime = partition.lane().runtime().clone();
         let name = format!("{}-{}", partition.topic(), partition.index());
         let (leaving, directory) = (Arc::downgrade(self), name.clone());
@@ -133,6 +154,7 @@ impl Leaving {
         disposition: FileDisposition,
     ) -> Result<(), ReplicationError> {
         let replica = partition.replica();
+        let is_placeholder = partition.open_log().is_none() && self.flusher.durable_state(replica).is_none();
         self.flusher.remove_partition(replica);
         let lane = Arc::clone(partition.lane());
         if disposition != FileDisposition::Removed {
@@ -153,8 +175,8 @@ impl Leaving {
             // The receiver may have been dropped.
             let _ = sender.send(clear(disk, &data_dir, &name, &to, disposition, replaced));
         });
-        if self.flusher.files().forget_corrupt(replica) {
-            // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable.
+        if self.flusher.files().forget_corrupt(replica) || is_placeholder {
+            // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable or gone.
             self.flusher.files().add(Job::Run(rename));
         } else {
             lane.push(Work::record(WalRecord::Dropped { replica }, AfterDurable::Then(rename)));
@@ -178,10 +200,14 @@ impl Leaving {
         Ok(())
     }
 
+    pub(super) async fn has_replaced(&self) -> bool {
+        let data_dir = self.options.data_dir.clone();
+        self.on_worker(move |disk| !unclaimed::replaced(disk, &data_dir).is_empty()).await.unwrap_or(false)
+    }
+
     /// Deletes the kept files of replaced replicas. A replica's files are deleted if its topic was deleted, if its
     /// replacement is complete, or if its partition is in `dispensable`. The files of a replaced metadata replica are
-    /// always deleted. So call this only after the node has joined the cluster and its new metadata replica is
-    /// complete.
+    /// always deleted. The controller must have confirmed `image`.
     pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {

@@ -1,0 +1,200 @@
+//! Makes the local replicas match a metadata image.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use imbl::ordmap::DiffItem;
+use log_store::{GroupState, ReplicaId, Threshold, config::LogConfig, coverage};
+use uuid::Uuid;
+
+use super::{Confirmation, FileDisposition, Reconciled, Replicas, log_config};
+use crate::{
+    Partition, lock,
+    metadata::{MetadataImage, TopicInfo},
+    write,
+};
+
+/// After creating this many replicas, `Replicas::reconcile` lets other tasks run.
+const CREATIONS_PER_TURN: Threshold<usize> = Threshold::new("creations per turn", 1..=32);
+
+impl Replicas {
+    /// The local replicas that `image` no longer assigns to this node, as (topic ID, partition, replica ID).
+    pub(crate) fn unassigned_in(&self, image: &MetadataImage) -> Vec<(Uuid, i32, ReplicaId)> {
+        let before = Arc::clone(&lock(&self.image));
+        let node = self.options.broker.id;
+        let mut unassigned = Vec::new();
+        for difference in before.topics.diff(&image.topics) {
+            let (DiffItem::Update { old: (_, former), .. } | DiffItem::Remove(_, former)) = difference else {
+                continue;
+            };
+            let topic = image.topics_by_id.get(&former.id);
+            let gone = former
+                .placed_on(node)
+                .filter(|(index, replica)| topic.and_then(|it| it.replica(*index, node)) != Some(*replica));
+            unassigned.extend(gone.map(|(index, replica)| (former.id, index, replica)));
+        }
+        unassigned
+    }
+
+    /// Makes the replicas and their configs match the image. The caller must hold the metadata change lock.
+    pub(crate) async fn reconcile(
+        &self,
+        image: &Arc<MetadataImage>,
+        confirmation: Confirmation,
+    ) -> Reconciled {
+        self.transport.learn(image);
+        self.throttle.set(image.move_rate(self.options.broker.id));
+        self.throttle.pause(image.moves_are_paused());
+        self.remove_unassigned(image, confirmation);
+        let before = std::mem::replace(&mut *lock(&self.image), Arc::clone(image));
+        let node = self.options.broker.id;
+        let mut topics = Vec::new();
+        for difference in before.topics.diff(&image.topics) {
+            if let DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } = difference {
+                topics.push(Arc::clone(topic));
+            }
+        }
+        let failed = std::mem::take(&mut *lock(&self.failed_topics));
+        for &id in &failed {
+            let topic = image.topics_by_id.get(&id).filter(|_| topics.iter().all(|topic| topic.id != id));
+            topics.extend(topic.cloned());
+        }
+        let defaults = self.log_defaults(image);
+        if self.log_defaults(&before) != defaults {
+            // existing partitions get the new defaults, too
+            topics = image.topics.values().cloned().collect();
+        }
+        let mut missing = Vec::new();
+        let mut reconciled = Reconciled::default();
+        for topic in &topics {
+            for (partition, replica) in topic.placed_on(node) {
+                if let Some(existing) = self.partition(topic.id, partition) {
+                    existing.configure(log_config(topic, &defaults));
+                } else if let Some(found) = self.take_found(topic, partition, replica) {
+                    found.configure(log_config(topic, &defaults));
+                    if found.is_blank() && topic.begins(replica) {
+                        // The node stopped after creating the replica but before initializing its Raft group.
+                        coverage::mark("a replica is recovered before its group began");
+                        reconciled.made.push(self.begin(found, topic.initial_voters(partition)));
+                    }
+                } else {
+                    missing.push((topic, partition, replica));
+                }
+            }
+        }
+        self.remove_unassigned_recovered(image, confirmation);
+        for (count, (topic, partition, replica)) in (1_usize..).zip(missing) {
+            if count.is_multiple_of(CREATIONS_PER_TURN.get()) {
+                tokio::task::yield_now().await;
+            }
+            let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
+            let made = self.leaving.free_directory_name(&state.directory()).await;
+            let was_created =
+                replica.0 < self.confirmed_replica_ids.load(Ordering::Relaxed) && !failed.contains(&topic.id);
+            if was_created || self.leaving.was_set_aside(topic.id, replica) {
+                // An empty replica would vote and count as in sync, without what it has acknowledged under this ID.
+                let reason =
+                    "this node has removed the replica before; any files that are left are in unclaimed/";
+                self.insert(self.lost(topic, partition, replica, reason));
+                continue;
+            }
+            // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
+            let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
+            match made.and_then(|()| self.create(&state, log_config(topic, &defaults), voters)) {
+                Ok(opening) => {
+                    self.insert(Arc::clone(&opening.partition));
+                    reconciled.made.push(opening);
+                }
+                Err(error) => {
+                    lock(&self.failed_topics).insert(topic.id);
+                    _ = reconciled.failed.get_or_insert(error);
+                }
+            }
+        }
+        self.reconciled_replica_ids.store(image.next_replica(), Ordering::Release);
+        if confirmation == Confirmation::Confirmed {
+            self.confirmed_replica_ids.fetch_max(image.next_replica(), Ordering::Relaxed);
+        }
+        reconciled
+    }
+
+    /// Whether creating a replica failed. `Replicas::reconcile` will retry.
+    pub(crate) fn lacks_replicas(&self) -> bool {
+        !lock(&self.failed_topics).is_empty()
+    }
+
+    /// This broker's default topic config according to `image`.
+    pub(crate) fn log_defaults(&self, image: &MetadataImage) -> LogConfig {
+        image.log_defaults(self.options.broker.id, &self.options.log_defaults)
+    }
+
+    fn remove_unassigned(&self, image: &MetadataImage, confirmation: Confirmation) {
+        for (topic, index, _) in self.unassigned_in(image) {
+            let taken = write(&self.partitions).remove(&(topic, index));
+            if let Some(partition) = taken {
+                let disposition = FileDisposition::of(image, confirmation, &partition);
+                drop(self.remove_replica(partition, disposition));
+            }
+        }
+    }
+
+    /// Starts serving a replica that recovery found.
+    fn take_found(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Option<Arc<Partition>> {
+        let mut found = lock(&self.found);
+        let existing = match found.open.remove(&replica) {
+            Some(existing) => existing,
+            None if found.lost.remove(&replica) => {
+                let reason = "this partition's state is corrupt in both the checkpoint and its copy";
+                self.lost(topic, partition, replica, reason)
+            }
+            None => return None,
+        };
+        self.insert(Arc::clone(&existing));
+        Some(existing)
+    }
+
+    /// Creates an offline partition for a replica whose state is lost. None of its files may be changed.
+    fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId, reason: &str) -> Arc<Partition> {
+        tracing::error!(
+            topic = %topic.name, partition, reason,
+            "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
+        );
+        let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
+        Partition::offline(self.setup(&state), reason)
+    }
+
+    /// Removes the recovered replicas that the image does not assign to this node.
+    fn remove_unassigned_recovered(&self, image: &MetadataImage, confirmation: Confirmation) {
+        let found = std::mem::take(&mut *lock(&self.found));
+        for partition in found.open.into_values() {
+            coverage::mark("a replica was unassigned while its node was down");
+            let disposition = if found.may_be_newer {
+                FileDisposition::Kept
+            } else {
+                FileDisposition::of(image, confirmation, &partition)
+            };
+            match disposition {
+                FileDisposition::Removed => tracing::info!(
+                    ?partition,
+                    "removing the files of a partition that was deleted before the last shutdown"
+                ),
+                FileDisposition::Kept if !image.is_replica_id_allocated(partition.replica()) => {
+                    tracing::error!(
+                        ?partition,
+                        "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
+                     the partition. Its files are kept"
+                    )
+                }
+                FileDisposition::Kept | FileDisposition::Replaced => {}
+            }
+            drop(self.remove_replica(partition, disposition));
+        }
+        for replica in found.lost {
+            // If the metadata has allocated this replica ID, the replica must have been deleted since, so forget it.
+            // Otherwise the metadata does not know the replica. Keep such a replica in the checkpoints, so that its
+            // files are not removed.
+            if image.is_replica_id_allocated(replica) {
+                self.flusher.files().forget_corrupt(replica);
+            }
+        }
+    }
+}
