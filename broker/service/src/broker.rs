@@ -101,7 +101,7 @@ impl Broker {
             user_connections: Default::default(),
             creations: tokio::sync::Mutex::default(),
             claimed_creations: Mutex::default(),
-            groups: Groups::new(&config, &clock, &node),
+            groups: Groups::new(&config, &node),
             queues: Queues::default(),
             keys: Keys::default(),
             amqp: Amqp::default(),

@@ -12,8 +12,8 @@
 //! inconsistent. Requests also fail with NOT_COORDINATOR if their append is not committed within
 //! `COMMIT_TIMEOUT`, but the state is kept, because the append may still commit.
 //!
-//! The state is valid for one leader epoch. When leadership moves, this coordinator stops and the new leader starts its
-//! own.
+//! The state is valid for one leader epoch. It is discarded as soon as that epoch ends, and a new leader loads it without
+//! waiting for a request (`groups::follow_cluster`).
 //!
 //! The log's size is limited by *rewrites* instead of compaction. When the log grows beyond `rewrite_above`, the
 //! coordinator appends a snapshot of its live state as ordinary records. Once the whole snapshot is committed, the
@@ -23,6 +23,7 @@
 //! Invariants: records are appended in operation order (under the same lock); no response exposes uncommitted state;
 //! only one task at a time loads a partition.
 
+mod load;
 pub(crate) mod memory;
 
 use std::{
@@ -35,15 +36,14 @@ use std::{
     time::Duration,
 };
 
-use alluvium_formats::records::joined;
 use consumer_groups::{Outcome, Record, Token, partition_for};
 use log_store::{
     Marker, RecordBatch, Threshold,
-    batch::{BatchBuilder, TRANSACTIONAL_BIT, compression::RecordDecompressor},
-    log::Waiting,
+    batch::{BatchBuilder, TRANSACTIONAL_BIT},
+    coverage,
 };
 use replication::{
-    AppendResult, Completion, CompletionQueue, Isolation, Partition, ReplicationError, VerificationGuard,
+    AppendResult, Completion, CompletionQueue, FetchWaiter, Partition, ReplicationError, VerificationGuard,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -60,8 +60,6 @@ use crate::{
 
 /// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);
-/// Read size when loading a partition.
-const LOAD_BYTES: Threshold<usize> = Threshold::new("coordinator read", 1..=1 << 20);
 /// A coordinator log below this size is not replaced by a snapshot of its state. A new coordinator may therefore have
 /// to replay this much per partition, even if the state is small.
 const REWRITE_ABOVE: Threshold<u64> = Threshold::new("coordinator rewrite", 2048..=256 << 10);
@@ -118,6 +116,9 @@ pub(crate) trait StateMachine: Send + 'static {
 
     /// When [`StateMachine::tick`] is next due. Any other method call may change this.
     fn next_deadline(&self) -> Option<i64>;
+
+    /// Called before each tick. Stored state must expire `ms` later, because the clock may be that far ahead.
+    fn delay_expiry(&mut self, _ms: i64) {}
 
     /// Does the work that is due at `now_ms`.
     fn tick(&mut self, now_ms: i64) -> Outcome<Self::Response>;
@@ -464,6 +465,9 @@ impl<M: StateMachine> Active<M> {
         {
             return;
         }
+        coverage::mark_if("a coordinator rewrites its log with an open transaction", || {
+            records.iter().any(|it| it.transaction.is_some())
+        });
         let (superseded_bytes, before) = (self.log_bytes, self.appends.len());
         self.append(host, &records, None);
         if let (Some(first), Some(last)) = (self.appends.get(before), self.appends.back()) {
@@ -663,7 +667,7 @@ impl<M: StateMachine> Host<M> {
 
     /// Calls `read` with the state, which may be ahead of what is committed. Does nothing while the partition is being loaded.
     pub(crate) fn read(&self, read: impl FnOnce(&M)) {
-        if let Some(active) = self.state().active() {
+        if let Some(active) = self.current_state().active() {
             read(&active.machine);
         }
     }
@@ -682,6 +686,7 @@ impl<M: StateMachine> Host<M> {
         if let Some(active) = state.active()
             && self.partition.offsets().ok().map(|offsets| offsets.epoch) != Some(active.epoch)
         {
+            coverage::mark("a coordinator discards its state at the end of its epoch");
             *state = State::loading();
             self.changed.notify_one();
         }
@@ -772,83 +777,22 @@ impl<M: StateMachine> Host<M> {
         self.loaded.notify_waiters();
     }
 
-    /// Replays the whole partition into a new state machine; also returns the leader epoch and the number of bytes
-    /// read. Blocks on the disk.
-    fn load(&self) -> Result<(M, i32, u64), ReplicationError> {
-        let mut machine = (self.empty)();
-        let mut decompressor = RecordDecompressor::default();
-        let offsets = self.partition.offsets()?;
-        let mut offset = offsets.log_start;
-        let mut log_bytes = 0;
-        while offset < offsets.high_watermark {
-            let read = self.partition.read(
-                offset,
-                LOAD_BYTES.get(),
-                true,
-                Isolation::ReadUncommitted,
-                Waiting::ForDisk,
-            )?;
-            let before = offset;
-            let corrupt = |reason: String| {
-                self.partition.check_read(before, read.bytes);
-                ReplicationError::Storage(reason)
-            };
-            let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
-            while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
-                // Fail the load on a bad CRC. Skipping the batch would lose commits, and groups would resume from older
-                // offsets.
-                if !batch.is_crc_valid() {
-                    return Err(corrupt(format!("the batch at offset {offset} is corrupt")));
-                }
-                self.replay(&mut machine, &batch, &mut decompressor);
-                offset = batch.next_offset();
-                log_bytes += batch.size() as u64;
-            }
-            if offset == before {
-                return Err(corrupt(format!("nothing can be read at offset {offset}")));
-            }
-        }
-        Ok((machine, offsets.epoch, log_bytes))
-    }
-
-    fn replay(&self, machine: &mut M, batch: &RecordBatch, decompressor: &mut RecordDecompressor) {
-        let header = batch.header();
-        if header.is_control() {
-            if let Ok(marker) = Marker::read(batch) {
-                machine.end_transaction(header.producer_id, marker.commits, self.clock.now_ms());
-            }
-            return;
-        }
-        let producer = header.is_transactional().then_some((header.producer_id, header.producer_epoch));
-        let records = match batch.records_in(decompressor) {
-            Ok(records) => records,
-            Err(error) => {
-                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "skipping an unreadable batch: {error}");
-                return;
-            }
-        };
-        for record in records {
-            let replayed = match &record {
-                Ok(record) => match (producer, record.key.unwrap_or_default()) {
-                    (Some(producer), key) => machine.replay_in_transaction(producer, key, record.value),
-                    (None, key) => machine.replay(key, record.value),
-                },
-                Err(error) => Err(error.to_string()),
-            };
-            if let Err(error) = replayed {
-                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "skipping an unreadable record: {error}");
-            }
-        }
-    }
-
     /// Runs until the state is discarded. Sends responses when their appends are committed, and runs the state
     /// machine's timers.
     async fn serve(self: &Arc<Self>) {
         let mut finished: Vec<(u64, AppendResult)> = Vec::new();
+        // The loss of leadership wakes a partition's waiters.
+        let waiter = Arc::new(FetchWaiter::default());
+        self.partition.wait(&waiter);
         loop {
             #[cfg(test)]
             assert!(!self.panics.swap(false, Ordering::SeqCst), "planted");
-            let (next, overdue_in) = match self.state().active() {
+            // Requests whose appends were committed before the epoch ended still get their responses.
+            self.completions.drain(&mut finished);
+            for (token, result) in finished.drain(..) {
+                self.finish(token, result);
+            }
+            let (next, overdue_in) = match self.current_state().active() {
                 Some(active) => (
                     active.machine.next_deadline(),
                     active.fail_overdue(|| {
@@ -862,16 +806,19 @@ impl<M: StateMachine> Host<M> {
             });
             let wait = overdue_in.map_or(wait, |overdue_in| wait.min(overdue_in));
             tokio::select! {
-                () = self.completions.finished() => {
-                    self.completions.drain(&mut finished);
-                    for (token, result) in finished.drain(..) {
-                        self.finish(token, result);
-                    }
-                }
+                () = self.completions.finished() => {}
+                () = waiter.wake.notified() => {}
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(wait) => self.change(M::tick),
+                () = tokio::time::sleep(wait) => self.tick(),
             }
         }
+    }
+
+    fn tick(&self) {
+        self.change(|machine, now_ms| {
+            machine.delay_expiry(self.clock.expiry_delay_ms());
+            machine.tick(now_ms)
+        });
     }
 
     /// Handles the result of one append. If it failed, the state is discarded.

@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 use crate::{
     broker::{Broker, Context},
-    clock::{Clock, entropy},
+    clock::entropy,
     config::Config,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
     error::HasErrorCode,
@@ -58,15 +58,16 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    pub(crate) fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
+    pub(crate) fn new(config: &Config, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
         let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
         let config = group_config(config);
-        let (coordinator_config, clock, node) = (config.clone(), clock.clone(), Arc::downgrade(node));
+        let coordinator_config = config.clone();
+        let node = Arc::downgrade(node);
         let empty = move || PartitionGroups {
             coordinator: Coordinator::with_catalog(coordinator_config.clone(), catalog.clone()),
-            clock: clock.clone(),
+
             node: Weak::clone(&node),
             node_id,
             log_defaults: log_defaults.clone(),
@@ -428,7 +429,7 @@ impl From<Rejection> for GroupError {
 /// The state machine of one partition of `__consumer_offsets`, with access to the broker's topics.
 pub(crate) struct PartitionGroups {
     coordinator: Coordinator,
-    clock: Clock,
+
     /// Weak, so that a coordinator does not keep a stopped node alive.
     node: Weak<Node>,
     node_id: i32,
@@ -529,8 +530,11 @@ impl StateMachine for PartitionGroups {
         self.coordinator.next_deadline()
     }
 
+    fn delay_expiry(&mut self, ms: i64) {
+        self.coordinator.delay_expiry(ms);
+    }
+
     fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
-        self.coordinator.delay_expiry(self.clock.untrusted_skew_ms());
         self.coordinator.tick(now_ms)
     }
 

@@ -26,6 +26,7 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
+use log_store::coverage;
 use tokio::task::JoinHandle;
 pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
@@ -294,6 +295,7 @@ impl StateMachine for Machine {
 
     fn loaded(&mut self, _: i64) -> Outcome<Response> {
         self.loaded();
+        coverage::mark_if("a coordinator inherits markers to write", || self.has_decided());
         Outcome::default()
     }
 
@@ -303,6 +305,10 @@ impl StateMachine for Machine {
 
     fn next_deadline(&self) -> Option<i64> {
         self.next_deadline()
+    }
+
+    fn delay_expiry(&mut self, ms: i64) {
+        self.delay_expiry(ms);
     }
 
     fn tick(&mut self, now_ms: i64) -> Outcome<Response> {

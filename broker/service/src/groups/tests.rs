@@ -9,6 +9,7 @@ use replication::metadata::Configs;
 use super::*;
 use crate::{
     broker::{Context, node_options},
+    clock::Clock,
     config::Sources,
     error::HasErrorCode,
     limits::Limits,
