@@ -94,7 +94,7 @@ pub use node::Node;
 pub use options::{ClusterOptions, NodeOptions, Tuning};
 pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use partition::key_files::SealedSegment;
-pub use partition::producers::VerificationGuard;
+pub use partition::producers::{ProducerPosition, VerificationGuard};
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::cancellation::Cancellation;
 pub use peers::net::{PeerEncryption, Stream};

@@ -43,7 +43,8 @@ use log_store::{
     coverage,
 };
 use replication::{
-    AppendResult, Completion, CompletionQueue, FetchWaiter, Partition, ReplicationError, VerificationGuard,
+    AppendResult, Completion, CompletionQueue, FetchWaiter, Partition, ProducerPosition, ReplicationError,
+    VerificationGuard,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -639,12 +640,13 @@ impl<M: StateMachine> Host<M> {
         producer: (i64, i16),
         marker: Marker,
         bumped: bool,
+        position: Option<&ProducerPosition>,
     ) -> Result<oneshot::Receiver<()>, ReplicationError> {
         let mut state = self.current_state();
         let active = state.active().ok_or(ReplicationError::NotLeader)?;
         let token = self.next_append.fetch_add(1, Ordering::Relaxed);
         let completion = Completion::Queue(Arc::clone(&self.completions), token);
-        self.partition.end_transaction(producer, marker, bumped, Some(active.epoch), completion)?;
+        self.partition.end_transaction(producer, marker, bumped, Some(active.epoch), position, completion)?;
         let (sender, ended) = oneshot::channel();
         let responses = Vec::new();
         active.appends.push_back(Append { token, started: Instant::now(), responses, waiting: vec![sender] });

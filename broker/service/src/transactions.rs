@@ -9,6 +9,7 @@
 //! coordinator retries until every partition has its marker.
 
 mod fence;
+mod hanging;
 pub(crate) mod markers;
 mod verification;
 
@@ -26,6 +27,7 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
+use futures_util::future::try_join_all;
 use log_store::coverage;
 use tokio::task::JoinHandle;
 pub use verification::VerificationMode;
@@ -132,6 +134,12 @@ impl Transactions {
             });
         }
         responses
+    }
+
+    /// Confirms with the other replicas that none of this node's coordinators has been deposed.
+    pub(crate) async fn confirm_all(&self, broker: &Broker) -> Result<(), TransactionError> {
+        try_join_all(self.coordinators.all(broker).iter().map(|host| host.confirm())).await?;
+        Ok(())
     }
 
     /// Stops the coordinators if the deleted topic is `__transaction_state`.

@@ -21,7 +21,7 @@ use super::{
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError, lock,
+    ProducerPosition, ReplicationError, lock,
     raft::entry::{Proposal, Responder},
     tasks,
 };
@@ -194,12 +194,18 @@ impl Partition {
         self.submit(submit, batch, ticket);
     }
 
+    pub fn producer_position(&self, producer_id: i64) -> ProducerPosition {
+        lock(&self.producers).position(producer_id)
+    }
+
     /// Appends a transaction marker. `bumped` means that the marker has a higher producer epoch than the transaction's
-    /// batches (KIP-890). If `leader_epoch` is given, this replica must still lead in that epoch.
+    /// batches (KIP-890). If `leader_epoch` is given, this replica must still lead in that epoch. If `position` is
+    /// given, the producer must not have written since.
     ///
     /// # Errors
-    /// Fails with [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`] or
-    /// [`ReplicationError::NotLeader`]. In each case nothing is appended, and `completion` gets no result.
+    /// Fails with [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`],
+    /// [`ReplicationError::NotInTransaction`] or [`ReplicationError::NotLeader`]. In each case nothing is appended, and
+    /// `completion` gets no result.
     ///
     /// Source: KIP-98, KIP-890, KIP-1228.
     pub fn end_transaction(
@@ -208,9 +214,13 @@ impl Partition {
         marker: Marker,
         bumped: bool,
         leader_epoch: Option<i32>,
+        position: Option<&ProducerPosition>,
         completion: Completion,
     ) -> Result<(), ReplicationError> {
         let submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
+        if position.is_some_and(|it| *it != self.producer_position(producer_id)) {
+            return Err(ReplicationError::NotInTransaction { producer: producer_id });
+        }
         lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
         let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
         self.submit(submit, batch, Ticket::new(completion, Acks::All));

@@ -151,7 +151,7 @@ pub(crate) struct Producers {
 /// How far a producer has written, committed or not. Each of its batches and markers changes this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerPosition {
-    pub committed: Option<Producer>,
+    committed: Option<Producer>,
     /// The epoch and the last sequence number of the newest batch in flight.
     in_flight: Option<(i16, i32)>,
     unsequenced: Option<i16>,

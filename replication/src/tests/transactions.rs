@@ -43,7 +43,7 @@ async fn write(partition: &Arc<Partition>, producer: i64, epoch: i16, sequence: 
 async fn end(partition: &Arc<Partition>, producer: (i64, i16), commits: bool, bumped: bool) -> AppendResult {
     let (sender, appended) = oneshot::channel();
     let marker = Marker { commits, coordinator_epoch: 3 };
-    partition.end_transaction(producer, marker, bumped, None, Completion::Once(sender))?;
+    partition.end_transaction(producer, marker, bumped, None, None, Completion::Once(sender))?;
     appended.await.unwrap()
 }
 

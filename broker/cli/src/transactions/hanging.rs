@@ -147,7 +147,8 @@ async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), 
     Ok((&open & &still_open, offline.into_iter().chain(offline_now).collect()))
 }
 
-async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
+/// Returns `false` if the leader has found that the transaction is live.
+async fn write_marker(client: &Client, open: &Open) -> Result<bool, Failure> {
     let marker = WritableTxnMarker {
         producer_id: open.producer.0,
         producer_epoch: i16::try_from(open.producer.1).unwrap_or(i16::MAX),
@@ -165,7 +166,16 @@ async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
     let results =
         response.map_err(ConnectionError::into_failure)?.markers.into_iter().flat_map(|it| it.topics);
     let item = format!("{}-{}", open.topic, open.partition);
-    results.flat_map(|it| it.partitions).try_for_each(|it| succeeded(it.error_code, &item, None))
+    let code =
+        results.flat_map(|it| it.partitions).map(|it| it.error_code).find(|code| *code != 0).unwrap_or(0);
+    if code == ErrorCode::InvalidTxnState.number() {
+        let producer = open.producer.0;
+        warn(format!(
+            "the transaction of producer {producer} in {item} is live, and was not aborted; this user may lack DESCRIBE on its transactional ID"
+        ));
+        return Ok(false);
+    }
+    succeeded(code, &item, None).map(|()| true)
 }
 
 pub(super) async fn abort(
@@ -200,9 +210,15 @@ pub(super) async fn abort(
         warn(format!("{count} could not be checked, such as {first}: repeat this once they have leaders"));
     }
     for open in found {
-        if should_apply && let Err(failure) = write_marker(client, &open).await {
-            report.fail(failure);
-            continue;
+        if should_apply {
+            match write_marker(client, &open).await {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(failure) => {
+                    report.fail(failure);
+                    continue;
+                }
+            }
         }
         report.row(json!({
             "topic": open.topic,

@@ -12,6 +12,7 @@ use log_store::Marker;
 use replication::{Completion, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
+use super::hanging;
 use crate::{
     broker::Broker, error::HasErrorCode, partitions::Lookup, routing::forward_to_node,
     topics::CONSUMER_OFFSETS,
@@ -141,7 +142,7 @@ async fn write_at(
     partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
     if node == broker.config.node_id {
-        return write_locally(broker, end, partitions).await;
+        return write_locally(broker, Sender::Coordinator, end, partitions).await;
     }
     let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
         name: Str::from(&**name),
@@ -171,9 +172,18 @@ async fn write_at(
     written.map(|(name, index, number)| (name, index, code(number))).collect()
 }
 
+/// Who asks for a marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    Coordinator,
+    /// A client, which may end only a hanging transaction.
+    Operator,
+}
+
 /// Writes markers into partitions that this node leads.
 pub(crate) async fn write_locally(
     broker: &Arc<Broker>,
+    sender: Sender,
     end: End,
     partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
@@ -181,7 +191,8 @@ pub(crate) async fn write_locally(
         .into_iter()
         .flat_map(|(topic, indexes)| indexes.into_iter().map(move |index| (Arc::clone(&topic), index)));
     let written = all.map(async |(topic, (index, leader_epoch))| {
-        let code = write(broker, end, &topic, index, leader_epoch).await.err().unwrap_or(ErrorCode::None);
+        let code =
+            write(broker, sender, end, &topic, index, leader_epoch).await.err().unwrap_or(ErrorCode::None);
         (topic, index, code)
     });
     join_all(written).await
@@ -189,6 +200,7 @@ pub(crate) async fn write_locally(
 
 async fn write(
     broker: &Broker,
+    sender: Sender,
     end: End,
     name: &str,
     index: i32,
@@ -200,17 +212,30 @@ async fn write(
         Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
+    let position = match sender {
+        Sender::Coordinator => None,
+        Sender::Operator => Some(hanging::check(broker, &partition, end).await?),
+    };
+    let position = position.as_ref();
     let fence = &broker.transactions.fence;
     let led = (&*partition, leader_epoch);
     if name == CONSUMER_OFFSETS {
         let host = broker.groups.loaded_host(broker, index).await?;
-        let ended =
-            fence.unless_stale(led, end, |_| host.end_transaction(end.producer, end.marker, end.bumped))?;
+        let ended = fence.unless_stale(led, end, |_| {
+            host.end_transaction(end.producer, end.marker, end.bumped, position)
+        })?;
         ended.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?;
     } else {
         let (sender, written) = oneshot::channel();
         fence.unless_stale(led, end, |epoch| {
-            partition.end_transaction(end.producer, end.marker, end.bumped, epoch, Completion::Once(sender))
+            partition.end_transaction(
+                end.producer,
+                end.marker,
+                end.bumped,
+                epoch,
+                position,
+                Completion::Once(sender),
+            )
         })?;
         written.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?.map_err(|error| error.code())?;
     }

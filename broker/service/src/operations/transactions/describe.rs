@@ -90,6 +90,10 @@ pub async fn list(
             matched.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))?
         }
     };
+    if context.is_broker_request {
+        // A partition leader takes a transaction that is not listed for a hanging one.
+        broker.transactions.confirm_all(broker).await.map_err(|error| error.code())?;
+    }
     listings.retain(|it| access.is_allowed(Describe, (TransactionalId, &it.transactional_id)));
     Ok(listings)
 }

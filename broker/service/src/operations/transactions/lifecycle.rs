@@ -13,7 +13,7 @@ use crate::{
     access::{AccessCheck, CLUSTER},
     broker::{Broker, Context},
     error::HasErrorCode,
-    transactions::markers::{End, Targets, write_locally},
+    transactions::markers::{End, Sender, Targets, write_locally},
 };
 
 /// Returns a producer ID and epoch. A transactional producer passes its existing ID and epoch as `current` to bump the
@@ -86,16 +86,17 @@ pub async fn end(
 }
 
 /// Writes markers to partitions that this node leads. Returns (topic, partition, error) entries for each marker.
-/// Requires ALTER or CLUSTER_ACTION on the cluster.
+/// Requires ALTER or CLUSTER_ACTION on the cluster. A client's marker for a live transaction gets INVALID_TXN_STATE.
 pub async fn write_markers(
     broker: &Arc<Broker>,
     context: &Context,
     markers: impl Iterator<Item = (End, Targets)>,
 ) -> Result<Vec<Vec<(Arc<str>, i32, ErrorCode)>>, ErrorCode> {
     AccessCheck::new(broker, context).require_or_cluster(Alter, CLUSTER, ClusterAction)?;
+    let sender = if context.is_broker_request { Sender::Coordinator } else { Sender::Operator };
     let mut results = Vec::new();
     for (end, partitions) in markers {
-        results.push(write_locally(broker, end, partitions).await);
+        results.push(write_locally(broker, sender, end, partitions).await);
     }
     Ok(results)
 }

@@ -1,0 +1,120 @@
+//! A partition leader asks the coordinators before it accepts an operator's marker.
+//!
+//! Such a marker does not fence the producer. If it ended a live transaction, the producer's commit would succeed without
+//! its records. The operator's tool cannot rule that out, because it sees only the transactional IDs that it may describe.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        describe_transactions::DescribeTransactionsRequest,
+        list_transactions::ListTransactionsRequest,
+        offset_for_leader_epoch::{
+            OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
+        },
+    },
+};
+use consumer_groups::transactions::{Request, Response};
+use replication::{Partition, ProducerPosition};
+use tokio::time::Instant;
+
+use super::markers::End;
+use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node, topics::TRANSACTION_STATE};
+
+/// How long to wait for coordinators that are loading or being elected.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Partitions of `__transaction_state`, with their leader epochs.
+type Led = Vec<(i32, i32)>;
+
+/// Returns the producer's position before the check. The marker may be appended only if that has not changed.
+///
+/// # Errors
+/// INVALID_TXN_STATE if the transaction is live, and COORDINATOR_NOT_AVAILABLE if that cannot be ruled out.
+pub(super) async fn check(
+    broker: &Broker,
+    partition: &Partition,
+    end: End,
+) -> Result<ProducerPosition, ErrorCode> {
+    partition.offsets().map_err(|error| error.code())?;
+    let position = partition.producer_position(end.producer.0);
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        match is_live(broker, partition, end.producer.0).await {
+            Some(true) => return Err(ErrorCode::InvalidTxnState),
+            Some(false) => return Ok(position),
+            None => tokio::time::sleep(RETRY_BACKOFF).await,
+        }
+    }
+    Err(ErrorCode::CoordinatorNotAvailable)
+}
+
+/// Whether a coordinator has the partition in a transaction of this producer. `None` unless all coordinators respond.
+async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Option<bool> {
+    let image = broker.node.confirmed_metadata().await.ok()?;
+    let Some(topic) = image.topics.get(TRANSACTION_STATE) else { return Some(false) };
+    let mut by_node: BTreeMap<i32, Led> = BTreeMap::new();
+    for index in (0..).take(topic.partitions.len()) {
+        let leader = broker.node.leader(topic, index)?;
+        by_node.entry(leader.node).or_default().push((index, leader.epoch));
+    }
+    let mut is_live = false;
+    for (node, led) in by_node {
+        is_live |= match node == broker.config.node_id {
+            true => is_live_here(broker, led, partition, producer_id).await?,
+            false => is_live_at(broker, node, led, partition, producer_id).await?,
+        };
+    }
+    Some(is_live)
+}
+
+async fn is_live_here(broker: &Broker, led: Led, partition: &Partition, producer_id: i64) -> Option<bool> {
+    let mut is_live = false;
+    for (index, _) in led {
+        let host = broker.transactions.coordinators.at(broker, index).ok()?;
+        let Response::List(listed) = host.submit_linearizable(Request::List, |_| false).await.ok()? else {
+            return None;
+        };
+        let mut own = listed.iter().map(|(_, it)| it).filter(|it| it.producer_id == producer_id);
+        is_live |= own
+            .any(|it| it.partitions.get(partition.topic()).is_some_and(|it| it.contains(&partition.index())));
+    }
+    Some(is_live)
+}
+
+async fn is_live_at(
+    broker: &Broker,
+    node: i32,
+    led: Led,
+    partition: &Partition,
+    producer_id: i64,
+) -> Option<bool> {
+    let list = ListTransactionsRequest { producer_id_filters: vec![producer_id], ..Default::default() };
+    let listed =
+        forward_to_node(broker, node, &list, 0, TIMEOUT).await.ok().filter(|it| it.error_code == 0)?;
+    // A node leaves out the partitions that it no longer leads, without an error.
+    confirm_epochs(broker, node, led).await?;
+    let transactional_ids = listed.transaction_states.into_iter().map(|it| it.transactional_id).collect();
+    let describe = DescribeTransactionsRequest { transactional_ids };
+    let described = forward_to_node(broker, node, &describe, 0, TIMEOUT).await.ok()?.transaction_states;
+    let mut topics = described.iter().flat_map(|it| &it.topics);
+    let is_live =
+        topics.any(|it| *it.topic == **partition.topic() && it.partitions.contains(&partition.index()));
+    described.iter().all(|it| it.error_code == 0).then_some(is_live)
+}
+
+/// Succeeds if the node still leads these partitions in these epochs.
+async fn confirm_epochs(broker: &Broker, node: i32, led: Led) -> Option<()> {
+    let partitions = led.into_iter().map(|(partition, epoch)| OffsetForLeaderPartition {
+        partition,
+        current_leader_epoch: epoch,
+        leader_epoch: epoch,
+    });
+    let topic =
+        OffsetForLeaderTopic { topic: Str::from_static(TRANSACTION_STATE), partitions: partitions.collect() };
+    let request = OffsetForLeaderEpochRequest { replica_id: -1, topics: vec![topic] };
+    let response = forward_to_node(broker, node, &request, 4, TIMEOUT).await.ok()?;
+    response.topics.iter().flat_map(|it| &it.partitions).all(|it| it.error_code == 0).then_some(())
+}
