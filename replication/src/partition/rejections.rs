@@ -82,7 +82,9 @@ impl Rejections {
         let rejected = self.rejected.get_mut(&(header.producer_id, header.producer_epoch)).filter(|it| {
             it.is_recent()
                 && match expected {
-                    Some(expected) => leaves_a_gap && !precedes(it.last, expected),
+                    Some(expected) => {
+                        leaves_a_gap && !precedes(expected, it.first) && !precedes(it.last, expected)
+                    }
                     None => precedes(it.first, sequence),
                 }
         });
