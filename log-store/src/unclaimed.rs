@@ -121,7 +121,7 @@ pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> b
 
 /// Prepares a partition directory that will be quarantined once its replica is dropped. Adds a marker file, so that
 /// recovery does not delete the directory. The WAL will no longer restore the replica's batches, so this also syncs the
-/// segments.
+/// segments, and the `.raft` files that name their owner.
 pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let keep = dir.join(KEEP);
     disk.open(&keep, Access::Write)
@@ -129,8 +129,8 @@ pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
         .map_err(LogStoreError::io("write", &keep))?;
     disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
-        if !entry.is_dir && entry.name.to_string_lossy().ends_with(".log") {
-            let path = dir.join(&entry.name);
+        let path = dir.join(&entry.name);
+        if !entry.is_dir && path.extension().is_some_and(|it| it == "log" || it == "raft") {
             disk.open(&path, Access::Write)
                 .and_then(|file| file.sync())
                 .map_err(LogStoreError::io("sync", &path))?;
