@@ -57,15 +57,12 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use log_store::{
     GroupState, Log, LogId, LogSlice, ReplicaId, Vote,
     config::LogConfig,
-    coverage,
     leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
     producer_state::Producer,
-    retention::retention_start,
 };
 use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::{Notify, mpsc};
@@ -86,7 +83,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError, lock,
     raft::{
-        entry::{Applied, Payload, Proposal, TypeConfig, to_raft},
+        entry::TypeConfig,
         invariants::Invariants,
         snapshot::{Members, SnapshotContents},
         state_machine::StateMachine,

@@ -14,13 +14,10 @@ pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 's
 
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     test_hook! {
-            let seed = log_store::threshold::seed();
-            let bug = crate::tests::planted::current();
-    let work = move || {
-    crate::tests::planted::plant(bug);
-                log_store::threshold::draw_for_thread(seed);
-                work()
-            };
+        if crate::tests::cluster::rare::is_in_lockstep() {
+            return spawn(async { work() });
         }
+        let work = crate::tests::cluster::rare::for_another_thread(work);
+    }
     tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
 }

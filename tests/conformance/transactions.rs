@@ -61,6 +61,10 @@ pub(crate) struct Transactional {
 
 impl Transactional {
     pub(crate) fn begin(wire: &mut Wire, id: &str) -> Self {
+        Self::with_timeout(wire, id, 600_000)
+    }
+
+    pub(crate) fn with_timeout(wire: &mut Wire, id: &str, transaction_timeout_ms: i32) -> Self {
         retry_coordinator_errors(|| {
             let find = FindCoordinatorRequest { key: id.into(), key_type: 1, ..Default::default() };
             (wire.call(&find, 3).error_code, ())
@@ -68,7 +72,7 @@ impl Transactional {
         let (code, response) = retry_coordinator_errors(|| {
             let request = InitProducerIdRequest {
                 transactional_id: Some(id.into()),
-                transaction_timeout_ms: 600_000,
+                transaction_timeout_ms,
                 ..InitProducerIdRequest::default()
             };
             let response = wire.call(&request, 5);
@@ -412,12 +416,24 @@ fn batches_of_one_id_wait_for_its_coordinator_together() {
 /// An operator can end a hanging transaction with WriteTxnMarkers, but not with a stale coordinator or producer epoch.
 #[test]
 fn write_txn_markers_ends_a_hanging_transaction() {
-    let mut wire = Wire::open(shared());
+    let broker = Broker::ephemeral_with(&["--set=transaction.state.log.num.partitions=1"]);
+    let mut wire = Wire::open(&broker.bootstrap);
     let topic = fresh("hanging");
     let id = create(&mut wire, &topic, 1, &[]);
     let mut producer = Transactional::begin(&mut wire, &topic);
     assert_eq!(producer.produce(&mut wire, 12, (&topic, id), "aborted by hand"), 0);
     assert_eq!(write_marker(&mut wire, 1, "no-such-topic", &producer, 5), 3);
+    assert_eq!(
+        write_marker(&mut wire, 1, &topic, &producer, 5),
+        ErrorCode::InvalidTxnState.number(),
+        "it is live"
+    );
+    let forget = DeleteTopicsRequest {
+        topic_names: vec!["__transaction_state".into()],
+        timeout_ms: 30_000,
+        ..Default::default()
+    };
+    assert_eq!(wire.call(&forget, 5).responses[0].error_code, 0);
     assert_eq!(write_marker(&mut wire, 1, &topic, &producer, 5), 0);
     assert!(settled(&mut wire, id).is_empty());
     assert_eq!(write_marker(&mut wire, 2, &topic, &producer, 4), 52);
@@ -425,7 +441,7 @@ fn write_txn_markers_ends_a_hanging_transaction() {
     assert_eq!(write_marker(&mut wire, 2, &topic, &producer, 5), 47);
 }
 
-fn write_marker(
+pub(crate) fn write_marker(
     wire: &mut Wire,
     version: i16,
     topic: &str,

@@ -16,6 +16,7 @@ use super::{
     probes::RECENT,
     random::Random,
     router::{self, text},
+    thresholds,
     transactions::{BALANCES, LEDGER},
 };
 use crate::support::{
@@ -68,11 +69,10 @@ impl Fault {
     ];
 }
 
-const SETTINGS: [&str; 4] = [
+const SETTINGS: [&str; 3] = [
     "offsets.topic.num.partitions=3",
     "transaction.state.log.num.partitions=3",
     "group.share.min.record.lock.duration.ms=1000",
-    "log.retention.check.interval.ms=300",
 ];
 
 /// The cluster under test: three nodes, plus a fourth that occasionally joins and leaves. The disks are simulated, so
@@ -97,7 +97,7 @@ fn arguments(at: usize, http: &[String], folder: &Path, random: &mut Random) -> 
         format!("--set=http.listen={}", http[at]),
         format!("--simulate-power-cuts=seed={},switch={}", random.next().max(1), switch.display()),
     ];
-    SETTINGS.iter().map(|it| format!("--set={it}")).chain(own).collect()
+    SETTINGS.iter().map(|it| format!("--set={it}")).chain(own).chain(thresholds::arguments(random)).collect()
 }
 
 impl Nodes {
@@ -107,7 +107,7 @@ impl Nodes {
             arguments(at.next().expect("a node"), &http, folder.path(), &mut random)
         });
         cluster.ignore_disk_use();
-        cluster.set_for_all("log.cleaner.backoff.ms", "1000");
+
         Self {
             cluster,
             http,

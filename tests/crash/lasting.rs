@@ -18,6 +18,7 @@ use super::{
     progress::Progress,
     queues::Queue,
     random::Random,
+    thresholds::Marks,
     transactions::{BALANCES, LEDGER, Producer},
 };
 use crate::support::{
@@ -132,6 +133,7 @@ fn inject_faults(
         }
     };
     let (begun, mut times, mut next) = (Instant::now(), Vec::new(), vec![Fault::Bridge]);
+    let mut marks = Marks::default();
     wait_for_progress("before the first fault");
     while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
         if next.is_empty() {
@@ -150,6 +152,7 @@ fn inject_faults(
         let inflicted = Instant::now();
         println!("{:.0?}: {during}", begun.elapsed());
         workloads.take_longest_pauses(queue);
+        marks.collect(&nodes.cluster);
         nodes.inject(fault, at);
         println!("resumed after {:.1?}", wait_for_progress(&during));
         if random.below(2) == 0 {
@@ -162,6 +165,10 @@ fn inject_faults(
         times.push((inflicted, Instant::now()));
         wait_for_progress("after the fault");
         print_pauses(nodes, "after");
+    }
+    marks.collect(&nodes.cluster);
+    for folder in ["log-store", "replication", "broker/service"] {
+        marks.report_missed(folder);
     }
     times
 }

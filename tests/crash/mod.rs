@@ -13,6 +13,8 @@ mod progress;
 mod queues;
 mod random;
 mod router;
+mod silent;
+mod thresholds;
 mod transactions;
 
 use std::{
@@ -44,7 +46,8 @@ fn minutes() -> u64 {
 enum Disk {
     /// All written data survives.
     Real,
-    /// Simulated power cuts: unsynced data is lost, except for a random subset that differs on each start.
+    /// Simulated power cuts: unsynced data is lost, except for a random subset that differs on each start. So do the
+    /// thresholds.
     PowerCuts,
 }
 
@@ -55,7 +58,8 @@ impl Disk {
             Self::Real => Vec::new(),
             // Avoid seed 0. It makes the simulated disk discard all unsynced data instead of a random subset.
             Self::PowerCuts => {
-                vec!["--simulate-power-cuts".to_owned(), format!("seed={}", random.next().max(1))]
+                let seed = random.next().max(1);
+                vec![format!("--simulate-power-cuts=seed={seed}"), format!("--draw-thresholds={seed}")]
             }
         }
     }

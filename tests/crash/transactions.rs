@@ -47,13 +47,14 @@ pub(super) enum Outcome {
 }
 
 /// The producer must call InitProducerId again, which ends its open transaction.
-struct Fenced;
+pub(super) struct Fenced;
 
 pub(super) struct Producer<'a> {
     id: String,
     progress: &'a Progress,
     /// Whether the producer uses version 2 of the transaction protocol, in which each transaction has its own epoch.
     bumps_epoch: bool,
+    pub(super) timeout_ms: i32,
     router: Router,
     identity: (ProducerId, i16),
     sequences: HashMap<(&'static str, i32), i32>,
@@ -65,7 +66,16 @@ impl<'a> Producer<'a> {
     pub(super) fn new(progress: &'a Progress, bumps_epoch: bool, brokers: &[String]) -> Self {
         let (router, identity) = (Router::new(brokers), (ProducerId(-1), -1));
         let id = progress.name.clone();
-        Self { id, progress, bumps_epoch, router, identity, sequences: HashMap::new(), outcomes: Vec::new() }
+        Self {
+            id,
+            progress,
+            bumps_epoch,
+            timeout_ms: 120_000,
+            router,
+            identity,
+            sequences: HashMap::new(),
+            outcomes: Vec::new(),
+        }
     }
 
     /// Runs transactions until stopped, leaving none open.
@@ -73,7 +83,7 @@ impl<'a> Producer<'a> {
         self.initialize();
         self.progress.repeat(|| {
             let commits = random.below(4) > 0;
-            let ended = self.transact(commits).inspect_err(|Fenced| self.initialize());
+            let ended = self.transact(commits).inspect_err(|Fenced| _ = self.initialize());
             std::thread::sleep(Duration::from_millis(random.below(3) * 100));
             ended.is_ok()
         });
@@ -137,19 +147,22 @@ impl<'a> Producer<'a> {
         ended.unwrap_or_else(|| panic!("{}: API {} keeps failing at {to:?}", self.id, R::KEY))
     }
 
-    fn initialize(&mut self) {
+    /// Returns the new producer ID and epoch.
+    pub(super) fn initialize(&mut self) -> (i64, i16) {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(self.transactional_id()))
-            .with_transaction_timeout_ms(120_000)
+            .with_transaction_timeout_ms(self.timeout_ms)
             .with_producer_id(ProducerId(-1))
             .with_producer_epoch(-1);
         let response = poll(|| self.call(&self.coordinator(), (&request, 4), |it| it.error_code).ok());
         let response = response.unwrap_or_else(|| panic!("{} gets no producer ID", self.id));
         self.identity = (response.producer_id, response.producer_epoch);
         self.sequences.clear();
+        (self.identity.0.0, self.identity.1)
     }
 
-    fn transact(&mut self, commits: bool) -> Result<(), Fenced> {
+    /// Begins a transaction, and writes its records and its offset. Returns its number.
+    pub(super) fn write(&mut self) -> Result<usize, Fenced> {
         let number = self.outcomes.len();
         self.outcomes.push(Outcome::Aborted);
         if !self.bumps_epoch {
@@ -157,6 +170,11 @@ impl<'a> Producer<'a> {
         }
         PARTITIONS.into_iter().try_for_each(|partition| self.produce(partition, number))?;
         self.commit_offset(number)?;
+        Ok(number)
+    }
+
+    pub(super) fn transact(&mut self, commits: bool) -> Result<(), Fenced> {
+        let number = self.write()?;
         if commits {
             self.outcomes[number] = Outcome::Unknown;
         }
@@ -281,7 +299,7 @@ impl<'a> Producer<'a> {
 }
 
 /// The values that a consumer with `read_committed` gets from one replica.
-fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<String>> {
+pub(super) fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<String>> {
     let (mut connection, mut offset, mut values) = (peer::Connection::open(broker)?, 0, Vec::new());
     loop {
         let request =

@@ -146,6 +146,11 @@ impl Cluster {
     /// Like `start_all`, but skips the nodes before index `first`.
     pub(crate) fn start_from(&mut self, first: usize, more: &mut dyn FnMut() -> Vec<String>) {
         let missing: Vec<usize> = (first..self.nodes.len()).filter(|at| self.nodes[*at].is_none()).collect();
+        self.start_nodes(&missing, more);
+    }
+
+    /// Starts the stopped nodes with these indexes.
+    pub(crate) fn start_nodes(&mut self, missing: &[usize], more: &mut dyn FnMut() -> Vec<String>) {
         let arguments: Vec<_> =
             missing.iter().map(|at| (*at, [self.arguments(*at), more()].concat())).collect();
         let (program, folder, bootstrap) = (&self.program, self.data.as_path(), &self.bootstrap);

@@ -85,6 +85,38 @@ impl Run {
 }
 
 #[test]
+fn a_log_that_lost_its_end_repeats_no_epoch() {
+    for resumes in [false, true] {
+        let mut run = Run::new();
+        let first = run.begin(None).unwrap();
+        run.fail_over();
+        let current = resumes.then_some(first);
+        let second = run.begin(current).unwrap();
+        assert!(second.0 != first.0 && second.1 == first.1 + 1, "{second:?}");
+        assert_eq!(run.add(first, "a", false), Err(TransactionError::Fenced));
+        assert_eq!(run.end(first, true, true), Err(TransactionError::Fenced));
+        let retried = if resumes { Ok(second) } else { Err(TransactionError::Fenced) };
+        assert_eq!(run.begin(Some(first)), retried);
+        assert_eq!(run.begin(Some(second)), Ok((second.0, second.1 + 1)));
+        assert_eq!(
+            run.begin(Some((first.0, second.1))),
+            Err(TransactionError::Fenced),
+            "a producer that the log lost"
+        );
+    }
+}
+
+#[test]
+fn a_doubtful_clock_delays_the_expiration_of_an_id() {
+    let mut run = Run::new();
+    run.begin(None).unwrap();
+    let due_ms = run.transactions.next_deadline().unwrap();
+    run.transactions.delay_expiry(5000);
+    assert!(run.transactions.tick(due_ms).records.is_empty());
+    assert_eq!(run.transactions.tick(due_ms + 5000).records.len(), 1);
+}
+
+#[test]
 fn a_pre_kafka_4_producer_keeps_its_epoch() {
     let mut run = Run::new();
     let producer = run.begin(None).unwrap();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features,
-    producer_ids::ProducerIdAllocator,
+    producer_ids::{Entropy, ProducerIdAllocator},
 };
 use crate::{Partition, ReplicationError, lock};
 
@@ -49,7 +49,7 @@ impl MetadataStore {
     pub(crate) fn new(
         metadata: Arc<Partition>,
         static_settings: Configs,
-        entropy: u64,
+        entropy: Entropy,
     ) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
         image.catch_up(&metadata)?;

@@ -292,7 +292,7 @@ impl Unopened {
                 stop_raft_tasks(&[partition]).await;
             }
         }
-        let store = MetadataStore::new(Arc::clone(&metadata), options.settings.clone(), (options.entropy)()).map_err(|error| {
+        let store = MetadataStore::new(Arc::clone(&metadata), options.settings.clone(), Arc::clone(&options.entropy)).map_err(|error| {
             ReplicationError::Storage(format!(
                 "the cluster's metadata cannot be read, and without it nothing can be served ({error}). Nothing was removed: \
                  if a majority of the cluster's nodes is healthy, keep the data directory elsewhere and start this node with a new one. \

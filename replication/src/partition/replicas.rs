@@ -24,16 +24,12 @@ mod requests;
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
     fmt,
-    sync::{
-        Arc, Mutex, RwLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, RwLock, atomic::AtomicU64},
 };
 
 use futures_util::future::join_all;
-use imbl::ordmap::DiffItem;
 use log_store::{
-    GroupState, Log, LogId, ReplicaId, Threshold, config::LogConfig, coverage, recovery::RecoveredGroup,
+    GroupState, Log, LogId, ReplicaId, config::LogConfig, coverage, recovery::RecoveredGroup,
     segment::SegmentPool, wal::WalRecord,
 };
 use tokio::sync::{mpsc, oneshot};

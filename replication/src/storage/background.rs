@@ -431,6 +431,7 @@ impl Files {
 
     /// Schedules the idle callback to run once `time` has passed. Does nothing if the callback is already scheduled.
     pub(crate) fn schedule_idle_check(&self, time: Duration) {
+        test_hook! { if crate::tests::cluster::rare::is_in_lockstep() { return; } }
         let mut syncing = lock(&self.syncing);
         if syncing.idle_check_at.is_none() {
             syncing.idle_check_at = Some(Instant::now() + time);

@@ -19,6 +19,7 @@
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
+mod commands;
 mod faults;
 mod forwarding;
 mod lasting;
@@ -27,6 +28,7 @@ mod metadata_rewrite;
 mod network;
 pub(crate) mod rare;
 mod recovery;
+mod removal;
 pub(crate) mod scale;
 mod scenarios;
 mod wires;

@@ -127,6 +127,7 @@ impl Flusher {
         if self.may_checkpoint(&durable) && !self.files.is_busy() && !self.is_ending() {
             self.begin_checkpoint(&mut durable, false);
         }
+        test_hook! { self.keep_in_lockstep(durable); }
     }
 
     /// Once the partitions are open, starts an expedited checkpoint that covers the recovered WAL records. Until that
@@ -136,6 +137,7 @@ impl Flusher {
         if self.may_checkpoint(&durable) {
             self.begin_checkpoint(&mut durable, true);
         }
+        test_hook! { self.keep_in_lockstep(durable); }
     }
 
     /// Starts a checkpoint in the background. It covers the state as of the last complete group commit. If `soon` is

@@ -1,13 +1,13 @@
 //! Runs the flusher as an async task on virtual time, with the same steps in the same order.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, MutexGuard, atomic::Ordering},
     time::Duration,
 };
 
-use super::{Flusher, Mutation, round::Round};
-use crate::lock;
+use super::{Durable, Flusher, Mutation, round::Round};
 use crate::tasks;
+use crate::{lock, tests::cluster::rare::is_in_lockstep};
 
 impl Flusher {
     /// Writes a checkpoint that covers the whole WAL. This call blocks, because the thread that writes checkpoints does
@@ -16,6 +16,13 @@ impl Flusher {
         let mut durable = self.checkpointed(lock(&self.durable));
         self.begin_checkpoint(&mut durable, true);
         drop(self.checkpointed(durable));
+    }
+
+    /// In a simulation that runs in lockstep, waits for a checkpoint that has just begun.
+    pub(super) fn keep_in_lockstep<'a>(&'a self, durable: MutexGuard<'a, Durable>) {
+        if is_in_lockstep() {
+            drop(self.checkpointed(durable));
+        }
     }
 
     /// Spawns the flusher on the current runtime. It runs until the queue is aborted.
@@ -42,6 +49,7 @@ impl Flusher {
                     this.queue.end();
                     return (this.faults.fatal)(&error);
                 }
+                this.keep_in_lockstep(lock(&this.durable));
                 this.queue.synced(&gathered, Duration::ZERO);
             }
         });

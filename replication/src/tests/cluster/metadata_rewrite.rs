@@ -7,7 +7,10 @@ use super::{Cluster, CrashKind, Mutation, contents, on_virtual_time, sleep_ms};
 use crate::{
     metadata::{Configs, MetadataRecord, REWRITE_BATCH, REWRITE_RECORDS},
     recover::{Recovery, recover},
-    tests::{Clock, batch, options_on},
+    tests::{
+        Clock, batch, options_on,
+        planted::{self, Bug},
+    },
 };
 
 /// The number of padding records. They fill several batches, and several requests to a follower.
@@ -50,15 +53,33 @@ async fn in_the_middle_of_a_rewrite(padding: fn(&str, String) -> MetadataRecord)
     panic!("the node does not receive the rewrite");
 }
 
+/// A rewrite has group configs before the topics.
+fn before_the_topics(group: &str, value: String) -> MetadataRecord {
+    MetadataRecord::GroupConfigs {
+        group: group.into(),
+        configs: Configs::from([("padding".to_owned(), value)]),
+    }
+}
+
+#[test]
+fn even_a_partial_image_removes_no_replica() {
+    planted::plant(Some(Bug::PartialImage));
+    on_virtual_time(async {
+        let (cluster, at) = in_the_middle_of_a_rewrite(before_the_topics).await;
+        sleep_ms(1).await;
+        assert!(cluster.node(at).metadata().topics.is_empty(), "the planted bug has no effect");
+        let replica = cluster.node(at).partition(cluster.topics[0].id, 0).expect("the replica was removed");
+        cluster.agree_on_metadata().await;
+        assert!(replica.is_online());
+        drop(replica);
+        cluster.end().await;
+    });
+}
+
 #[test]
 fn a_node_that_missed_a_rewrite_keeps_its_topics_and_replicas() {
     on_virtual_time(async {
-        // A rewrite has group configs before the topics.
-        let padding = |group: &str, value| MetadataRecord::GroupConfigs {
-            group: group.into(),
-            configs: Configs::from([("padding".to_owned(), value)]),
-        };
-        let (cluster, at) = in_the_middle_of_a_rewrite(padding).await;
+        let (cluster, at) = in_the_middle_of_a_rewrite(before_the_topics).await;
         let node = cluster.node(at);
         let topic = cluster.topics[0].id;
         let replica = node.partition(topic, 0).expect("the replica was removed");

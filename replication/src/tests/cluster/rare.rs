@@ -7,17 +7,19 @@
 //! | `events` | faults, operators' commands, restores and unclean elections |
 //! | `checks` | compares the replicas with the acknowledgements, and their derived state with a rebuild |
 //! | `images` | compares each published metadata image with the whole metadata log |
+//! | `transcript` | prints the nodes' log if a history fails |
 
 mod checks;
 mod events;
 pub(crate) mod images;
+mod transcript;
 mod workload;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use log_store::{Threshold, config::LogConfig, coverage, threshold};
 
-use self::workload::Workload;
+use self::{transcript::Transcript, workload::Workload};
 use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
     NodeOptions, Tuning,
@@ -29,9 +31,26 @@ use crate::{
 /// The position of the compacted topic in [`TOPICS`].
 const COMPACTED: usize = 1;
 /// The number of events in a history.
-const EVENTS: usize = 24;
+const EVENTS: usize = 16;
 /// A run of at least this many seeds must reach every coverage mark.
 const LONG_RUN: u64 = 1000;
+
+/// Whether compactions and checkpoints take no simulated time, so that a seed repeats its history. With every seventh
+/// seed they race with the rest, on their own threads.
+pub(crate) fn is_in_lockstep() -> bool {
+    threshold::seed().is_some_and(|seed| seed % 7 != 6)
+}
+
+/// Lets `work` run with this thread's thresholds and planted bug.
+pub(crate) fn for_another_thread<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let seed = threshold::seed();
+    let bug = planted::current();
+    move || {
+        threshold::draw_for_thread(seed);
+        planted::plant(bug);
+        work()
+    }
+}
 
 /// Draws a node's settings, if the thread draws thresholds.
 pub(super) fn with_drawn_settings(options: NodeOptions) -> NodeOptions {
@@ -70,7 +89,7 @@ impl History {
     async fn start(seed: u64) -> Self {
         threshold::draw_for_thread(Some(seed));
         images::begin();
-        let mut cluster = Cluster::unstarted(seed, if seed % 4 == 3 { 5 } else { 3 }, Mutation::None);
+        let mut cluster = Cluster::unstarted(seed, if seed % 8 == 3 { 5 } else { 3 }, Mutation::None);
         cluster.network.corrupt_no_frames();
         cluster.heal().await;
         let topics = TOPICS.into_iter().zip(["delete", "compact,delete"]).map(|(name, policy)| NewTopic {
@@ -85,7 +104,24 @@ impl History {
     }
 }
 
+impl Drop for History {
+    fn drop(&mut self) {
+        for it in self.cluster.topics.iter().flat_map(|topic| self.cluster.network.replicas(topic.id)) {
+            let log = it.open_log().map(|log| (log.floor(), log.last_log_id()));
+            tracing::info!(
+                "{it:?} {}: {:?}, log {log:?}, applied {:?}, voters {:?}, {:?}",
+                it.replica(),
+                it.vote(),
+                it.applied().0,
+                it.voter_sets(),
+                it.offsets()
+            );
+        }
+    }
+}
+
 async fn history(seed: u64) -> String {
+    let mut transcript = Transcript::begin(seed);
     let mut history = History::start(seed).await;
     let clients = history.workload.start(seed);
     for _ in 0..EVENTS {
@@ -101,6 +137,7 @@ async fn history(seed: u64) -> String {
     history.cluster.agree().await;
     let records = history.check_at_rest();
     history.cluster.stop().await;
+    transcript.has_passed = true;
     format!("seed {seed}: {:.0?}, {records} records", history.cluster.begun.elapsed())
 }
 

@@ -1,0 +1,128 @@
+//! Commands of operators and applications that meet replication in progress.
+
+use log_store::disk::Disk;
+
+use super::{Cluster, CrashKind, Member, on_virtual_time, sleep_ms};
+use crate::{
+    ReplicationError,
+    cluster::placement::{Move, Pinning},
+    metadata::{Configs, MetadataError},
+    storage::flusher::Mutation,
+    tests::{batch, sequenced},
+};
+
+impl Cluster {
+    async fn set_throttle(&self, rate: u64) {
+        let settings = Configs::from([("leader.replication.throttled.rate".to_owned(), rate.to_string())]);
+        self.elected().await.alter_broker(None, |_| Ok::<_, MetadataError>(settings)).await.unwrap();
+    }
+
+    /// Returns a cluster whose third node has a new disk, and copies 9 MB at 1 KiB/s.
+    async fn with_a_slow_repair() -> Self {
+        let mut cluster = Self::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        for _ in 0..150 {
+            cluster.wait_for_leader(0).await.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
+        }
+        cluster.set_throttle(1024).await;
+        cluster.crash_node(2, CrashKind::Killed).await;
+        cluster.members[2] = Member::new(3);
+        cluster.heal().await;
+        sleep_ms(8000).await;
+        assert!(cluster.is_moving().await);
+        cluster
+    }
+
+    async fn is_moving(&self) -> bool {
+        self.elected().await.metadata().topics_by_id[&self.topics[0].id].is_moving(0)
+    }
+}
+
+#[test]
+fn a_raised_throttle_applies_at_once() {
+    on_virtual_time(async {
+        let cluster = Cluster::with_a_slow_repair().await;
+        cluster.set_throttle(1 << 30).await;
+        sleep_ms(5000).await;
+        assert!(!cluster.is_moving().await);
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_repair_cannot_be_cancelled_but_a_reassignment_beside_it_can() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::with_a_slow_repair().await;
+        cluster.members.push(Member::new(4));
+        cluster.heal().await;
+        let topic = cluster.topics[0].id;
+        let reassign = async |to| {
+            cluster
+                .elected()
+                .await
+                .reassign(vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }])
+                .await
+                .remove(0)
+        };
+        let error = reassign(None).await.unwrap_err().to_string();
+        assert!(error.contains("node 3") && error.contains("cannot be cancelled"), "{error}");
+        reassign(Some(vec![1, 2, 4])).await.unwrap();
+        reassign(None).await.unwrap();
+        cluster.set_throttle(1 << 30).await;
+        cluster.settle().await;
+        assert_eq!(cluster.elected().await.metadata().topics_by_id[&topic].partitions, [[1, 2, 3]]);
+        cluster.end().await;
+    });
+}
+
+/// Kafka Streams deletes the records of a repartition topic that it has processed, while new ones arrive.
+#[test]
+fn repeated_trims_do_not_grow_the_checkpoint() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        let large = Configs::from([("segment.bytes".to_owned(), (50 << 20).to_string())]);
+        cluster
+            .elected()
+            .await
+            .alter_topic(cluster.topics[0].id, |_| Ok::<_, MetadataError>(large))
+            .await
+            .unwrap();
+        for offset in 0..500 {
+            let leader = cluster.wait_for_leader(0).await;
+            leader.append_committed(batch(&["a"])).await.unwrap();
+            leader.trim((offset - 3).max(0)).await.unwrap();
+        }
+        sleep_ms(1000).await;
+        for (at, Member { disk, dir, .. }) in cluster.members.iter().enumerate() {
+            cluster.node(at).context.flusher.checkpoint_now();
+            let file = disk.open(&dir.path().join("checkpoint"), log_store::disk::Access::Read).unwrap();
+            assert!(file.len().unwrap() < 4000, "{:?} bytes", file.len());
+        }
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn batches_behind_a_rejected_one_get_a_retriable_error() {
+    on_virtual_time(async {
+        let cluster = Cluster::alone(1).await;
+        let leader = cluster.wait_for_leader(0).await;
+        // The sequence numbers wrap around.
+        let numbered = |number: i32| sequenced(7, 0, (i32::MAX - 1).wrapping_add(number) & i32::MAX, &["a"]);
+        let send = async |number| leader.append_committed(numbered(number)).await.map(|it| it.base_offset);
+        assert!(matches!(send(0).await, Ok(0)));
+        leader.note_rejection(&numbered(1).header());
+        assert!(matches!(send(2).await, Err(ReplicationError::NotLeader)));
+        assert!(matches!(send(1).await, Ok(1)));
+        assert!(matches!(send(3).await, Err(ReplicationError::NotLeader)), "batch 2 is still outstanding");
+        assert!(matches!([send(2).await, send(3).await], [Ok(2), Ok(3)]));
+        assert!(matches!(send(5).await, Err(ReplicationError::OutOfOrderSequence { .. })), "a real gap");
+
+        leader.note_rejection(&numbered(4).header());
+        sleep_ms(31_000).await;
+        assert!(matches!(send(5).await, Err(ReplicationError::OutOfOrderSequence { .. })), "no retry came");
+        drop(leader);
+        cluster.end().await;
+    });
+}
