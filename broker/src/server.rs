@@ -44,7 +44,7 @@ use alluvium_service::{
         listener::Authenticator,
     },
     broker::{Broker, Endpoint, node_options},
-    clock::{CORRECTION_INTERVAL, Clock, TOLERANCE_MS},
+    clock::{CORRECTION_INTERVAL, Clock},
     config::{Config, Origin, Peers, log_filter},
     launch::{Ephemeral, Sockets},
     limits::Limits,
@@ -299,7 +299,7 @@ async fn serve(
         };
         anyhow::Error::new(error).context(what)
     })?;
-    node.wait_for_clocks(TOLERANCE_MS).await;
+    node.wait_for_clocks().await;
     clock.correct(node.median_time());
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),

@@ -88,6 +88,7 @@ pub use cluster::reconfiguration::{Quorum, QuorumReplica};
 pub use context::events::{Event, GroupStats};
 pub use error::ReplicationError;
 pub use log_store::{log::Waiting, recovery::Progress};
+pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use node::Node;

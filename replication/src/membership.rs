@@ -11,7 +11,7 @@
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `health` | summarizes the cluster's health |
-mod clocks;
+pub(crate) mod clocks;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod leaders;

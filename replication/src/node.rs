@@ -238,8 +238,8 @@ impl Node {
         self.membership.median_time()
     }
 
-    pub fn wait_for_clocks(&self, tolerance_ms: i64) -> BoxFuture<'_, ()> {
-        Box::pin(self.membership.wait_for_clocks(tolerance_ms))
+    pub fn wait_for_clocks(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.membership.wait_for_clocks())
     }
 
     pub fn is_cut_off(&self) -> bool {

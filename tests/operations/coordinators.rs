@@ -81,17 +81,19 @@ fn an_operator_cannot_abort_a_live_transaction() {
 #[ignore = ".ci/run cluster"]
 fn a_node_whose_clock_is_ahead_expires_nothing_early() {
     let mut site = Site::with_a_ledger();
-    let lag = "-c cleanup.policy=compact -c min.compaction.lag.ms=86400000 -c internal.segment.bytes=100";
+    let lag = "-c cleanup.policy=compact -c min.compaction.lag.ms=86400000 -c internal.segment.bytes=1024";
     site.run(&format!("topic create table -p 1 -r 3 {lag}")).succeeds();
-    (0..5).for_each(|number| _ = site.run(&format!("produce table -k key {number}")).succeeds());
+    (0..5).for_each(|number| _ = site.run(&format!("produce table -k key {number:0600}")).succeeds());
     site.move_coordinators([1, 2, 3]);
     let [idle, mut open] = ["idle", "open"].map(|id| Transactional::begin(&mut site.wire(1), id));
     site.write(&mut open, "committed");
 
-    site.end(&[2], StopMode::Stopped);
+    // Node 2 can compare its clock only with that of node 3.
+    site.end(&[2, 1], StopMode::Stopped);
     let thirty_days_ahead = ["--simulate-clock-offset=2592000000", "--set=log.cleaner.backoff.ms=100"];
     let node = site.try_start(2, &thirty_days_ahead).unwrap_or_else(|it| panic!("{}", it.log));
     site.nodes.insert(2, node);
+    site.start(&[1]);
     site.move_coordinators([2, 1, 3]);
     sleep(Duration::from_secs(2));
     let compactions = site.nodes[&2].metric("alluvium_compaction_runs_total");

@@ -4,11 +4,12 @@
 //! wall time = wall time at startup + elapsed Tokio time + correction
 //! ```
 //! Records, groups and retention all use this wall time. The correction tracks the system clock: immediately
-//! when it jumps forward, and by at most 1 ms per second when it jumps back, so wall time never decreases.
+//! when it jumps forward, and by at most 1 ms per second when it jumps back, so wall time keeps increasing.
 //! Because it is based on Tokio's `Instant`, simulations can drive it with paused time.
 //!
-//! In a cluster, the system clock counts only as far as it is within `TOLERANCE_MS` of the median of all nodes' clocks. So
-//! one wrong clock neither expires anything early nor stamps it with a wrong time.
+//! In a cluster, the system clock counts only as far as it is within `CLOCK_TOLERANCE_MS` of the median of all nodes' clocks. So
+//! one wrong clock neither expires anything early nor stamps it with a wrong time. Wall time is set back in one case: the
+//! node has followed its own clock, and the others outvote that later.
 //!
 //! Retention deletes data permanently, and the system clock may be wrong. Deletion therefore ignores a forward jump of
 //! more than an hour until the jump has persisted for a day (see `Clock::expiry_ms`). A single broker always trusts the
@@ -23,6 +24,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use replication::CLOCK_TOLERANCE_MS;
 use tokio::time::Instant;
 
 /// A handle to the clock. Clones share the same state.
@@ -81,8 +83,6 @@ const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// How often to call [`Clock::correct`].
 pub const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far a node's time may differ from the cluster's median. Heartbeats measure that to within a second.
-pub const TOLERANCE_MS: i64 = 2000;
 /// The value of `lead_ms` before the first comparison with the other nodes.
 const UNCHECKED: i64 = i64::MAX;
 /// For tests of the real program: added to the system clock.
@@ -124,7 +124,7 @@ impl Clock {
         }
     }
 
-    /// Wall time in milliseconds since the epoch. Never decreases.
+    /// Wall time in milliseconds since the epoch.
     pub fn now_ms(&self) -> i64 {
         self.now_and_correction_ms().0
     }
@@ -164,21 +164,25 @@ impl Clock {
     pub fn correct(&self, median: RangeInclusive<i64>) {
         let Shared { correction_ms, lead_ms, is_outvoted, trusted, .. } = &*self.shared;
         let own_ms = system_ms();
-        let agreed_ms = own_ms
-            .clamp(median.start().saturating_sub(TOLERANCE_MS), median.end().saturating_add(TOLERANCE_MS));
-        let is_wrong = (own_ms - agreed_ms).abs() > TOLERANCE_MS;
+        let agreed_ms = own_ms.clamp(
+            median.start().saturating_sub(CLOCK_TOLERANCE_MS),
+            median.end().saturating_add(CLOCK_TOLERANCE_MS),
+        );
+        let is_wrong = (own_ms - agreed_ms).abs() > CLOCK_TOLERANCE_MS;
         if !is_outvoted.swap(is_wrong, Ordering::Relaxed) && is_wrong {
             tracing::warn!(
                 seconds = (own_ms - median.start()) / 1000,
                 "the system clock differs from the other nodes' clocks; using their time"
             );
         }
-        if lead_ms.load(Ordering::Relaxed) == UNCHECKED {
+        let was_misled = is_wrong && self.now_ms() - agreed_ms > CLOCK_TOLERANCE_MS;
+        if was_misled || lead_ms.load(Ordering::Relaxed) == UNCHECKED {
             correction_ms.fetch_add(agreed_ms - self.now_ms(), Ordering::Relaxed);
             *trusted.lock().unwrap_or_else(PoisonError::into_inner) =
                 Trusted { at: Instant::now(), ms: agreed_ms, untrusted_since: None };
         }
-        let lead = agreed_ms.max(self.now_ms()).saturating_sub(*median.start()).saturating_sub(TOLERANCE_MS);
+        let lead =
+            agreed_ms.max(self.now_ms()).saturating_sub(*median.start()).saturating_sub(CLOCK_TOLERANCE_MS);
         lead_ms.store(lead.max(0), Ordering::Relaxed);
         self.correct_to(agreed_ms);
     }
@@ -270,6 +274,8 @@ mod tests {
             assert_eq!(clock.expiry_ms(), 0);
             clock.correct(own + median[0] * DAY..=own + median[1] * DAY);
             assert_eq!([clock.now_ms(), clock.expiry_ms()].map(days), expected, "{median:?}");
+            clock.correct(own - 30 * DAY..=own - 30 * DAY);
+            assert_eq!(days(clock.now_ms()), -30, "a later majority counts too");
         }
     }
 }

@@ -4,37 +4,51 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use super::{Membership, heartbeat::LIVENESS_TIMEOUT};
 
+/// Two clocks agree if they differ by no more than this. Heartbeats measure the difference to within a second.
+pub const CLOCK_TOLERANCE_MS: i64 = 2000;
+
 impl Membership {
     pub(super) fn monotonic_ms(&self) -> i64 {
         i64::try_from((self.context.options.monotonic)().as_millis()).unwrap_or(i64::MAX)
     }
 
-    /// The present time on each node that this one has heard from. A node that is down still counts, because a wrong
-    /// clock matters most when its node takes over.
-    fn clocks(&self) -> Vec<i64> {
-        let mut times = vec![(self.context.options.system_now)()];
-        if let Some(cluster) = &self.cluster {
-            let image = self.context.metadata();
-            let peers = cluster.peer_status();
-            let members = image.brokers.keys().filter_map(|node| peers.get(node));
-            times.extend(members.map(|it| it.ahead_ms.saturating_add(self.monotonic_ms())));
-        }
-        times
+    /// The present time on each other node that this one has heard from, and whether another clock agrees with it. A node
+    /// that is down still counts, because a wrong clock matters most when its node takes over.
+    fn other_clocks(&self) -> Vec<(i64, bool)> {
+        let Some(cluster) = &self.cluster else { return Vec::new() };
+        let image = self.context.metadata();
+        let monotonic_ms = self.monotonic_ms();
+        let peers = cluster.peer_status();
+        let members = image.brokers.keys().filter_map(|node| peers.get(node));
+        members.map(|it| (it.ahead_ms.saturating_add(monotonic_ms), it.is_clock_confirmed)).collect()
+    }
+
+    /// Whether another node's clock agrees with this one's.
+    pub(super) fn is_clock_confirmed(&self) -> bool {
+        let own_ms = (self.context.options.system_now)();
+        self.other_clocks()
+            .iter()
+            .any(|(other_ms, _)| other_ms.abs_diff(own_ms) <= CLOCK_TOLERANCE_MS.unsigned_abs())
     }
 
     /// The median of the nodes' clocks, in milliseconds since the epoch; with an even number, the two in the middle.
     pub(crate) fn median_time(&self) -> RangeInclusive<i64> {
-        let mut times = self.clocks();
+        let others = self.other_clocks();
+        // A node that starts while the third is down knows only two clocks, but its peer has compared its own with the third.
+        let is_outvoted = matches!(others[..], [(_, true)])
+            && !self.is_clock_confirmed()
+            && self.context.metadata().brokers.len() > 2;
+        let own = (!is_outvoted).then(|| (self.context.options.system_now)());
+        let mut times: Vec<i64> = others.into_iter().map(|(time, _)| time).chain(own).collect();
         times.sort_unstable();
         times[(times.len() - 1) / 2]..=times[times.len() / 2]
     }
 
     /// Waits briefly for the first heartbeats after a start: until two clocks agree, or all are known.
-    pub(crate) async fn wait_for_clocks(&self, tolerance_ms: i64) {
+    pub(crate) async fn wait_for_clocks(&self) {
         let is_known = || {
-            let times = self.clocks();
-            times.len() >= self.context.metadata().brokers.len()
-                || times[1..].iter().any(|other| other.abs_diff(times[0]) <= tolerance_ms.unsigned_abs())
+            self.is_clock_confirmed()
+                || self.other_clocks().len() + 1 >= self.context.metadata().brokers.len()
         };
         let known = async {
             while !is_known() {

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use chrono::{DateTime, TimeZone};
 use chrono_tz::{TZ_VARIANTS, Tz};
 use croner::Cron;
+use replication::CLOCK_TOLERANCE_MS;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use uuid::Uuid;
@@ -30,7 +31,6 @@ use uuid::Uuid;
 use crate::{
     broker::Broker,
     caller::Caller,
-    clock::TOLERANCE_MS,
     error::ServiceError,
     operations::append::{append, wait_for_quota},
     partitions::Topic,
@@ -207,7 +207,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
             followed = entries.collect();
         }
         // With a clock that is not trusted, the node would submit ticks of the future.
-        if broker.clock.untrusted_skew_ms() <= TOLERANCE_MS && !broker.stopping.is_set() {
+        if broker.clock.untrusted_skew_ms() <= CLOCK_TOLERANCE_MS && !broker.stopping.is_set() {
             followed.iter_mut().for_each(|((topic, name), it)| it.check(&broker, *topic, name, now_ms));
         }
         // Ticks are whole seconds, so wake just after each half second.
