@@ -400,7 +400,7 @@ impl Transactions {
             return Err(TransactionError::Ending);
         }
         if transaction.producer_id != producer_id {
-            return Err(transaction.error_for((producer_id, epoch)));
+            return Err(transaction.error_for(epoch));
         }
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
@@ -580,7 +580,7 @@ impl End {
             && (producer_id == known.producer_id && epoch == known.epoch - 1
                 || producer_id == known.previous_id && epoch == LAST_EPOCH && known.epoch == 0);
         if producer_id != known.producer_id && !is_repeated {
-            return Err(known.error_for(self.producer));
+            return Err(known.error_for(epoch));
         }
         let is_same = known.state.commits().map(|commits| commits == self.commits);
         match (known.state, self.bumps) {
@@ -626,10 +626,10 @@ impl Transaction {
         self.next_id != -1 && self.next_id == producer_id
     }
 
-    /// The error for a request with another producer ID. Producer IDs grow, so one up to `previous_id` was replaced by
-    /// InitProducerId, unless it ran out of epochs.
-    fn error_for(&self, (producer_id, epoch): Producer) -> TransactionError {
-        match (0..=self.previous_id).contains(&producer_id) && epoch < LAST_EPOCH {
+    /// The error for a request with another producer ID. If the ID has ever changed, the request is from an earlier instance
+    /// of the producer, unless that ran out of epochs.
+    fn error_for(&self, epoch: i16) -> TransactionError {
+        match self.previous_id != -1 && epoch < LAST_EPOCH {
             true => TransactionError::Fenced,
             false => TransactionError::OtherProducer,
         }

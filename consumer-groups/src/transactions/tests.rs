@@ -95,6 +95,11 @@ fn a_log_that_lost_its_end_repeats_no_epoch() {
         assert!(second.0 != first.0 && second.1 == first.1 + 1, "{second:?}");
         assert_eq!(run.add(first, "a", false), Err(TransactionError::Fenced));
         assert_eq!(run.end(first, true, true), Err(TransactionError::Fenced));
+        assert_eq!(
+            run.add((second.0 + 1, 0), "a", false),
+            Err(TransactionError::Fenced),
+            "from another node's block"
+        );
         let retried = if resumes { Ok(second) } else { Err(TransactionError::Fenced) };
         assert_eq!(run.begin(Some(first)), retried);
         assert_eq!(run.begin(Some(second)), Ok((second.0, second.1 + 1)));
@@ -181,7 +186,7 @@ fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     run.add((id, 2), "a", true).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, 3), false)]);
-    assert_eq!(run.begin(None), Ok((id, 4)));
+    assert_eq!(run.begin(None), Ok((run.next_id, 4)), "the first InitProducerId after a failover");
 }
 
 /// No producer gets the highest epoch, which is reserved for fencing.
