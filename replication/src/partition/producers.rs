@@ -267,7 +267,11 @@ impl Producers {
         };
         let pending =
             in_flight.iter_mut().find(|batch| (batch.epoch, batch.first, batch.last) == (epoch, first, last));
-        let appended = committed.and_then(|state| state.find(epoch, first, last));
+        // A transaction with an epoch of its own cannot repeat a batch of one that has ended. Its coordinator has then lost
+        // records, and bumped the epoch to one that was used before. The sequence check makes the producer abort.
+        let has_own_epoch = verification.is_some_and(|it| it.requires_zero_sequence);
+        let appended = committed.filter(|state| !has_own_epoch || state.transaction_start.is_some());
+        let appended = appended.and_then(|state| state.find(epoch, first, last));
         let is_newest_epoch = newest.is_some_and(|(current, _)| current == epoch);
         let outcome = match (pending, appended) {
             (Some(original), _) if is_newest_epoch => {
@@ -465,6 +469,21 @@ mod tests {
     use log_store::batch::BatchBuilder;
 
     use super::*;
+
+    #[test]
+    fn a_new_transaction_in_a_used_epoch_is_no_duplicate() {
+        let mut producers = Producers::default();
+        let mut batch =
+            BatchBuilder::default().producer(7, 1, 0).attributes(log_store::batch::TRANSACTIONAL_BIT);
+        batch.append(0, None, None, &[]);
+        let header = batch.build().header();
+        producers.apply(&header, 0);
+        let marker = Marker { commits: true, coordinator_epoch: 0 };
+        producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
+        let guard = producers.start_verification(7, 1).map(VerificationGuard::for_new_producer);
+        let admitted = producers.admit(&header, &mut Completion::Discard, guard);
+        assert!(matches!(admitted, Err(ReplicationError::OutOfOrderSequence { .. })), "{admitted:?}");
+    }
 
     #[test]
     fn a_marker_neither_makes_a_producer_known_nor_makes_a_writer_unknown() {
