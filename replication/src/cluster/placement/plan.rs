@@ -443,7 +443,7 @@ impl Plan {
         // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
         // leaves the field set, and overrides it only for that partition.
         let moves = &mut self.place(&known, index, &wanted).moves;
-        moves.fixed |= !is_cancelled && wanted.len() < STANDARD_REPLICATION_FACTOR;
+        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
         // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
