@@ -72,6 +72,12 @@ impl FileDisposition {
         let topic = image.topics_by_id.get(&partition.topic_id());
         let is_abandoned = topic.is_some_and(|it| it.moves.abandoned.contains(&partition.replica()));
         let is_removed = image.has_removed(partition.topic_id(), partition.index(), partition.replica());
+        if !is_removed {
+            tracing::warn!(
+                ?partition,
+                "the metadata lacks this replica, but has no record that deleted it, so its files are kept"
+            );
+        }
         if is_abandoned || partition.has_diverged() || !is_removed {
             Self::Kept
         } else if confirmation == Confirmation::Confirmed
