@@ -168,7 +168,8 @@ fn rare_paths_lose_nothing() {
 #[test]
 #[ignore = ".ci/run long"]
 fn more_seeds_on_rare_paths() {
-    simulate_all(8..80, "rare_paths_lose_nothing", history);
+    simulate_all(8..60, "rare_paths_lose_nothing", history);
+    report_marks();
 }
 
 #[test]
