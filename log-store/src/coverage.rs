@@ -57,7 +57,8 @@ pub fn marks_in(path: &Path) -> io::Result<Vec<String>> {
     } else if path.extension().is_some_and(|it| it == "rs") {
         let source = fs::read_to_string(path)?;
         // In two parts, so that this line does not count as a mark.
-        let calls = source.split(concat!("coverage::", "mark")).skip(1);
+        let calls =
+            source.split(concat!("coverage::", "mark")).skip(1).filter(|it| it.starts_with(['(', '_']));
         names.extend(calls.filter_map(|call| call.split('"').nth(1)).map(str::to_owned));
     }
     names.sort();

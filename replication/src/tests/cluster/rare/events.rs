@@ -1,8 +1,9 @@
 //! What happens to the cluster while the clients run.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use log_store::batch::BatchBuilder;
+use tokio::time::timeout;
 
 use super::{
     super::{CrashKind, Member, TOPICS, copy, sleep_ms},
@@ -36,6 +37,7 @@ impl History {
             16 | 17 if may_lose => self.elect_unclean().await,
             18..22 if may_lose => self.back_up_or_restore().await,
             22..27 => self.cluster.heal().await,
+            27 => self.demote_a_leader().await,
             _ => self.cluster.fault().await,
         }
     }
@@ -70,6 +72,12 @@ impl History {
     fn isolate(&self, at: usize) {
         let members = &self.cluster.members;
         members.iter().for_each(|other| self.cluster.network.sever(members[at].id, other.id));
+    }
+
+    fn trim_all(&mut self) {
+        if let Some(leader) = self.any_leader() {
+            tasks::spawn(async move { leader.trim(-1).await });
+        }
     }
 
     /// Removes a replica of a partition that has three, and otherwise adds replicas.
@@ -112,7 +120,12 @@ impl History {
         self.cluster.heal().await;
         let at = self.any_node();
         self.isolate(at);
-        sleep_ms(2000 + self.cluster.chance.below(6000)).await;
+        for _ in 0..2 {
+            sleep_ms(1000 + self.cluster.chance.below(3000)).await;
+            if self.cluster.chance.one_in(2) {
+                self.trim_all();
+            }
+        }
         self.cluster.network.heal_all();
     }
 
@@ -125,11 +138,31 @@ impl History {
         }
     }
 
+    /// A leader commits a membership without itself, as one does that is elected while a reassignment removes it.
+    async fn demote_a_leader(&mut self) {
+        self.calm_down().await;
+        let Some(leader) = self.any_leader() else { return };
+        let mut voters = leader.voters();
+        voters.remove(&leader.replica().0);
+        if let Some(raft_handle) = leader.raft_handle().filter(|_| voters.len() > 1) {
+            // Leadership may move meanwhile.
+            let _ = timeout(Duration::from_secs(1), raft_handle.change_membership(voters, true)).await;
+        }
+    }
+
     /// Ends all faults, and waits until every replica is an in-sync voter.
     async fn calm_down(&mut self) {
         self.cluster.heal().await;
         self.cluster.settle().await;
         self.cluster.recover().await;
+        for topic in &self.cluster.topics {
+            let all_vote = |replicas: Vec<Arc<Partition>>| {
+                replicas.iter().all(|it| it.voter_sets().len() == 1 && it.voters().len() == replicas.len())
+            };
+            while !all_vote(self.cluster.network.replicas(topic.id)) {
+                sleep_ms(100).await;
+            }
+        }
     }
 
     async fn replace_a_disk(&mut self) {

@@ -161,6 +161,10 @@ impl Workload {
         }
         let commits = !producer.is_transactional || !chance.one_in(4);
         if producer.is_transactional {
+            if chance.one_in(20) {
+                // Long enough for the log start offset to pass the transaction's first record.
+                sleep_ms(chance.below(10_000)).await;
+            }
             self.end_transaction(producer.topic, producer.id, commits).await;
         }
         let mut model = lock(&self.model);
