@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::ReplicaId;
+use log_store::{ReplicaId, coverage};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -221,6 +221,7 @@ impl Repair {
                 lock(&self.repair_requests).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
+                coverage::mark("a corrupt replica is replaced");
                 renewed.push(format!("{}-{partition}", topic.name));
             }
         }

@@ -17,7 +17,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::{ReplicaId, recovery::RecoveredGroup};
+use log_store::{ReplicaId, coverage, recovery::RecoveredGroup};
 
 use super::Registration;
 use crate::{
@@ -188,6 +188,7 @@ impl Registration {
             }),
         ];
         records.extend(plan.into_records());
+        coverage::mark("a node rejoins after it has lost writes");
         self.controller.commit_and_reconcile(&change_lock, &records).await.map_err(unreachable)?;
         self.context.note(
             &format!("node {node} lost acknowledged writes, so it sets its replicas aside and gets new ones"),

@@ -33,7 +33,7 @@ impl History {
             9..12 => self.strand_a_leader().await,
             12 | 13 => self.isolate_for_long().await,
             14 => self.crash_a_raft_task().await,
-            15 => self.replace_a_disk().await,
+            15 => self.lose_replicas().await,
             16 | 17 if may_lose => self.elect_unclean().await,
             18..22 if may_lose => self.back_up_or_restore().await,
             22..27 => self.cluster.heal().await,
@@ -165,15 +165,29 @@ impl History {
         }
     }
 
-    async fn replace_a_disk(&mut self) {
+    /// One node gets an empty disk, an old copy of its directory, or a corrupt replica.
+    async fn lose_replicas(&mut self) {
         self.calm_down().await;
         let image = self.cluster.elected().await.metadata();
         if image.topics.values().any(|topic| topic.partitions[0].len() < 3 || !topic.is_settled()) {
             return;
         }
         let at = self.any_node();
-        self.cluster.crash_node(at, CrashKind::PowerCut).await;
-        self.cluster.members[at] = Member::new(self.cluster.members[at].id);
+        match self.cluster.chance.below(3) {
+            0 => {
+                self.cluster.crash_node(at, CrashKind::PowerCut).await;
+                self.cluster.members[at] = Member::new(self.cluster.members[at].id);
+            }
+            1 => {
+                let old = self.cluster.snapshot(at);
+                sleep_ms(2000).await;
+                self.cluster.restore_backup(at, &old).await;
+            }
+            _ => {
+                let topic = self.any_topic();
+                self.cluster.node(at).partition(topic, 0).inspect(|it| it.corrupt("a simulated fault"));
+            }
+        }
         self.calm_down().await;
     }
 
