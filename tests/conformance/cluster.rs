@@ -29,7 +29,7 @@ use crate::support::{
 };
 
 /// Three brokers in the racks a, b and c.
-fn start() -> Cluster {
+pub(super) fn start() -> Cluster {
     let mut racks = ["a", "b", "c"].into_iter().cycle();
     let mut next = || vec!["--set".to_owned(), format!("broker.rack={}", racks.next().expect("a rack"))];
     Cluster::start(&mut next)
@@ -132,6 +132,7 @@ fn min_isr_and_follower_fetching() {
         let request = FetchRequest { rack_id: Str::from(rack), ..fetch_from(topic.topic_id, 0, 0, 5000) };
         wire.call(&request, 13).responses.remove(0).partitions.remove(0)
     };
+    eventually("the follower has the records", || from(&mut wire, rack).preferred_read_replica == near);
     let response = from(&mut wire, rack);
     assert_eq!((response.error_code, response.preferred_read_replica), (0, near));
     assert!(records(&response).is_empty());

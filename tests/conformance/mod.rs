@@ -10,6 +10,7 @@ mod delete_records;
 mod every_version;
 mod failover;
 mod fetch;
+mod follower_reads;
 mod framing;
 mod groups;
 mod hostile;

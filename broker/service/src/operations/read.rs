@@ -7,6 +7,7 @@ mod cursor;
 mod fetch;
 mod offsets;
 mod positions;
+mod rack;
 mod remote;
 mod routed;
 pub mod search;

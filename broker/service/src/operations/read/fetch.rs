@@ -4,8 +4,8 @@
 //! `max_wait`. A delayed fetch uses one timer and one waiter, which is registered for watermark changes on all its
 //! partitions. Reads are tried from memory first; a read that needs disk I/O is repeated on a blocking thread.
 //!
-//! If the client sends a rack ID and the leader is in another rack, the client is redirected to an in-sync replica in
-//! its own rack, if there is one (KIP-392). That follower serves records up to its own high watermark.
+//! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
+//! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
 //!
 //! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
 //! with a throttle time.
@@ -23,7 +23,7 @@ use replication::{
     },
 };
 
-use super::check_epoch;
+use super::{check_epoch, rack::RackFollowers};
 use crate::{
     access::{AccessCheck, CLUSTER, quotas::TokenBucket},
     broker::{Broker, Context},
@@ -179,8 +179,7 @@ struct Read {
     wanted: PartitionFetch,
     topic: Option<Arc<Topic>>,
     partition: Result<Arc<Partition>, ErrorCode>,
-    /// The replica in the client's rack that the client should be redirected to.
-    preferred_replica: Option<i32>,
+    rack_followers: Option<RackFollowers>,
 }
 
 /// The result of reading every requested partition once.
@@ -294,9 +293,9 @@ impl Read {
             Err(code) => Err(*code),
         };
         let topic = topic.ok();
-        let preferred_replica =
-            topic.as_ref().and_then(|topic| preferred_replica(broker, topic, wanted.partition, rack));
-        Self { wanted, topic, partition, preferred_replica }
+        let rack_followers =
+            topic.as_ref().and_then(|topic| RackFollowers::of(broker, topic, wanted.partition, rack));
+        Self { wanted, topic, partition, rack_followers }
     }
 
     /// Reads this partition. Returns its response and whether the byte limit cut the read short.
@@ -340,10 +339,6 @@ impl Read {
             log_start_offset: offsets.log_start,
             ..FetchedPartition::default()
         };
-        if let Some(preferred_replica) = self.preferred_replica.filter(|_| !follows) {
-            result.preferred_replica = Some(preferred_replica);
-            return Ok((result, false));
-        }
         // A client that reads from a follower asks the leader before it resets its position (KIP-392).
         let out_of_range = || FetchedPartition {
             error: Some(ErrorCode::OffsetOutOfRange),
@@ -369,6 +364,11 @@ impl Read {
             Err(ErrorCode::OffsetOutOfRange) => return Ok((out_of_range(), false)),
             outcome => outcome?,
         };
+        result.preferred_replica =
+            self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
+        if result.preferred_replica.is_some() {
+            return Ok((result, false));
+        }
         *would_wait |= outcome.would_wait;
         result.high_watermark = outcome.offsets.high_watermark;
         result.last_stable_offset = outcome.offsets.last_stable;
@@ -415,18 +415,4 @@ impl Read {
             result.leader = broker.partitions.leader(topic, self.wanted.partition);
         }
     }
-}
-
-/// Picks an in-sync replica in the client's rack, if this broker is the leader and is in a different rack.
-fn preferred_replica(broker: &Broker, topic: &Topic, partition: i32, rack: &str) -> Option<i32> {
-    if rack.is_empty() || broker.config.rack.as_deref() == Some(rack) {
-        return None;
-    }
-    let leader = broker.node.leader(&topic.info, partition).filter(|it| it.node == broker.config.node_id)?;
-    let image = broker.node.metadata();
-    let is_near = |node: &i32| {
-        image.brokers.get(node).is_some_and(|info| info.rack.as_deref() == Some(rack))
-            && broker.node.is_alive(*node)
-    };
-    leader.in_sync.into_iter().find(is_near)
 }
