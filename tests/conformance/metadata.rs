@@ -65,9 +65,8 @@ fn identities_survive_a_restart() {
         for (partition, epoch) in (0..).zip(&epochs) {
             assert_eq!(fetch_knowing(partition, *epoch), 0, "the epoch in Metadata is the one checked");
             assert_eq!(fetch_knowing(partition, epoch + 1), 75);
-            // An older epoch gets FENCED_LEADER_EPOCH (74). The exception is epoch 0, because `epoch - 1` is then -1,
-            // which disables the check.
-            assert_eq!(fetch_knowing(partition, epoch - 1), if *epoch == 0 { 0 } else { 74 });
+            // An older epoch gets FENCED_LEADER_EPOCH (74). Epoch 0 counts as unknown.
+            assert_eq!(fetch_knowing(partition, epoch - 1), if *epoch == 1 { 0 } else { 74 });
         }
         ((response.cluster_id, response.brokers[0].node_id, response.topics[0].topic_id), epochs)
     };
@@ -254,8 +253,8 @@ fn clients_get_their_listeners_address() {
             assert_eq!(leaders.collect::<Vec<_>>(), [(0, 1); 2], "v{version}");
         }
         let mut fenced = fetch_from(id, 0, 0, 0);
-        let epoch = describe(&mut wire, "reached").partitions[0].leader_epoch;
-        fenced.topics[0].partitions[0].current_leader_epoch = epoch - 1;
+        // Older than the first epoch. -1 and 0 are not checked.
+        fenced.topics[0].partitions[0].current_leader_epoch = -2;
         let response = wire.call(&fenced, 16);
         let reply = &response.responses[0].partitions[0];
         assert_eq!((reply.error_code, reply.current_leader.leader_id), (74, 1));

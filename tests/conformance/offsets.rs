@@ -163,7 +163,7 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
             );
         }
         let code = |response: i16| ErrorCode::from_number(response).unwrap();
-        if epoch > 0 {
+        if epoch > 1 {
             assert_eq!(
                 code(epoch_end(&mut wire, 4, "terms", 0, epoch - 1).error_code),
                 ErrorCode::FencedLeaderEpoch
@@ -181,6 +181,33 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
         let latest = list(&mut wire, 5, "terms", partition);
         assert_eq!((latest.error_code, latest.leader_epoch), (0, epoch));
         broker = Some(started);
+    }
+}
+
+/// Go clients send epoch 0 unless the application sets one.
+#[test]
+fn epoch_zero_neither_rewinds_nor_fences_a_consumer() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let mut id = None;
+    for end in [2, 4] {
+        let mut broker = Broker::on(data.path(), &[]);
+        let wire = &mut Wire::open(&broker.bootstrap);
+        let id = *id.get_or_insert_with(|| create(wire, "zero", 1, &[]));
+        produce(wire, 9, "zero", id, 0, batch(&["a", "b"]));
+        for current in [-1, 0] {
+            let found = epoch_end(wire, 4, "zero", 0, current);
+            assert_eq!((found.error_code, found.leader_epoch, found.end_offset), (0, 0, end));
+        }
+        let earliest = list(wire, 5, "zero", ListOffsetsPartition { current_leader_epoch: 0, ..wanted(-2) });
+        assert_eq!((earliest.error_code, earliest.leader_epoch), (0, 1));
+        for (offset, diverges_at) in [(end - 1, -1), (end + 1, end)] {
+            let mut request = super::requests::fetch_from(id, 0, offset, 0);
+            request.topics[0].partitions[0].current_leader_epoch = 0;
+            request.topics[0].partitions[0].last_fetched_epoch = 0;
+            let fetched = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
+            assert_eq!((fetched.error_code, fetched.diverging_epoch.end_offset), (0, diverges_at));
+        }
+        broker.kill();
     }
 }
 

@@ -23,7 +23,10 @@ use replication::{
     },
 };
 
-use super::{check_epoch, rack::RackFollowers};
+use super::{
+    epochs::{check_epoch, epoch_end},
+    rack::RackFollowers,
+};
 use crate::{
     access::{AccessCheck, CLUSTER, quotas::TokenBucket},
     broker::{Broker, Context},
@@ -346,8 +349,7 @@ impl Read {
             ..FetchedPartition::default()
         };
         if wanted.last_fetched_epoch >= 0 && !follows {
-            let known =
-                partition.end_offset_for_epoch(wanted.last_fetched_epoch).map_err(|error| error.code())?;
+            let known = epoch_end(partition, wanted.last_fetched_epoch)?;
             let Some((epoch, end_offset)) = known else { return Ok((out_of_range(), false)) };
             if epoch < wanted.last_fetched_epoch || end_offset < wanted.offset {
                 result.diverging_epoch = Some((epoch, end_offset));

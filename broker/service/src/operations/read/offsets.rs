@@ -19,7 +19,7 @@ use replication::{
     },
 };
 
-use super::check_epoch;
+use super::epochs::{check_epoch, epoch_end};
 use crate::{
     access::{AccessCheck, authorize_topics},
     broker::{Broker, Context},
@@ -223,6 +223,6 @@ fn end_offset(
     let partition = broker.partitions.replica(topic, wanted.partition)?;
     let offsets = partition.offsets().map_err(|error| error.code())?;
     check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
-    let known = partition.end_offset_for_epoch(wanted.query).map_err(|error| error.code())?;
+    let known = epoch_end(&partition, wanted.query)?;
     Ok(known.filter(|_| wanted.query <= offsets.epoch))
 }
