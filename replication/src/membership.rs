@@ -5,6 +5,7 @@
 //! | `heartbeat` | exchanges heartbeats |
 //! | `clocks` | compares the nodes' clocks |
 //! | `leaders` | encodes the lists of leaders that nodes exchange |
+//! | `epochs` | remembers the leader epochs of partitions that have lost their leader |
 //! | `liveness` | decides when a silent node counts as down |
 //! | `progress` | detects a stalled local disk, and local leaders that do not commit |
 //! | `threads` | detects a blocked local thread |
@@ -12,6 +13,7 @@
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `health` | summarizes the cluster's health |
 pub(crate) mod clocks;
+mod epochs;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod leaders;
@@ -30,7 +32,7 @@ use std::{
     },
 };
 
-use self::{heartbeat::PeerStatus, liveness::Liveness};
+use self::{epochs::ReportedEpochs, heartbeat::PeerStatus, liveness::Liveness};
 use crate::{
     context::{NodeContext, selection::Subset},
     partition::{Health, changes::ChangeLog},
@@ -80,6 +82,7 @@ struct ClusterView {
     liveness: Liveness,
     /// The leadership changes that other nodes have reported.
     reported: ChangeLog,
+    reported_epochs: Mutex<ReportedEpochs>,
     /// Counts the changes of the controller, and of the nodes and partitions that are reported as down.
     view_updates: AtomicU64,
     /// Whether any other node's last heartbeat reported a full disk.
@@ -103,6 +106,7 @@ impl ClusterView {
             peer_status: Mutex::default(),
             liveness: Liveness::default(),
             reported: ChangeLog::default(),
+            reported_epochs: Mutex::default(),
             view_updates: AtomicU64::new(0),
             has_full_peers: AtomicBool::new(false),
             starts: AtomicU64::new(0),

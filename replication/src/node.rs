@@ -267,6 +267,10 @@ impl Node {
         self.membership.leader(topic, partition)
     }
 
+    pub fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<i32> {
+        self.membership.last_leader_epoch(topic, partition)
+    }
+
     pub fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
         self.membership.bytes_behind(topic, partition)
     }

@@ -287,3 +287,23 @@ fn a_broker_is_replaced() {
     assert_eq!(peer::read_at_leader(&fourth.bootstrap, "orders", 0).len(), 40);
     assert!(run("cluster quorum").contains("leader"));
 }
+
+/// franz-go stops checking for truncation once it sees an epoch of -1.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_partition_without_a_leader_keeps_its_epoch() {
+    let mut cluster = start();
+    let topics = [("only-replica", &[2][..]), ("lost-leader", &[2, 0]), ("lost-follower", &[0, 2])];
+    let epochs = topics.map(|(name, nodes)| {
+        create_on(&cluster, name, nodes);
+        (name, describe(&mut Wire::open(&cluster.bootstrap[0]), name).partitions[0].leader_epoch)
+    });
+    cluster.end(2, StopMode::Killed);
+    for broker in &cluster.bootstrap[..2] {
+        for (name, epoch) in epochs {
+            let partition = || describe(&mut Wire::open(broker), name).partitions.remove(0);
+            eventually("the partition has no leader", || partition().leader_id == -1);
+            assert_eq!(partition().leader_epoch, epoch, "{name} at {broker}");
+        }
+    }
+}

@@ -223,7 +223,9 @@ impl Membership {
         let known = known.map(|version| Bytes::copy_from_slice(&version)).unwrap_or_default();
         let reported =
             cluster.peer_transport.send_request(address, NodeRequest::Leaders, known, TIMEOUT).await?;
-        peer_status(cluster, Some(Report::decode(reported).map_err(unreachable)?));
+        let report = Report::decode(reported).map_err(unreachable)?;
+        crate::lock(&cluster.reported_epochs).record(report.epochs(), &self.context.metadata());
+        peer_status(cluster, Some(report));
         Ok(())
     }
 

@@ -61,6 +61,17 @@ impl Report {
         Ok(Self { version, contents: if is_whole { Contents::All(all) } else { Contents::Changes(changes) } })
     }
 
+    /// The replicas that are reported as leaders, and their epochs.
+    pub(super) fn epochs(&self) -> Vec<(ReplicaId, i32)> {
+        match &self.contents {
+            Contents::All(all) => all.iter().map(|(replica, (epoch, _))| (*replica, *epoch)).collect(),
+            Contents::Changes(changes) => {
+                let epochs = changes.iter().map(|(changed, (epoch, _))| (changed.replica, *epoch));
+                epochs.filter(|(_, epoch)| *epoch != NOT_LEADER).collect()
+            }
+        }
+    }
+
     /// Updates the peer's list of leaders, and records in `reported` what has changed.
     pub(super) fn apply(self, leads: &mut LedPartitions, reported: &ChangeLog) {
         match self.contents {

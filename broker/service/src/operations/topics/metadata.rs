@@ -69,7 +69,7 @@ pub struct TopicMetadata {
 pub struct PartitionMetadata {
     pub index: i32,
     pub leader: Option<i32>,
-    /// -1 without a leader.
+    /// Without a leader, the last leader's epoch, or -1 if this node does not know it.
     pub leader_epoch: i32,
     pub replicas: Vec<i32>,
     pub in_sync: Vec<i32>,
@@ -322,7 +322,7 @@ impl TopicMetadata {
                 None => PartitionMetadata {
                     index,
                     leader: None,
-                    leader_epoch: -1,
+                    leader_epoch: node.last_leader_epoch(info, index).unwrap_or(-1),
                     offline_replicas: replicas.clone(),
                     in_sync: Vec::new(),
                     replicas: replicas.clone(),

@@ -1,0 +1,48 @@
+//! The last known leader epoch of a partition, which Metadata reports while the partition has no leader.
+
+use std::collections::HashMap;
+
+use log_store::ReplicaId;
+
+use super::Membership;
+use crate::{
+    lock,
+    metadata::{MetadataImage, TopicInfo},
+};
+
+/// The last epoch in which each remote replica was reported as the leader.
+#[derive(Default)]
+pub(super) struct ReportedEpochs {
+    epochs: HashMap<ReplicaId, i32>,
+    /// The number of entries after deleted replicas were last removed. They are removed whenever it has doubled.
+    pruned_len: usize,
+}
+
+impl ReportedEpochs {
+    pub(super) fn record(&mut self, reported: Vec<(ReplicaId, i32)>, image: &MetadataImage) {
+        if self.epochs.len() > 2 * self.pruned_len {
+            let replicas = || image.topics.values().flat_map(|topic| topic.replicas.iter().flatten());
+            let mut kept: HashMap<_, _> = replicas().filter_map(|it| self.epochs.remove_entry(it)).collect();
+            // A report can arrive before the metadata that creates its replica.
+            let newest = replicas().map(|it| it.0).max();
+            kept.extend(self.epochs.drain().filter(|(it, _)| Some(it.0) > newest));
+            *self = Self { pruned_len: kept.len(), epochs: kept };
+        }
+        self.epochs.extend(reported);
+    }
+}
+
+impl Membership {
+    /// The latest epoch in which this node knows the partition to have had a leader. A candidate's term does not count:
+    /// the next leader's may be lower, and clients ignore metadata whose epoch goes back.
+    pub(crate) fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<i32> {
+        let reported = self.cluster.as_ref().and_then(|cluster| {
+            let reported = lock(&cluster.reported_epochs);
+            topic.replicas_of(partition).iter().filter_map(|it| reported.epochs.get(it).copied()).max()
+        });
+        let local = self.context.replicas.partition(topic.id, partition);
+        let followed = local.as_ref().and_then(|it| it.leader()).map(|(_, epoch)| epoch);
+        let logged = local.and_then(|it| i32::try_from(it.open_log()?.last_log_id()?.term).ok());
+        reported.max(followed).max(logged).filter(|epoch| *epoch > 0)
+    }
+}
