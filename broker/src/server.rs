@@ -231,7 +231,7 @@ fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephe
 }
 
 async fn serve(
-    config: Config,
+    mut config: Config,
     limits: Limits,
     disk: Arc<dyn Disk>,
     given: Option<Arc<Sockets>>,
@@ -308,6 +308,8 @@ async fn serve(
         node_id: config.node_id,
     };
     let advertised_url = http.as_ref().and_then(|port| port.advertised_url(&config));
+    config
+        .resolve_default("http.listen", http.as_ref().map(|it| it.address().to_string()).unwrap_or_default());
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = Arc::new(broker);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use alluvium::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 
 use super::requests::{create, fresh, shared};
-use crate::support::{broker::Broker, toolchain, wait::eventually, wire::Wire};
+use crate::support::{broker::Broker, cluster::Cluster, toolchain, wait::eventually, wire::Wire};
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
@@ -73,6 +73,37 @@ fn settings_of_a_topic_come_back_in_their_normal_form() {
     }
 }
 
+#[test]
+fn derived_defaults_are_reported_as_they_are_in_effect() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let mut broker = Broker::on(data.path(), &["--set=offsets.topic.num.partitions=2"]);
+    let find = make!(find_coordinator::FindCoordinatorRequest { key: "group".into() });
+    eventually("the offsets topic exists", || Wire::open(&broker.bootstrap).call(&find, 3).error_code == 0);
+    broker.kill();
+    let broker = Broker::on(data.path(), &[]);
+    let described = describe(&broker.bootstrap, BROKER, "1");
+    for (name, value) in [
+        ("default.replication.factor", "1"),
+        ("offsets.topic.replication.factor", "1"),
+        ("offsets.topic.num.partitions", "2"),
+        ("peer.ssl.required", "false"),
+        ("http.listen", broker.http.trim_start_matches("http://")),
+    ] {
+        assert_eq!((described[name].0.as_deref(), described[name].1), (Some(value), 5), "{name}");
+    }
+    assert_ne!(described["node.threads"].0.as_deref(), Some("0"));
+}
+
+/// Some tools pass this value to CreateTopics.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn three_nodes_report_a_default_replication_factor_of_three() {
+    let cluster = Cluster::start(&mut Vec::new);
+    eventually("the factor is 3", || {
+        describe(&cluster.bootstrap[0], BROKER, "1")["default.replication.factor"].0.as_deref() == Some("3")
+    });
+}
+
 /// Configs that intentionally differ from Kafka, with the reason.
 const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
     ("advertised.listeners", "other addresses"),
@@ -83,6 +114,7 @@ const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
     ("listener.security.protocol.map", "there is no controller's listener"),
     ("log.dir", "another directory"),
     ("log.dirs", "another directory"),
+    ("max.connections", "the file descriptor limit bounds it"),
     ("min.insync.replicas", "Kafka has a dynamic one beside"),
     ("queued.max.request.bytes", "there is always a bound"),
     ("sasl.enabled.mechanisms", "there is no Kerberos"),

@@ -151,6 +151,10 @@ impl Port {
         })
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     pub fn url(&self) -> String {
         format!("{}://{}", self.scheme(), self.address)
     }

@@ -193,6 +193,13 @@ impl Config {
             .map(|config| Self { warnings: self.warnings, ..config })
     }
 
+    /// Records what the default of a setting turned out to be at startup. An explicit value is kept.
+    pub fn resolve_default(&mut self, name: &str, resolved: String) {
+        if let Some((value, Origin::Default)) = self.values.get_mut(name) {
+            *value = resolved;
+        }
+    }
+
     /// The explicitly configured values of the settings that the `replication` crate reads.
     pub fn node_settings(&self) -> BTreeMap<String, String> {
         let set = NODE_SETTINGS.iter().filter_map(|setting| {
@@ -279,8 +286,8 @@ impl Config {
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),
-            default_replication_factor: (values["default.replication.factor"].1 != Origin::Default)
-                .then(|| short("default.replication.factor")),
+            default_replication_factor: optional("default.replication.factor")
+                .map(|_| short("default.replication.factor")),
             auto_create_topics: flag("auto.create.topics.enable"),
             delete_topics: flag("delete.topic.enable"),
             request_max_bytes: size("socket.request.max.bytes"),

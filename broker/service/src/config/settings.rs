@@ -532,7 +532,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "default.replication.factor",
         integer(1, 32_767),
-        "1",
+        "",
         "The default replication factor for new topics. If there are fewer brokers, creation fails with \
          INVALID_REPLICATION_FACTOR. If unset, it is 3, or the number of nodes in a smaller cluster.",
     ),

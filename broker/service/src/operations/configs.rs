@@ -4,6 +4,7 @@
 
 mod alter;
 mod changes;
+mod defaults;
 mod describe;
 mod entries;
 mod overrides;

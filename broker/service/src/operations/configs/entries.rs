@@ -6,6 +6,7 @@ use alluvium_protocol::Str;
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting, extra_settings};
 use replication::cluster::placement::NODE_SETTINGS;
 
+use super::defaults;
 use crate::{
     broker::Broker,
     config::{self, Kind, Origin},
@@ -241,6 +242,10 @@ fn broker_entry(
         Some((value, origin)) => (value.as_str(), *origin == Origin::Default),
         None => (setting.default, true),
     };
+    let derived = defaults::in_effect(broker, name).filter(|_| is_default || default.is_empty());
+    // An empty value selects the derived default.
+    let is_default = is_default || value.is_empty() && derived.is_some();
+    let default = derived.as_deref().unwrap_or(default);
     let mut synonyms = dynamic_values(broker, name);
     if !is_default {
         synonyms.push((Str::from_static(name), Str::from(value), Source::StaticBroker));
@@ -248,7 +253,7 @@ fn broker_entry(
     // Omit the default synonym for settings that are unset by default.
     let may_be_empty = EMPTY_BY_DEFAULT.contains(&name);
     if !default.is_empty() || may_be_empty {
-        synonyms.push((Str::from_static(name), Str::from_static(default), Source::Default));
+        synonyms.push((Str::from_static(name), Str::from(default), Source::Default));
     }
     let (value, source) = match synonyms.first() {
         Some((_, value, source)) => (value.to_string(), *source),
