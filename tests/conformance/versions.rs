@@ -194,3 +194,22 @@ fn api_versions_can_be_repeated_on_a_connection() {
         assert_eq!(wire.call(&software("test", "1.0"), 4).error_code, 0);
     }
 }
+
+/// kafka-ui disables quotas and incremental config changes unless it finds this feature.
+#[test]
+fn tools_find_a_fixed_metadata_version() {
+    for (level, code) in [(25, 0), (24, 95), (26, 95)] {
+        let feature_updates = vec![make!(update_features::FeatureUpdate {
+            feature: "metadata.version".into(),
+            max_version_level: level
+        })];
+        let request = make!(update_features::UpdateFeaturesRequest { feature_updates });
+        assert_eq!(Wire::open(shared()).call(&request, 2).error_code, code, "level {level}");
+    }
+    for response in [3, 4].map(api_versions_response) {
+        let expected = ("metadata.version", 25);
+        assert!(response.finalized_features_epoch >= 0);
+        assert!(response.finalized_features.iter().any(|it| (&*it.name, it.max_version_level) == expected));
+        assert!(response.supported_features.iter().any(|it| (&*it.name, it.max_version) == expected));
+    }
+}

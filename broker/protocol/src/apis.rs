@@ -40,6 +40,12 @@ use crate::{
     },
 };
 
+/// The feature from which tools derive a cluster's Kafka version. It is neither stored nor changeable.
+pub const METADATA_VERSION: &str = "metadata.version";
+/// Kafka's 4.0-IV3, which has KIP-848 groups, `transaction.version` 2 and ListOffsets v10. Later levels imply eligible
+/// leader replicas, Fetch v18 and Streams groups.
+pub const METADATA_LEVEL: i16 = 25;
+
 /// A supported Kafka API and its version range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Api {

@@ -7,7 +7,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::messages::alter_partition_reassignments::PIN;
+use alluvium_protocol::{apis::METADATA_VERSION, messages::alter_partition_reassignments::PIN};
 use clap::{Args, ValueEnum};
 use replication::metadata::features::FEATURES;
 use serde_json::json;
@@ -274,7 +274,10 @@ pub(super) async fn features(context: &Context, arguments: &FeaturesArgs) -> Res
             Some((name, level)) if name == &*feature.name && !arguments.dry_run => level,
             _ => has.map_or(0, |has| has.max_version_level),
         };
-        let meaning = FEATURES.iter().find(|known| known.name == &*feature.name).map(|known| known.meaning);
+        let meaning = match &*feature.name {
+            METADATA_VERSION => Some("the level from which Kafka's tools derive a version"),
+            name => FEATURES.iter().find(|known| known.name == name).map(|known| known.meaning),
+        };
         report.row(json!({
             "feature": &*feature.name,
             "level": level,

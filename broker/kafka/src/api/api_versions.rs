@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::{
     ErrorCode, Request, Str,
-    apis::APIS,
+    apis::{APIS, METADATA_LEVEL, METADATA_VERSION},
     messages::api_versions::{
         ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeature, SupportedFeature,
     },
@@ -38,20 +38,21 @@ pub async fn handle(
         };
     }
     let FeatureLevels { epoch, levels } = &*status::feature_levels(broker);
-    let supported = FEATURES.iter().map(|feature| SupportedFeature {
-        name: Str::from_static(feature.name),
-        min_version: 0,
-        max_version: feature.newest,
+    // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
+    let own = FEATURES.iter().filter(|_| context.version >= 4).map(|it| (it.name, 0, it.newest));
+    let supported = own.chain([(METADATA_VERSION, METADATA_LEVEL, METADATA_LEVEL)]);
+    let supported = supported.map(|(name, min_version, max_version)| SupportedFeature {
+        name: Str::from_static(name),
+        min_version,
+        max_version,
     });
-    let finalized = levels.iter().map(|(name, level)| FinalizedFeature {
-        name: Str::from(name.as_str()),
-        max_version_level: *level,
-        min_version_level: *level,
+    let levels = levels.iter().map(|(name, level)| (name.as_str(), *level));
+    let finalized = levels.chain([(METADATA_VERSION, METADATA_LEVEL)]).map(|(name, level)| {
+        FinalizedFeature { name: Str::from(name), max_version_level: level, min_version_level: level }
     });
     ApiVersionsResponse {
         api_keys: keys(),
-        // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
-        supported_features: if context.version >= 4 { supported.collect() } else { Vec::new() },
+        supported_features: supported.collect(),
         finalized_features_epoch: *epoch,
         finalized_features: finalized.collect(),
         ..ApiVersionsResponse::default()

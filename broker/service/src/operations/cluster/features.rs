@@ -1,6 +1,9 @@
 //! Updates feature levels (KIP-584, KIP-1022).
 
-use alluvium_protocol::{ErrorCode, Str};
+use alluvium_protocol::{
+    ErrorCode, Str,
+    apis::{METADATA_LEVEL, METADATA_VERSION},
+};
 use replication::metadata::{access::acl::Operation, features::FeatureChange};
 
 use super::remote;
@@ -44,6 +47,10 @@ impl FeatureUpdate {
                 return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
             }
         };
+        if &*self.name == METADATA_VERSION && self.level != METADATA_LEVEL {
+            let reason = format!("feature '{METADATA_VERSION}' always has level {METADATA_LEVEL}");
+            return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
+        }
         Ok(FeatureChange { name: self.name.to_string(), level: self.level, lowers })
     }
 }
@@ -57,7 +64,8 @@ async fn commit(
     if updates.is_empty() {
         return Err(ServiceError::invalid("the request contains no feature updates"));
     }
-    let changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<_, _>>()?;
+    let mut changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<Vec<_>, _>>()?;
+    changes.retain(|it| it.name != METADATA_VERSION);
     let convert = if context.is_broker_request { error_for_broker } else { ServiceError::from };
     broker.node.change_features(changes, validate_only).await.map_err(convert)
 }
