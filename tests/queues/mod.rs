@@ -6,6 +6,7 @@ mod extensions;
 mod http;
 mod inputs;
 mod jobs;
+mod redelivery;
 mod rest_proxy;
 mod shares;
 
@@ -67,7 +68,7 @@ fn configure(at: &str, group: &str, setting: &str) {
 }
 
 /// Checks that can run against any broker, given its address.
-const CHECKS: [fn(&str); 10] = [
+const CHECKS: [fn(&str); 14] = [
     consumers::partitions_are_reassigned,
     consumers::invalid_requests,
     consumers::static_members,
@@ -78,6 +79,10 @@ const CHECKS: [fn(&str); 10] = [
     shares::limits_and_locks,
     shares::start_offsets,
     shares::administration,
+    redelivery::halving,
+    redelivery::separate_batches,
+    redelivery::mixed_counts,
+    redelivery::two_attempts,
 ];
 
 fn check_all(at: &str) {

@@ -18,11 +18,11 @@ use crate::support::{
 };
 
 /// Acquired ranges, as (first offset, last offset, delivery count).
-type Acquired = Vec<(i64, i64, i16)>;
+pub(super) type Acquired = Vec<(i64, i64, i16)>;
 /// Acknowledgement batches, as (first offset, last offset, acknowledge types).
 type AckBatches<'a> = &'a [(i64, i64, &'a [i8])];
 
-struct Member {
+pub(super) struct Member {
     wire: Wire,
     heartbeat: ShareGroupHeartbeatRequest,
     topic_id: Uuid,
@@ -41,7 +41,7 @@ fn joining(group: &str) -> ShareGroupHeartbeatRequest {
 }
 
 /// Appends a batch of `count` records.
-fn append(at: &str, name: &str, count: usize) {
+pub(super) fn append(at: &str, name: &str, count: usize) {
     let batch = peer::batch(&vec!["x".to_owned(); count]);
     wait_for(|| {
         peer::produce(&mut Connection::open(at).ok()?, name, 0, batch.clone())
@@ -51,7 +51,7 @@ fn append(at: &str, name: &str, count: usize) {
 }
 
 /// Creates a topic with batches of these sizes, and joins a new share group that starts at the earliest offset.
-fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
+pub(super) fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
     topic(at, name, 1);
     configure(at, name, "share.auto.offset.reset=earliest");
     batches.iter().for_each(|count| append(at, name, *count));
@@ -110,17 +110,17 @@ impl Member {
         }
     }
 
-    fn fetch(&mut self, max_records: i32, share_acquire_mode: i8) -> Acquired {
+    pub(super) fn fetch(&mut self, max_records: i32, share_acquire_mode: i8) -> Acquired {
         let request = ShareFetchRequest { share_acquire_mode, ..self.next(max_records, &[]) };
         acquired(&self.wire.call(&request, 1 + i16::from(share_acquire_mode)))
     }
 
     #[track_caller]
-    fn take(&mut self, max_records: i32, mode: i8) -> Acquired {
+    pub(super) fn take(&mut self, max_records: i32, mode: i8) -> Acquired {
         wait_for(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
     }
 
-    fn send_acks(&mut self, ack_batches: AckBatches<'_>, is_renew_ack: bool) -> i16 {
+    pub(super) fn send_acks(&mut self, ack_batches: AckBatches<'_>, is_renew_ack: bool) -> i16 {
         let ShareFetchRequest { group_id, member_id, share_session_epoch, topics, .. } =
             self.next(0, ack_batches);
         let request = make!(share_acknowledge::ShareAcknowledgeRequest {

@@ -15,6 +15,7 @@
 
 mod backlog;
 mod expiry;
+mod in_flight;
 pub mod jobs;
 pub mod length;
 pub mod locks;
@@ -22,6 +23,7 @@ mod order;
 mod pages;
 mod ready;
 pub mod receipts;
+mod throttle;
 pub mod traces;
 
 use std::{
@@ -34,8 +36,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{
-    backlog::Backlog, jobs::HeldJobs, locks::LockTerms, order::KeyOrder, pages::Pages, ready::Ready,
-    traces::Ending,
+    backlog::Backlog, in_flight::InFlightBatches, jobs::HeldJobs, locks::LockTerms, order::KeyOrder,
+    pages::Pages, ready::Ready, throttle::Throttle, traces::Ending,
 };
 use super::{Cause, FailedDeliveries, OVERFLOW, PAGE, Progress, TIME_TO_LIVE};
 use crate::GroupError;
@@ -193,6 +195,7 @@ pub struct Queue {
     order: Option<KeyOrder>,
     held_jobs: HeldJobs,
     tried: BTreeMap<i64, FailedDeliveries>,
+    in_flight_batches: InFlightBatches,
     dead: BTreeSet<i64>,
     dead_lettered: u64,
     /// Number of records that failed permanently without being dead-lettered, since the last `take_dropped`.
@@ -233,6 +236,7 @@ impl Queue {
                 .map(|(offset, _)| *offset)
                 .collect(),
             tried,
+            in_flight_batches: InFlightBatches::default(),
             dead_lettered,
             dropped: 0,
             undelivered: end,
@@ -318,7 +322,7 @@ impl Queue {
     /// Estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         let records = self.ready.len() + self.locked.len() + self.tried.len() + self.accepted.len();
-        let records = records + self.order.as_ref().map_or(0, KeyOrder::len);
+        let records = records + self.order.as_ref().map_or(0, KeyOrder::len) + self.in_flight_batches.len();
         records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
@@ -426,9 +430,7 @@ impl Queue {
 
     /// Locks records for a consumer. Returns them in offset order, each with its delivery count.
     ///
-    /// Records whose delivery has failed repeatedly are kept apart from other records, and are delivered in ever
-    /// smaller sets. On its last attempt, a record is delivered alone. So a record that crashes its consumer cannot get
-    /// other records dead-lettered.
+    /// Records whose delivery has failed repeatedly are delivered in ever smaller sets; see the `throttle` module.
     pub fn acquire(
         &mut self,
         owner: &Arc<str>,
@@ -438,8 +440,7 @@ impl Queue {
     ) -> Vec<(RecordMeta, i16)> {
         let max_locks = self.policy.max_locks;
         let mut taken: Vec<(RecordMeta, i16)> = Vec::new();
-        // A reduced record limit for this response, set if its first record has failed delivery repeatedly.
-        let mut throttle = None;
+        let mut throttle = Throttle::new(terms);
         // The records that are ready only for this response, because it has the earlier records of their key.
         let mut followers = Vec::new();
         while self.locked.len() < max_locks
@@ -461,22 +462,16 @@ impl Queue {
             } else {
                 record.batch_bytes as usize
             };
-            let is_compatible = match throttle {
-                Some(max_records) => taken.len() < max_records && taken[0].1 == count.saturating_add(1),
-                None => count < self.throttled_from(),
-            };
             // Clients process the records of a response in offset order, not by priority. All records in one response
             // must therefore have the same priority.
-            let fits = is_compatible
-                && bytes <= fetch_limit.bytes
-                && last.is_none_or(|last| last.priority == record.priority);
-            if fetch_limit.records == 0 && (bytes > 0 || !fetch_limit.whole_batches)
+            let fits = bytes <= fetch_limit.bytes && last.is_none_or(|last| last.priority == record.priority);
+            let completes_batch =
+                fetch_limit.whole_batches && (bytes == 0 || throttle.is_in_batch(record.offset));
+            if fetch_limit.records == 0 && !completes_batch
                 || !fits && !fetch_limit.is_empty
+                || !throttle.admit(self, (record.offset, count), &taken, fetch_limit.is_empty, now_ms)
             {
                 break;
-            }
-            if fetch_limit.is_empty {
-                throttle = self.throttle(record.offset, count);
             }
             self.ready.remove(&ready_key);
             self.lock(
@@ -497,30 +492,13 @@ impl Queue {
                 (fetch_limit.records.saturating_sub(1), fetch_limit.bytes.saturating_sub(bytes), false);
         }
         self.withdraw_followers(followers);
-        if throttle.is_some() {
+        if throttle.is_by_batch() {
+            self.begin_in_flight_batch(&taken);
+        }
+        if throttle.ends_response() {
             fetch_limit.records = 0;
         }
         taken
-    }
-
-    /// The number of failed deliveries after which a record is throttled (delivered in smaller responses).
-    fn throttled_from(&self) -> i16 {
-        let limit = self.policy.delivery_limit;
-        (limit.saturating_add(1) / 2).max(2).min(limit - 1).max(1)
-    }
-
-    /// Returns the maximum number of records in a response that starts with the record at `offset`, which has failed
-    /// `count` times. Returns `None` if that is too few failures for throttling. As in Kafka, the limit is based on the
-    /// number of consecutive failed records around `offset`. That number is halved when throttling begins, and again
-    /// with each further failure.
-    fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
-        let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
-        if count.saturating_add(1) >= self.policy.delivery_limit {
-            return Some(1);
-        }
-        let run =
-            |step: i64| (1..PAGE).take_while(|by| self.tried.contains_key(&(offset + by * step))).count();
-        Some((run(-1) + 1 + run(1)).checked_shr(halvings).unwrap_or(0).max(1))
     }
 
     /// Undoes [`Queue::acquire`] for records that were not sent.

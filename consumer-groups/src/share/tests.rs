@@ -202,8 +202,9 @@ proptest! {
 
 #[test]
 fn a_poison_record_harms_no_neighbour() {
-    for delivery_limit in 2..=10 {
+    for (delivery_limit, is_stored) in (2..=10).flat_map(|limit| [(limit, false), (limit, true)]) {
         let mut world = World::new(Policy { delivery_limit, ..POLICY }, 50, |_| (0, 0));
+        world.terms.is_stored = is_stored;
         while let taken = world.take("a", 20)
             && !taken.is_empty()
         {
