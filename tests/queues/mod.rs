@@ -5,6 +5,7 @@ mod consumers;
 mod extensions;
 mod http;
 mod inputs;
+mod isolation;
 mod jobs;
 mod redelivery;
 mod rest_proxy;
@@ -68,7 +69,7 @@ fn configure(at: &str, group: &str, setting: &str) {
 }
 
 /// Checks that can run against any broker, given its address.
-const CHECKS: [fn(&str); 14] = [
+const CHECKS: [fn(&str); 16] = [
     consumers::partitions_are_reassigned,
     consumers::invalid_requests,
     consumers::static_members,
@@ -79,6 +80,8 @@ const CHECKS: [fn(&str); 14] = [
     shares::limits_and_locks,
     shares::start_offsets,
     shares::administration,
+    isolation::skipped_by_an_empty_fetch,
+    isolation::skipped_behind_a_delivery,
     redelivery::halving,
     redelivery::separate_batches,
     redelivery::mixed_counts,

@@ -200,7 +200,7 @@ pub struct Queue {
     dead_lettered: u64,
     /// Number of records that failed permanently without being dead-lettered, since the last `take_dropped`.
     dropped: u64,
-    /// No record from this offset on has been delivered.
+    /// No record from this offset on has been delivered, or skipped by a fetch.
     undelivered: i64,
     /// The failure reason that the consumer gave for each record that is waiting to be dead-lettered, by offset.
     reasons: BTreeMap<i64, Arc<str>>,
@@ -268,6 +268,14 @@ impl Queue {
             self.pages.clear_due_times();
             self.ready = Ready::default();
             self.backlog = Backlog::default();
+        }
+    }
+
+    /// Notes that a fetch wants more records than are ready. It thereby skips the aborted records before the next
+    /// undelivered one. As in Kafka, a later change to `read_uncommitted` does not bring those back.
+    pub fn skip_aborted(&mut self) {
+        if self.policy.reads_committed && self.ready.is_empty() {
+            self.undelivered = self.pages.next_open(self.undelivered).unwrap_or(self.end);
         }
     }
 
@@ -497,6 +505,8 @@ impl Queue {
         }
         if throttle.ends_response() {
             fetch_limit.records = 0;
+        } else if fetch_limit.records > 0 {
+            self.skip_aborted();
         }
         taken
     }

@@ -200,7 +200,10 @@ impl HostedQueue {
         let offsets = self.offsets()?;
         let availability = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
             0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
-            bytes => Some(Availability::Bytes(bytes)),
+            bytes => {
+                queue.skip_aborted();
+                Some(Availability::Bytes(bytes))
+            }
         })?;
         let mut state = lock(&self.state);
         state.used = Instant::now();

@@ -80,6 +80,12 @@ impl Pages {
         self.entries.iter().find_map(|(base, entry)| entry.open.offsets(*base).next())
     }
 
+    /// The first record at or after `offset` whose delivery is not complete.
+    pub(super) fn next_open(&self, offset: i64) -> Option<i64> {
+        let pages = self.entries.range(base_of(offset)..);
+        pages.flat_map(|(base, entry)| entry.open.offsets(*base)).find(|it| *it >= offset)
+    }
+
     /// Returns the number of records whose delivery is not complete, and how many of those are known not to be due yet.
     pub(super) fn count(&self, now_ms: i64) -> (u64, u64) {
         let delayed = |entry: &Entry| {
