@@ -25,7 +25,7 @@ fn run_ok(target: &Target, class: &str, arguments: &[&str]) -> String {
     printed.stdout
 }
 
-const CONFIGS: &str = "kafka.admin.ConfigCommand";
+const CONFIGS: &str = "org.apache.kafka.tools.ConfigCommand";
 const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 
 /// kafka-configs sets, shows and deletes topic, per-broker and cluster-wide configs, and can describe every entity

@@ -12,10 +12,14 @@ use serde_json::json;
 
 use super::{
     background::BackgroundProgram,
-    java::{java, tool},
+    java::{java_with, tool},
     target::{Target, fresh},
 };
-use crate::support::{ports::free_addresses, toolchain::run, wait::eventually};
+use crate::support::{
+    ports::free_addresses,
+    toolchain::{kafka_broker_jars, run},
+    wait::eventually,
+};
 
 /// Sends a request to a worker's REST API and returns the response, including headers.
 fn http_request(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String> {
@@ -30,7 +34,8 @@ fn http_request(worker: &str, method: &str, path: &str, body: &str) -> io::Resul
 /// Starts a worker, and waits until it accepts connectors.
 fn start(address: &str, settings: &Path) -> BackgroundProgram {
     let settings = settings.to_str().expect("a name in UTF-8");
-    let command = java(&["org.apache.kafka.connect.cli.ConnectDistributed", settings]);
+    let command =
+        java_with(&kafka_broker_jars(), &["org.apache.kafka.connect.cli.ConnectDistributed", settings]);
     let worker = BackgroundProgram::spawn("the worker", command);
     eventually("the worker accepts connectors", || {
         http_request(address, "GET", "/connectors", "")

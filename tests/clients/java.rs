@@ -1,6 +1,6 @@
 //! Kafka's own Java clients and tools: the programs are in `java/`, the tools in the jars.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use super::target::{Target, fresh};
 use crate::{
@@ -10,7 +10,10 @@ use crate::{
 
 /// A `java` command with Kafka's jars on the classpath.
 pub(crate) fn java(arguments: &[&str]) -> Command {
-    let jars = toolchain::kafka_jars();
+    java_with(&toolchain::kafka_jars(), arguments)
+}
+
+pub(super) fn java_with(jars: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new("java");
     command.args([
         "-Xmx256m",
@@ -57,6 +60,26 @@ fn producer_and_consumer() {
     let mut command = program("RoundTrip.java", &[&target.bootstrap, &fresh("java"), &fresh("java-group")]);
     let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn clients_of_the_previous_release() {
+    let target = Target::start();
+    let mut command = java_with(&toolchain::kafka_broker_jars(), &[]);
+    command.arg(toolchain::sources().join("java/RoundTrip.java"));
+    command.args([&target.bootstrap, &fresh("java"), &fresh("java-group")]);
+    let printed = run_checked(&mut command, "").stdout;
+    assert!(printed.ends_with("ok\n"), "{printed}");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn kafka_features_names_a_release() {
+    let target = Target::start();
+    let mut describe = tool("FeatureCommand", &["--bootstrap-server", &target.bootstrap, "describe"]);
+    let printed = run_checked(&mut describe, "").stdout;
+    assert!(printed.contains("FinalizedVersionLevel: 4."), "{printed}");
 }
 
 /// Kafka 4's producer bumps its epoch with every transaction. Only committed records are read, a replaced producer is

@@ -2,10 +2,10 @@
 
 use std::{fs, process::Command};
 
-use super::{background::BackgroundProgram, java::java, target::Target};
+use super::{background::BackgroundProgram, java::java_with, target::Target};
 use crate::support::{
     broker::program,
-    toolchain::{self, run, run_checked},
+    toolchain::{self, kafka_broker_jars, run, run_checked},
     wait::eventually,
 };
 
@@ -57,7 +57,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
         run_cli(bootstrap, &create, "");
     }
     let settings = settings.to_str().expect("a name in UTF-8");
-    let command = java(&["org.apache.kafka.connect.mirror.MirrorMaker", settings]);
+    let command = java_with(&kafka_broker_jars(), &["org.apache.kafka.connect.mirror.MirrorMaker", settings]);
     let _mirror = BackgroundProgram::spawn("MirrorMaker", command);
 
     let read = |bootstrap: &str, topic: &str, more: &[&str]| {

@@ -71,8 +71,7 @@ fn kafkas_formatter_reads_the_states_of_transactions() {
     let of_ours = records.filter(|record: &Value| record["key"]["data"]["transactionalId"] == name);
     let states: Vec<Value> = of_ours.map(|record| record["value"]["data"].clone()).collect();
     let all = |field: &str| states.iter().map(|state| &state[field]).collect::<Vec<_>>();
-    // The status codes stand for Empty, Ongoing, PrepareCommit and CompleteCommit.
-    assert_eq!(all("transactionStatus"), [0, 1, 2, 4]);
+    assert_eq!(all("transactionStatus"), ["Empty", "Ongoing", "PrepareCommit", "CompleteCommit"]);
     assert_eq!(all("producerEpoch"), [0, 0, 1, 1]);
     assert_eq!(states[1]["transactionPartitions"], json!([{ "topic": name, "partitionIds": [0] }]));
 }

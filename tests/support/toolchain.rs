@@ -186,15 +186,25 @@ pub(crate) fn flights() -> PathBuf {
     })
 }
 
-/// The directory of Kafka's jars.
+/// The directory of the jars of Kafka's clients and tools.
 pub(crate) fn kafka_jars() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "Kafka's Java client and tools", || {
-        let wanted = version("kafka");
+    kafka_release(&CELL, "kafka", &["kafka-streams"])
+}
+
+/// The directory of the jars of the Kafka release that tests compare with.
+pub(crate) fn kafka_broker_jars() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    kafka_release(&CELL, "kafka-broker", &["kafka-streams", "connect-file", "connect-mirror"])
+}
+
+/// `more` names jars that are not dependencies of the Kafka broker or its tools.
+fn kafka_release(cell: &Fetched, name: &str, more: &[&str]) -> PathBuf {
+    fetched(cell, name, || {
+        let wanted = version(name);
         let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers");
-        // Request these jars explicitly, because they are not dependencies of the Kafka broker or its tools.
-        let more = ["kafka-streams", "connect-file", "connect-mirror"];
-        let more = more.map(|jar| format!("org.apache.kafka:{jar}:{wanted}")).join(" ");
+        let more =
+            Vec::from_iter(more.iter().map(|jar| format!("org.apache.kafka:{jar}:{wanted}"))).join(" ");
         let mut install = Command::new(peers.join("kafka-install"));
         step(install.arg(&wanted).env("PEERS_HOME", home()).env("KAFKA_EXTRA", more))?;
         Ok(home().join(format!("kafka-{wanted}/libs")))
@@ -252,7 +262,7 @@ pub(crate) fn kafka() -> Kafka {
 /// Starts a single-node Kafka. `settings` receives the broker port and returns extra settings. The controller uses the
 /// next port.
 pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
-    let jars = kafka_jars();
+    let jars = kafka_broker_jars();
     let data = tempfile::tempdir().expect("a directory for Kafka");
     let port = super::ports::reserve(2).start;
     let start = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers/kafka-start");
@@ -260,7 +270,7 @@ pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
     command.args(["--port", &port.to_string(), "--data"]).arg(data.path());
     command.args(settings(port).iter().flat_map(|setting| ["--set", setting]));
     command.env("PEERS_HOME", jars.ancestors().nth(2).expect("the clients' directory"));
-    command.env("KAFKA_VERSION", version("kafka"));
+    command.env("KAFKA_VERSION", version("kafka-broker"));
     // Create the guard first, so that Kafka is stopped even if startup fails.
     let kafka = Kafka { bootstrap: format!("127.0.0.1:{port}"), data: Some(data) };
     step(&mut command).unwrap_or_else(|reason| panic!("Kafka did not start: {reason}"));

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::error::CommandError;
 
-/// Kafka API names indexed by API key, as of Kafka 4.3.
-const NAMES: [&str; 93] = [
+/// Kafka API names indexed by API key, as of Kafka 4.4.
+const NAMES: [&str; 95] = [
     "Produce",
     "Fetch",
     "ListOffsets",
@@ -112,6 +112,8 @@ const NAMES: [&str; 93] = [
     "DescribeShareGroupOffsets",
     "AlterShareGroupOffsets",
     "DeleteShareGroupOffsets",
+    "StreamsGroupTopologyDescriptionUpdate",
+    "UnregisterController",
 ];
 
 #[derive(Subcommand)]

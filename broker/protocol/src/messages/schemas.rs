@@ -102,6 +102,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("message", "BatchIndexErrorMessage"),
     ("name", "Topic"),
     ("matched", "Match"),
+    ("generation_id", "GenerationIdOrMemberEpoch"),
     ("forgotten_topics", "ForgottenTopicsData"),
 ];
 
