@@ -144,6 +144,7 @@ impl Prober {
         let query = |name: &str| ApiVersionsRequest {
             client_software_name: name.into(),
             client_software_version: "1".into(),
+            ..Default::default()
         };
         for name in ["ok", "not ok", ""] {
             for version in [0, 3, 4] {

@@ -97,7 +97,7 @@ const CALLS: &[Calls] = &[
     (SyncGroupRequest::KEY, 0..=5, syncs),
     (DescribeGroupsRequest::KEY, 0..=6, describes_groups),
     (ListGroupsRequest::KEY, 0..=5, lists_groups),
-    (ApiVersionsRequest::KEY, 0..=4, lists_api_versions),
+    (ApiVersionsRequest::KEY, 0..=5, lists_api_versions),
     (CreateTopicsRequest::KEY, 0..=7, creates_topics),
     (DeleteTopicsRequest::KEY, 0..=6, deletes_topics),
     (InitProducerIdRequest::KEY, 0..=5, allocates_producer_ids),
@@ -931,6 +931,7 @@ fn lists_api_versions(wire: &mut Wire, version: i16) {
     let request = ApiVersionsRequest {
         client_software_name: "every-version".into(),
         client_software_version: "1.0".into(),
+        ..Default::default()
     };
     let response = wire.call(&request, version);
     assert_eq!(response.error_code, 0);

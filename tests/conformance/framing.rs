@@ -179,6 +179,7 @@ fn unknown_requests_close_the_connection() {
     let software = ApiVersionsRequest {
         client_software_name: "some-client".into(),
         client_software_version: "1.2.3".into(),
+        ..Default::default()
     };
     assert_eq!(wire.call(&software, 3).error_code, 0);
     wire.raw_frame(&header(998, 7, 1, Some("app")));

@@ -350,8 +350,11 @@ fn the_announced_level_is_served() {
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "orders", 1, &[]);
     let mut producer = Transactional::begin(&mut wire, "writer");
-    let request =
-        ApiVersionsRequest { client_software_name: "test".into(), client_software_version: "1".into() };
+    let request = ApiVersionsRequest {
+        client_software_name: "test".into(),
+        client_software_version: "1".into(),
+        ..Default::default()
+    };
     let features = wire.call(&request, 4).finalized_features;
     assert!(features.iter().any(|it| (&*it.name, it.max_version_level) == ("transaction.version", 2)));
     assert_eq!(producer.produce(&mut wire, 12, ("orders", id), "committed"), 0);

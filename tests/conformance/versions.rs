@@ -17,7 +17,11 @@ use super::requests::shared;
 use crate::support::wire::Wire;
 
 fn software(name: &str, version: &str) -> ApiVersionsRequest {
-    ApiVersionsRequest { client_software_name: Str::from(name), client_software_version: Str::from(version) }
+    ApiVersionsRequest {
+        client_software_name: Str::from(name),
+        client_software_version: Str::from(version),
+        ..Default::default()
+    }
 }
 
 fn api_versions_response(version: i16) -> ApiVersionsResponse {
@@ -44,7 +48,7 @@ fn an_unsupported_version_gets_a_v0_response() {
     wire.raw_frame(&frame);
     let response = wire.receive::<ApiVersionsRequest>(0, 7);
     assert_eq!(response.error_code, 35);
-    assert_eq!(range(&response, ApiVersionsRequest::KEY), Some((0, 4)));
+    assert_eq!(range(&response, ApiVersionsRequest::KEY), Some((0, 5)));
     assert_eq!(wire.call(&software("test", "1.0"), 3).error_code, 0, "the client continues with that range");
 }
 
@@ -66,7 +70,7 @@ fn client_software_is_checked() {
 /// The ApiVersions response includes `throttle_time_ms` from v1. Its header is never flexible, even if the body is.
 #[test]
 fn every_version_has_its_own_form() {
-    for version in 0..=4 {
+    for version in 0..=5 {
         let response = api_versions_response(version);
         assert_eq!(response.error_code, 0, "v{version}");
         assert!(response.api_keys.len() > 20, "v{version}");
@@ -122,7 +126,7 @@ fn nothing_else_is_advertised() {
             (15, 0, 6),
             (16, 0, 5),
             (17, 0, 1),
-            (18, 0, 4),
+            (18, 0, 5),
             (19, 0, 7),
             (20, 0, 6),
             (21, 0, 2),
@@ -211,5 +215,18 @@ fn tools_find_a_fixed_metadata_version() {
         assert!(response.finalized_features_epoch >= 0);
         assert!(response.finalized_features.iter().any(|it| (&*it.name, it.max_version_level) == expected));
         assert!(response.supported_features.iter().any(|it| (&*it.name, it.max_version) == expected));
+    }
+}
+
+/// A client that reaches another broker at a known address must bootstrap again (KIP-1242).
+#[test]
+fn a_misrouted_connection_is_detected() {
+    let own = Wire::open(shared()).call(&super::requests::named(&[]), 12).cluster_id;
+    let other = Some(Str::from("other"));
+    for (cluster_id, node_id, code) in
+        [(&None, -1, 0), (&own, 1, 0), (&own, 2, 129), (&other, 1, 129), (&own, -1, 42), (&None, 1, 42)]
+    {
+        let request = ApiVersionsRequest { cluster_id: cluster_id.clone(), node_id, ..software("test", "1") };
+        assert_eq!(Wire::open(shared()).call(&request, 5).error_code, code, "{request:?}");
     }
 }

@@ -119,7 +119,8 @@ impl AccessProbe {
         };
         for version in (api.served_from..=api.max).filter(|version| versions.contains(version)) {
             self.requested.insert((api.key, version));
-            if version >= oldest || self.is_ours {
+            // ApiVersions v5 is newer than the Kafka that this is compared with.
+            if version >= oldest && (api.name, version) != ("ApiVersions", 5) || self.is_ours {
                 let response = format!(
                     "{:?}",
                     self.wire.try_call(request, version).unwrap_or_else(|| panic!("{} {version}", api.name))

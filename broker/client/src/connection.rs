@@ -215,6 +215,7 @@ pub fn versions_request() -> ApiVersionsRequest {
     ApiVersionsRequest {
         client_software_name: Str::from_static("alluvium"),
         client_software_version: Str::from_static(env!("CARGO_PKG_VERSION")),
+        ..Default::default()
     }
 }
 

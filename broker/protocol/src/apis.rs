@@ -80,7 +80,7 @@ pub const APIS: &[Api] = &[
     api::<DescribeGroupsRequest>("DescribeGroups", 0, 6),
     api::<ListGroupsRequest>("ListGroups", 0, 5),
     api::<SaslHandshakeRequest>("SaslHandshake", 0, 1),
-    api::<ApiVersionsRequest>("ApiVersions", 0, 4),
+    api::<ApiVersionsRequest>("ApiVersions", 0, 5),
     api::<CreateTopicsRequest>("CreateTopics", 0, 7),
     api::<DeleteTopicsRequest>("DeleteTopics", 0, 6),
     api::<DeleteRecordsRequest>("DeleteRecords", 0, 2),

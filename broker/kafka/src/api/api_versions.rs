@@ -1,10 +1,11 @@
-//! ApiVersions (18), versions 0 to 4: lists the supported APIs and versions.
+//! ApiVersions (18), versions 0 to 5: lists the supported APIs and versions.
 //!
 //! | version | adds |
 //! | --- | --- |
 //! | 1 | throttle time |
 //! | 3 | flexible body (but not response header), client software name (KIP-511), features (KIP-584) |
 //! | 4 | supported features with minimum version 0 (KIP-1022) |
+//! | 5 | the expected cluster and node ID, and REBOOTSTRAP_REQUIRED if the address now has another broker (KIP-1242) |
 //!
 //! A request with an unsupported version is not parsed. It gets a v0 response with UNSUPPORTED_VERSION and the version
 //! range of ApiVersions, so that the client can retry within that range. A normal response also lists `FEATURES`;
@@ -30,12 +31,8 @@ pub async fn handle(
     context: &Context,
     request: ApiVersionsRequest,
 ) -> ApiVersionsResponse {
-    let software = [&request.client_software_name, &request.client_software_version];
-    if context.version >= 3 && !software.into_iter().all(is_valid_software_field) {
-        return ApiVersionsResponse {
-            error_code: ErrorCode::InvalidRequest.number(),
-            ..ApiVersionsResponse::default()
-        };
+    if let Err(code) = validate(broker, context.version, &request) {
+        return ApiVersionsResponse { error_code: code.number(), ..ApiVersionsResponse::default() };
     }
     let FeatureLevels { epoch, levels } = &*status::feature_levels(broker);
     // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
@@ -66,6 +63,19 @@ pub fn unsupported() -> ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.number(),
         api_keys: keys().into_iter().filter(|api| api.api_key == ApiVersionsRequest::KEY).collect(),
         ..ApiVersionsResponse::default()
+    }
+}
+
+fn validate(broker: &Broker, version: i16, request: &ApiVersionsRequest) -> Result<(), ErrorCode> {
+    let software = [&request.client_software_name, &request.client_software_version];
+    if version >= 3 && !software.into_iter().all(is_valid_software_field) {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    match (&request.cluster_id, request.node_id) {
+        (None, -1) => Ok(()),
+        (None, _) | (_, -1) => Err(ErrorCode::InvalidRequest),
+        (Some(cluster_id), node_id) if status::has_identity(broker, cluster_id, node_id) => Ok(()),
+        _ => Err(ErrorCode::RebootstrapRequired),
     }
 }
 

@@ -1,5 +1,5 @@
-//! ApiVersions (18) lists the supported APIs. v3 adds the client software name (KIP-511) and features (KIP-584), and v4
-//! allows a minimum feature level of 0 (KIP-1022).
+//! ApiVersions (18) lists the supported APIs. v3 adds the client software name (KIP-511) and features (KIP-584), v4
+//! allows a minimum feature level of 0 (KIP-1022), and v5 names the broker that the client expects (KIP-1242).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -10,6 +10,8 @@ message! {
     ApiVersionsRequest {
         client_software_name: Str = 3..;
         client_software_version: Str = 3..;
+        cluster_id: Option<Str> = 5..;
+        node_id: i32 = 5.., default -1;
     }
 }
 
