@@ -61,6 +61,7 @@ fn out_of_range_commit_falls_back_to_the_offset_option() {
             topics: vec![OffsetCommitRequestTopic {
                 name: "outside".into(),
                 partitions: [0, 1].map(partition).to_vec(),
+                ..Default::default()
             }],
             ..OffsetCommitRequest::default()
         };

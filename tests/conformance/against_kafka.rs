@@ -935,6 +935,7 @@ impl Prober {
                         committed_leader_epoch: -1,
                         committed_metadata: Some(metadata.into()),
                     }],
+                    ..Default::default()
                 }],
                 ..OffsetCommitRequest::default()
             }
@@ -1065,6 +1066,7 @@ impl Prober {
             let some = Some(vec![OffsetFetchRequestTopics {
                 name: name.as_str().into(),
                 partition_indexes: vec![0, 9],
+                ..Default::default()
             }]);
             let request = OffsetFetchRequest {
                 groups: vec![

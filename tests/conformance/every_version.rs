@@ -89,7 +89,9 @@ const CALLS: &[Calls] = &[
     (ListOffsetsRequest::KEY, 1..=10, lists_offsets),
     (MetadataRequest::KEY, 0..=13, returns_metadata),
     (OffsetCommitRequest::KEY, 2..=9, commits),
+    (OffsetCommitRequest::KEY, 10..=10, super::offsets_by_id::commits),
     (OffsetFetchRequest::KEY, 1..=9, fetches_offsets),
+    (OffsetFetchRequest::KEY, 10..=10, super::offsets_by_id::fetches),
     (FindCoordinatorRequest::KEY, 0..=5, finds_coordinators),
     (JoinGroupRequest::KEY, 0..=9, joins),
     (HeartbeatRequest::KEY, 0..=4, heartbeats),
@@ -157,10 +159,10 @@ fn every_advertised_version_is_served() {
     // `tests/queues` covers these APIs.
     let is_of_queues = |name: &str| name.contains("Share") || name.starts_with("ConsumerGroup");
     for api in APIS.iter().filter(|api| !is_of_security(api.name) && !is_of_queues(api.name)) {
-        let calls = CALLS.iter().find(|(key, ..)| *key == api.key);
-        let (_, known, call) = calls.unwrap_or_else(|| panic!("{} is never called", api.name));
         for version in api.served_from..=api.max {
-            assert!(known.contains(&version), "{} is never called in version {version}", api.name);
+            let calls = CALLS.iter().find(|(key, known, _)| *key == api.key && known.contains(&version));
+            let (.., call) =
+                calls.unwrap_or_else(|| panic!("{} is never called in version {version}", api.name));
             eprintln!("{} version {version}", api.name);
             call(&mut wire, version);
         }
@@ -243,7 +245,11 @@ impl Live {
             member_id: self.joined.member_id.clone(),
             group_instance_id: Some(INSTANCE.into()),
             retention_time_ms: 3_600_000,
-            topics: vec![OffsetCommitRequestTopic { name: topic.into(), partitions: vec![partition] }],
+            topics: vec![OffsetCommitRequestTopic {
+                name: topic.into(),
+                partitions: vec![partition],
+                ..Default::default()
+            }],
         }
     }
 }
@@ -360,7 +366,7 @@ fn commits(wire: &mut Wire, version: i16) {
 fn committed(wire: &mut Wire, live: &Live, topic: &str, version: i16) -> (i64, i32, Option<Str>) {
     let (group_id, name) = (Str::from(live.group.as_str()), Str::from(topic));
     let old = OffsetFetchRequestTopic { name: name.clone(), partition_indexes: vec![1] };
-    let new = OffsetFetchRequestTopics { name, partition_indexes: vec![1] };
+    let new = OffsetFetchRequestTopics { name, partition_indexes: vec![1], ..Default::default() };
     let request = OffsetFetchRequest {
         group_id: group_id.clone(),
         topics: Some(vec![old]),

@@ -373,8 +373,13 @@ fn commits_follow_the_state_of_the_group() {
             OffsetCommitRequestTopic {
                 name: topic.as_str().into(),
                 partitions: vec![partition(0, "note"), partition(1, &long), partition(9, "")],
+                ..Default::default()
             },
-            OffsetCommitRequestTopic { name: "no-such-topic".into(), partitions: vec![partition(0, "")] },
+            OffsetCommitRequestTopic {
+                name: "no-such-topic".into(),
+                partitions: vec![partition(0, "")],
+                ..Default::default()
+            },
         ],
         ..OffsetCommitRequest::default()
     };
@@ -630,6 +635,7 @@ fn groups_survive_their_coordinator() {
                 committed_offset: 42,
                 ..OffsetCommitRequestPartition::default()
             }],
+            ..Default::default()
         }],
         ..OffsetCommitRequest::default()
     };
@@ -754,7 +760,11 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     };
     let commit = |round| OffsetCommitRequest {
         group_id: "g".into(),
-        topics: vec![OffsetCommitRequestTopic { name: "many".into(), partitions: partitions(round) }],
+        topics: vec![OffsetCommitRequestTopic {
+            name: "many".into(),
+            partitions: partitions(round),
+            ..Default::default()
+        }],
         ..OffsetCommitRequest::default()
     };
     let committed = |response: OffsetCommitResponse| {
@@ -810,8 +820,11 @@ fn small_commits_leave_a_short_log() {
             committed_offset,
             ..Default::default()
         };
-        let topic =
-            OffsetCommitRequestTopic { name: "few".into(), partitions: (0..100).map(partition).collect() };
+        let topic = OffsetCommitRequestTopic {
+            name: "few".into(),
+            partitions: (0..100).map(partition).collect(),
+            ..Default::default()
+        };
         let commit = OffsetCommitRequest { group_id: "g".into(), topics: vec![topic], ..Default::default() };
         assert_eq!(wire.call(&commit, 8).topics[0].partitions[0].error_code, 0);
     }
@@ -842,7 +855,11 @@ fn committing_offset(group: &str, topic: &str, committed_offset: i64) -> OffsetC
         OffsetCommitRequestPartition { committed_offset, ..OffsetCommitRequestPartition::default() };
     OffsetCommitRequest {
         group_id: group.into(),
-        topics: vec![OffsetCommitRequestTopic { name: topic.into(), partitions: vec![partition] }],
+        topics: vec![OffsetCommitRequestTopic {
+            name: topic.into(),
+            partitions: vec![partition],
+            ..Default::default()
+        }],
         ..OffsetCommitRequest::default()
     }
 }
@@ -923,7 +940,11 @@ fn duplicate_entries_get_one_result() {
     let requested = |topics: Option<Vec<i32>>| OffsetFetchRequestGroup {
         group_id: group.as_str().into(),
         topics: topics.map(|partition_indexes| {
-            vec![OffsetFetchRequestTopics { name: topic.as_str().into(), partition_indexes }]
+            vec![OffsetFetchRequestTopics {
+                name: topic.as_str().into(),
+                partition_indexes,
+                ..Default::default()
+            }]
         }),
         ..OffsetFetchRequestGroup::default()
     };

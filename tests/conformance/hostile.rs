@@ -123,6 +123,7 @@ fn a_long_group_id_of_many_commits_costs_little_memory() {
         topics: vec![OffsetCommitRequestTopic {
             name: "read".into(),
             partitions: vec![OffsetCommitRequestPartition::default(); 50_000],
+            ..Default::default()
         }],
         ..OffsetCommitRequest::default()
     };

@@ -19,6 +19,7 @@ mod listings;
 mod metadata;
 mod model;
 mod offsets;
+mod offsets_by_id;
 mod operations;
 mod produce;
 pub(crate) mod requests;

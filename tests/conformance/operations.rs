@@ -157,7 +157,11 @@ fn metrics_of_partitions_have_a_bound() {
         let commit = OffsetCommitRequest {
             group_id: "readers".into(),
             generation_id_or_member_epoch: -1,
-            topics: vec![OffsetCommitRequestTopic { name: "counted".into(), partitions }],
+            topics: vec![OffsetCommitRequestTopic {
+                name: "counted".into(),
+                partitions,
+                ..Default::default()
+            }],
             ..OffsetCommitRequest::default()
         };
         find_coordinator(&mut wire, "readers");

@@ -252,7 +252,7 @@ impl AccessProbe {
         self.gets(.., &delete("t-doomed"), hidden.or(who.lacks(&[(Topic, Delete), (Cluster, Delete)])));
     }
 
-    fn groups(&mut self) {
+    fn groups(&mut self, topic_id: Uuid) {
         let (who, g) = (self.who, || Str::from("g"));
         self.needs(
             ..,
@@ -275,7 +275,10 @@ impl AccessProbe {
             &[(Group, Read)],
             make!(leave_group::LeaveGroupRequest { group_id: g(), members: one() }),
         );
-        self.needs(.., &[(Group, Read), (Topic, Read)], commit("t-none"));
+        self.needs(..10, &[(Group, Read), (Topic, Read)], commit("t-none"));
+        let mut by_id = commit("");
+        by_id.topics[0].topic_id = topic_id;
+        self.needs(10.., &[(Group, Read), (Topic, Read)], by_id);
         let topics =
             vec![make!(offset_delete::OffsetDeleteRequestTopic { name: "t-none".into(), partitions: one() })];
         self.needs(
@@ -288,13 +291,15 @@ impl AccessProbe {
             groups: vec![make!(offset_fetch::OffsetFetchRequestGroup { group_id: g() })]
         });
         let sees = who.may((Group, Describe)) && who.may((Topic, Describe));
-        self.shows(2.., &offsets, "\"t\"", sees);
+        self.shows(2..10, &offsets, "\"t\"", sees);
+        self.shows(10.., &offsets, &topic_id.to_string(), sees);
         offsets.topics = Some(vec![make!(offset_fetch::OffsetFetchRequestTopic {
             name: "t".into(),
             partition_indexes: one()
         })]);
         offsets.groups[0].topics = Some(vec![make!(offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
+            topic_id,
             partition_indexes: one()
         })]);
         self.shows(.., &offsets, "committed_offset: 0", sees);
@@ -655,7 +660,7 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
         (survey.who, survey.wire) = (who, endpoints.connect_as(&user));
         survey.records(id);
         survey.topics(id, &mut admin);
-        survey.groups();
+        survey.groups(id);
         survey.newer_groups(id);
         survey.transactions();
         survey.cluster();

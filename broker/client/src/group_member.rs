@@ -319,7 +319,11 @@ pub fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommi
     }
     topics
         .into_iter()
-        .map(|(name, partitions)| OffsetCommitRequestTopic { name: Str::from(&**name), partitions })
+        .map(|(name, partitions)| OffsetCommitRequestTopic {
+            name: Str::from(&**name),
+            partitions,
+            ..Default::default()
+        })
         .collect()
 }
 

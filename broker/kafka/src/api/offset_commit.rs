@@ -1,4 +1,4 @@
-//! OffsetCommit (8), versions 2 to 9: commits a group's offsets.
+//! OffsetCommit (8), versions 2 to 10: commits a group's offsets.
 //!
 //! | version | adds |
 //! | --- | --- |
@@ -7,11 +7,16 @@
 //! | 7 | static members (KIP-345) |
 //! | 8 | flexible encoding |
 //! | 9 | GROUP_ID_NOT_FOUND instead of ILLEGAL_GENERATION for an unknown group (KIP-848) |
+//! | 10 | topic IDs instead of names |
 
 use std::sync::Arc;
 
-use alluvium_protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+use alluvium_protocol::{
+    ErrorCode,
+    messages::offset_commit::{
+        OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponse,
+        OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+    },
 };
 use alluvium_service::{
     broker::{Broker, Context},
@@ -23,15 +28,6 @@ pub async fn handle(
     context: &Context,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let topics = request.topics.into_iter().map(|topic| {
-        let partitions = topic.partitions.into_iter().map(|it| PartitionOffset {
-            partition: it.partition_index,
-            offset: it.committed_offset,
-            leader_epoch: it.committed_leader_epoch,
-            metadata: it.committed_metadata.unwrap_or_default(),
-        });
-        (topic.name, partitions.collect())
-    });
     let commit = Commit {
         group_id: request.group_id,
         member_id: request.member_id,
@@ -40,14 +36,34 @@ pub async fn handle(
         supports_group_not_found: context.version >= 9,
         retention_ms: (context.version <= 4 && request.retention_time_ms >= 0)
             .then_some(request.retention_time_ms),
-        topics: topics.collect(),
+        topics: Vec::new(),
     };
-    let results = groups::commit_offsets(broker, context, commit).await;
-    let topics = results.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().map(|(partition_index, code)| {
-            OffsetCommitResponsePartition { partition_index, error_code: code.number() }
-        });
-        OffsetCommitResponseTopic { name, partitions: partitions.collect() }
+    let topics = if context.version >= 10 {
+        let topics = request.topics.into_iter().map(|it| (it.topic_id, decode(it.partitions))).collect();
+        let results = groups::commit_offsets_by_id(broker, context, commit, topics).await.into_iter();
+        results.map(|(topic_id, codes)| OffsetCommitResponseTopic { topic_id, ..encode(codes) }).collect()
+    } else {
+        let topics = request.topics.into_iter().map(|it| (it.name, decode(it.partitions))).collect();
+        let results = groups::commit_offsets(broker, context, Commit { topics, ..commit }).await.into_iter();
+        results.map(|(name, codes)| OffsetCommitResponseTopic { name, ..encode(codes) }).collect()
+    };
+    OffsetCommitResponse { topics, ..Default::default() }
+}
+
+fn decode(partitions: Vec<OffsetCommitRequestPartition>) -> Vec<PartitionOffset> {
+    let partitions = partitions.into_iter().map(|it| PartitionOffset {
+        partition: it.partition_index,
+        offset: it.committed_offset,
+        leader_epoch: it.committed_leader_epoch,
+        metadata: it.committed_metadata.unwrap_or_default(),
     });
-    OffsetCommitResponse { topics: topics.collect(), ..Default::default() }
+    partitions.collect()
+}
+
+fn encode(codes: Vec<(i32, ErrorCode)>) -> OffsetCommitResponseTopic {
+    let partitions = codes.into_iter().map(|(partition_index, code)| OffsetCommitResponsePartition {
+        partition_index,
+        error_code: code.number(),
+    });
+    OffsetCommitResponseTopic { partitions: partitions.collect(), ..Default::default() }
 }

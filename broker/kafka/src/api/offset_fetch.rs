@@ -1,4 +1,4 @@
-//! OffsetFetch (9), versions 1 to 9: returns the committed offsets of groups.
+//! OffsetFetch (9), versions 1 to 10: returns the committed offsets of groups.
 //!
 //! | version | adds |
 //! | --- | --- |
@@ -8,6 +8,7 @@
 //! | 7 | `require_stable`: UNSTABLE_OFFSET_COMMIT while a transactional commit is pending (KIP-447) |
 //! | 8 | multiple groups (KIP-709) |
 //! | 9 | member ID and member epoch (KIP-848) |
+//! | 10 | topic IDs instead of names |
 //!
 //! A partition without a committed offset gets offset -1 and no error. A partition listed twice is returned once.
 
@@ -16,13 +17,16 @@ use std::sync::Arc;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::offset_fetch::{
-        OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
-        OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+        OffsetFetchRequest, OffsetFetchRequestTopics, OffsetFetchResponse, OffsetFetchResponseGroup,
+        OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+        OffsetFetchResponseTopics,
     },
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::groups::{FetchOptions, OffsetQuery, PartitionOffset, fetch_offsets},
+    operations::groups::{
+        FetchOptions, GroupOffsets, OffsetQuery, PartitionOffset, fetch_offsets, fetch_offsets_by_id,
+    },
 };
 
 use super::error_response::ErrorResponse;
@@ -38,15 +42,35 @@ pub async fn handle(
     if context.version < 8 {
         return single_group(broker, context, request, options).await;
     }
+    if context.version < 10 {
+        let queries = decode(request, |it| it.name.clone());
+        return encode(fetch_offsets(broker, context, queries, options).await, topic);
+    }
+    let queries = decode(request, |it| it.topic_id);
+    encode(fetch_offsets_by_id(broker, context, queries, options).await, |(topic_id, partitions)| {
+        OffsetFetchResponseTopics { topic_id, ..topic((Str::default(), partitions)) }
+    })
+}
+
+fn decode<Topic>(
+    request: OffsetFetchRequest,
+    topic: fn(&OffsetFetchRequestTopics) -> Topic,
+) -> Vec<OffsetQuery<Topic>> {
     let queries = request.groups.into_iter().map(|group| OffsetQuery {
         group_id: group.group_id,
         member: Some((group.member_id.unwrap_or_default(), group.member_epoch))
             .filter(|(id, epoch)| !id.is_empty() || *epoch >= 0),
         topics: group
             .topics
-            .map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect()),
+            .map(|topics| topics.into_iter().map(|it| (topic(&it), it.partition_indexes)).collect()),
     });
-    let groups = fetch_offsets(broker, context, queries.collect(), options).await;
+    queries.collect()
+}
+
+fn encode<Topic>(
+    groups: Vec<GroupOffsets<Topic>>,
+    topic: impl Fn((Topic, Vec<(PartitionOffset, ErrorCode)>)) -> OffsetFetchResponseTopics + Copy,
+) -> OffsetFetchResponse {
     let groups = groups.into_iter().map(|group| OffsetFetchResponseGroup {
         group_id: group.group_id,
         topics: group.topics.into_iter().map(topic).collect(),
@@ -82,7 +106,7 @@ fn topic((name, partitions): (Str, Vec<(PartitionOffset, ErrorCode)>)) -> Offset
         metadata: Some(it.metadata),
         error_code: code.number(),
     });
-    OffsetFetchResponseTopics { name, partitions: partitions.collect() }
+    OffsetFetchResponseTopics { name, partitions: partitions.collect(), ..Default::default() }
 }
 
 fn single_group_topic(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {

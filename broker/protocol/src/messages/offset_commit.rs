@@ -1,5 +1,7 @@
 //! OffsetCommit (8) commits a group's offsets. v5 removes the retention time (KIP-211). v6 adds leader epochs
-//! (KIP-320), v7 static members (KIP-345), and v9 member epochs (KIP-848).
+//! (KIP-320), v7 static members (KIP-345), v9 member epochs, and v10 topic IDs (KIP-848).
+
+use uuid::Uuid;
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -25,7 +27,8 @@ impl Request for OffsetCommitRequest {
 
 message! {
     OffsetCommitRequestTopic {
-        name: Str = ..;
+        name: Str = ..=9;
+        topic_id: Uuid = 10..;
         partitions: Vec<OffsetCommitRequestPartition> = ..;
     }
 }
@@ -48,7 +51,8 @@ message! {
 
 message! {
     OffsetCommitResponseTopic {
-        name: Str = ..;
+        name: Str = ..=9;
+        topic_id: Uuid = 10..;
         partitions: Vec<OffsetCommitResponsePartition> = ..;
     }
 }

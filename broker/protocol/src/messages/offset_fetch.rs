@@ -1,5 +1,7 @@
 //! OffsetFetch (9) returns committed offsets. v2 adds fetching all topics (KIP-88), v5 leader epochs (KIP-320), v7
-//! `require_stable` (KIP-447), v8 multiple groups (KIP-709), and v9 member epochs (KIP-848).
+//! `require_stable` (KIP-447), v8 multiple groups (KIP-709), v9 member epochs, and v10 topic IDs (KIP-848).
+
+use uuid::Uuid;
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -39,7 +41,8 @@ message! {
 
 message! {
     OffsetFetchRequestTopics {
-        name: Str = 8..;
+        name: Str = 8..=9;
+        topic_id: Uuid = 10..;
         partition_indexes: Vec<i32> = 8..;
     }
 }
@@ -80,7 +83,8 @@ message! {
 
 message! {
     OffsetFetchResponseTopics {
-        name: Str = 8..;
+        name: Str = 8..=9;
+        topic_id: Uuid = 10..;
         partitions: Vec<OffsetFetchResponsePartitions> = 8..;
     }
 }

@@ -15,6 +15,7 @@ mod fetch;
 mod remote;
 pub mod routed;
 mod share_offsets;
+mod topic_ids;
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::GroupError;
@@ -33,6 +34,7 @@ pub use self::{
         PartitionResults, ShareOffsetChanges, alter_share_offsets, dead_letter_topic, delete_share_offsets,
         describe_share_offsets,
     },
+    topic_ids::{commit_offsets_by_id, fetch_offsets_by_id},
 };
 use crate::{
     broker::{Broker, Context},
@@ -47,8 +49,8 @@ pub use crate::{
     topics::name_error,
 };
 
-/// Per-partition items, grouped by topic name. A name may occur more than once.
-pub type ByTopic<T> = Vec<(Str, Vec<T>)>;
+/// Per-partition items, grouped by topic name or ID. A topic may occur more than once.
+pub type ByTopic<T, Topic = Str> = Vec<(Topic, Vec<T>)>;
 
 /// An error from a group operation whose Kafka response differs in more than the error code if the client is not
 /// authorized.

@@ -65,6 +65,7 @@ impl ErrorResponse for OffsetCommitRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => OffsetCommitResponseTopic {
             name: topic.name.clone(),
+            topic_id: topic.topic_id,
             partitions: each!(it in topic.partitions => OffsetCommitResponsePartition {
                 partition_index: it.partition_index, error_code
             })

@@ -8,7 +8,7 @@ use consumer_groups::{
     request::{OffsetCommit, OffsetDelete, PartitionCommit},
 };
 use replication::metadata::{
-    TopicInfo,
+    MetadataImage, TopicInfo,
     access::acl::{
         Operation::{Delete, Read},
         ResourceType::{Group, Topic},
@@ -57,12 +57,27 @@ pub type PartitionErrors = ByTopic<(i32, ErrorCode)>;
 
 /// Requires READ on the group and on each topic. A group-level error is reported on the partitions.
 pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) -> PartitionErrors {
+    commit_as_of(broker, context, commit, None).await
+}
+
+/// With `image`, the offsets belong to the topics that had these names in it, even if one has been recreated since.
+pub(super) async fn commit_as_of(
+    broker: &Broker,
+    context: &Context,
+    commit: Commit,
+    image: Option<&MetadataImage>,
+) -> PartitionErrors {
     let access = AccessCheck::new(broker, context);
     let index: fn(&PartitionOffset) -> i32 = |it| it.partition;
     if let Err(code) = access.require_group_read(&commit.group_id) {
         return commit.topics.into_iter().map(|topic| reject(topic, index, code)).collect();
     }
-    let (mut errors, offsets) = resolve_commits(&access, commit.topics);
+    let (mut errors, mut offsets) = resolve_commits(&access, commit.topics);
+    for offset in &mut offsets {
+        if let Some(topic) = image.and_then(|it| it.topics.get(&*offset.topic)) {
+            offset.topic_id = topic.id;
+        }
+    }
     let request = Request::OffsetCommit(OffsetCommit {
         group_id: Arc::from(&*commit.group_id),
         member_id: Arc::from(&*commit.member_id),
@@ -151,11 +166,11 @@ fn resolve<P, T>(
     (errors, accepted)
 }
 
-fn reject<P>(
-    (name, partitions): (Str, Vec<P>),
+pub(super) fn reject<Name, P>(
+    (name, partitions): (Name, Vec<P>),
     index: fn(&P) -> i32,
     code: ErrorCode,
-) -> (Str, Vec<(i32, ErrorCode)>) {
+) -> (Name, Vec<(i32, ErrorCode)>) {
     (name, partitions.iter().map(|it| (index(it), code)).collect())
 }
 

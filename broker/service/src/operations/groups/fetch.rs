@@ -19,12 +19,12 @@ use crate::{
     error::HasErrorCode,
 };
 
-pub struct OffsetQuery {
+pub struct OffsetQuery<Topic = Str> {
     pub group_id: Str,
     /// A member ID and member epoch to validate (KIP-848).
     pub member: Option<(Str, i32)>,
     /// `None` selects all committed offsets.
-    pub topics: Option<ByTopic<i32>>,
+    pub topics: Option<ByTopic<i32, Topic>>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -35,10 +35,10 @@ pub struct FetchOptions {
     pub errors_on_partitions: bool,
 }
 
-pub struct GroupOffsets {
+pub struct GroupOffsets<Topic = Str> {
     pub group_id: Str,
     pub error: ErrorCode,
-    pub topics: ByTopic<(PartitionOffset, ErrorCode)>,
+    pub topics: ByTopic<(PartitionOffset, ErrorCode), Topic>,
 }
 
 /// Requires DESCRIBE on each group and topic. An unauthorized topic gets an error if it was requested by name, and is
@@ -143,7 +143,7 @@ fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic
     });
 }
 
-fn offset(partition: i32, stored: Option<&CommittedOffset>) -> PartitionOffset {
+pub(super) fn offset(partition: i32, stored: Option<&CommittedOffset>) -> PartitionOffset {
     PartitionOffset {
         partition,
         offset: stored.map_or(-1, |stored| stored.offset),

@@ -140,7 +140,7 @@ pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Resul
             committed_leader_epoch: it.leader_epoch,
             committed_metadata: Some(it.metadata),
         });
-        OffsetCommitRequestTopic { name, partitions: partitions.collect() }
+        OffsetCommitRequestTopic { name, partitions: partitions.collect(), ..Default::default() }
     });
     let request = OffsetCommitRequest {
         group_id: commit.group_id,
