@@ -2,7 +2,10 @@
 
 use std::{path::Path, process::Command};
 
-use super::target::{Target, fresh};
+use super::{
+    follower_reads::rack_setting,
+    target::{Target, fresh},
+};
 use crate::{
     support::broker::Broker,
     support::toolchain::{self, Printed, run, run_checked},
@@ -134,6 +137,7 @@ fn console_tools_and_get_offsets() {
             &["org.apache.kafka.tools.consumer.ConsoleConsumer"],
             &broker[..],
             &["--from-beginning", "--max-messages", "100", "--timeout-ms", "60000"],
+            &["--command-property", &rack_setting()],
         ]
         .concat(),
     );

@@ -2,13 +2,16 @@
 
 use std::process::Command;
 
-use super::target::{Target, fresh};
+use super::{
+    follower_reads::rack_setting,
+    target::{Target, fresh},
+};
 use crate::support::toolchain::{self, run_checked};
 
 /// A kcat command with the broker's address.
 fn kcat(target: &Target, arguments: &[&str]) -> Command {
     let mut command = Command::new(toolchain::kcat());
-    command.args(["-b", &target.bootstrap]).args(arguments);
+    command.args(["-b", &target.bootstrap, "-X", &rack_setting()]).args(arguments);
     command
 }
 

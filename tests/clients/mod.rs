@@ -8,6 +8,7 @@ mod administration;
 mod background;
 mod connect;
 mod deleted_offsets;
+mod follower_reads;
 mod franz_go;
 mod grpc;
 mod java;

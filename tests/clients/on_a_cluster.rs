@@ -25,7 +25,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::java;
 use crate::support::{
     broker::{program, without_test_variables},
-    cluster::{Cluster, StopMode},
+    cluster::{CLIENT_RACK, Cluster, StopMode},
     peer::{self, Connection},
     toolchain::{self, run_checked},
     wait::{eventually, poll, wait_for},
@@ -138,12 +138,15 @@ impl Topic {
 }
 
 /// Runs a client's transactional producers (`write`) and its consumer (`read`), and verifies the results. `write` takes
-/// the bootstrap address. `read` takes the address, a topic and the value to stop at, and returns the client's output.
-fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str) -> String) {
+/// the bootstrap address. `read` takes the address, a topic, the value to stop at and a rack, and returns the
+/// client's output.
+fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str, &str) -> String) {
+    let mut racks = ["a", "b", "c"].into_iter().map(|rack| format!("--set=broker.rack={rack}"));
     // KafkaJS can consume only as a member of a consumer group, so it would have to wait for the initial rebalance
     // delay. Disable that delay.
-    let cluster =
-        Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
+    let cluster = Cluster::start(&mut || {
+        vec!["--set=group.initial.rebalance.delay.ms=0".to_owned(), racks.next().expect("a rack")]
+    });
     cluster.set_for_all("log.cleaner.backoff.ms", "100");
     // The `Topic` test helper stays connected to the initial leaders. The balancer would move leaders according to
     // traffic, so disable the balancer.
@@ -153,11 +156,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         ["cleanup.policy=compact", "internal.segment.bytes=4000", "min.cleanable.dirty.ratio=0.01"];
     let (mut all, mut last) =
         (Topic::create(&cluster, "all", &[]), Topic::create(&cluster, "last", &compacted));
-    // Appends a sentinel record and returns the sorted values that the client reads, excluding sentinels (which start
-    // with "end").
-    let values = |topic: &mut Topic, end: &str| {
-        topic.append(end);
-        let printed = read(bootstrap, topic.name, end);
+    // Returns the sorted values that the client reads, excluding sentinels (which start with "end").
+    let values_in_rack = |topic: &Topic, end: &str, rack: &str| {
+        let printed = read(bootstrap, topic.name, end, rack);
         let ends = printed.lines().filter(|value| *value == end).count();
         assert_eq!(
             i32::try_from(ends),
@@ -169,6 +170,10 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
             printed.lines().filter(|value| !value.starts_with("end")).map(str::to_owned).collect();
         values.sort();
         values
+    };
+    let values = |topic: &mut Topic, end: &str| {
+        topic.append(end);
+        values_in_rack(topic, end, "")
     };
 
     write(bootstrap);
@@ -190,6 +195,7 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         );
     }
     assert_eq!(values(&mut all, "end of all"), committed);
+    assert_eq!(values_in_rack(&all, "end of all", "c"), committed, "with follower reads");
 
     // kcat stops reading at the last stable offset, so all transaction markers must be written first. The `batches`
     // call waits for the markers.
@@ -215,6 +221,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     });
     assert!(last.batches().len() >= compressing.len() * last.leaders.len(), "emptied batches stay");
     assert_eq!(values(&mut last, "end after compaction"), [""; 0]);
+    // A follower compacts its log on its own, and may not have finished.
+    let left = values_in_rack(&last, "end after compaction", "c");
+    assert!(left.iter().all(|value| committed.contains(value)), "with follower reads: {left:?}");
 }
 
 /// Runs `case` with an external client program, passing it the bootstrap address and the `write` or `read` subcommand.
@@ -222,7 +231,9 @@ fn case_of_program(transactions: u32, program: impl Fn() -> Command) {
     case(
         transactions,
         |bootstrap| drop(run_checked(program().args([bootstrap, "write", &transactions.to_string()]), "")),
-        |bootstrap, topic, end| run_checked(program().args([bootstrap, "read", topic, end]), "").stdout,
+        |bootstrap, topic, end, rack| {
+            run_checked(program().env(CLIENT_RACK, rack).args([bootstrap, "read", topic, end]), "").stdout
+        },
     );
 }
 
@@ -292,7 +303,7 @@ fn kcat() {
             }
         });
     };
-    case(TRANSACTIONS, write, |bootstrap, topic, _| {
+    case(TRANSACTIONS, write, |bootstrap, topic, _, rack| {
         let mut consume = Command::new(toolchain::kcat());
         consume.args([
             "-b",
@@ -304,6 +315,8 @@ fn kcat() {
             "-q",
             "-X",
             "isolation.level=read_committed",
+            "-X",
+            &format!("client.rack={rack}"),
         ]);
         run_checked(&mut consume, "").stdout
     });

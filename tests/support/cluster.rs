@@ -14,6 +14,9 @@ use super::{
     ports::free_addresses,
 };
 
+/// The environment variable that gives the consumers of `tests/clients` a rack. The third node is in that rack.
+pub(crate) const CLIENT_RACK: &str = "CLIENT_RACK";
+
 /// A cluster, usually of three nodes. Each keeps its ports and data directory across restarts.
 pub(crate) struct Cluster {
     pub(crate) folder: tempfile::TempDir,
@@ -184,7 +187,13 @@ impl Cluster {
         // The nodes have one, two and four workers. Older versions have no such setting.
         let threads = (self.program == program() && std::env::var_os(THREADS).is_none())
             .then(|| ("--set", format!("node.threads={}", 1 << (at % 3))));
-        own.into_iter().chain(threads).flat_map(|(name, value)| [name.to_owned(), value]).collect()
+        let rack = std::env::var(CLIENT_RACK).ok().filter(|_| at == 2);
+        let rack = rack.map(|rack| ("--set", format!("broker.rack={rack}")));
+        own.into_iter()
+            .chain(threads)
+            .chain(rack)
+            .flat_map(|(name, value)| [name.to_owned(), value])
+            .collect()
     }
 
     /// Stops or kills a node, if it is running.

@@ -21,6 +21,8 @@ const (
 	partitions = 4
 )
 
+var rack = kgo.Rack(os.Getenv("CLIENT_RACK"))
+
 func check(err error) {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -30,7 +32,7 @@ func check(err error) {
 
 func client(options ...kgo.Opt) *kgo.Client {
 	options = append(options, signIn()...)
-	c, err := kgo.NewClient(append(options, kgo.SeedBrokers(os.Args[1]))...)
+	c, err := kgo.NewClient(append(options, kgo.SeedBrokers(os.Args[1]), rack)...)
 	check(err)
 	return c
 }
@@ -62,7 +64,7 @@ func main() {
 	producer := client(kgo.ProducerBatchCompression(kgo.ZstdCompression()), kgo.RecordPartitioner(kgo.StickyKeyPartitioner(nil)))
 	defer producer.Close()
 	admin := kadm.NewClient(producer)
-	created, err := admin.CreateTopic(ctx, partitions, 1, nil, topic)
+	created, err := admin.CreateTopic(ctx, partitions, -1, nil, topic)
 	check(err)
 	check(created.Err)
 
@@ -186,7 +188,10 @@ func main() {
 	}
 	_, err = admin.DeleteGroups(ctx, group)
 	check(err)
-	_, err = admin.DeleteTopics(ctx, topic)
-	check(err)
+	// The test of follower reads needs the topic's metrics.
+	if os.Getenv("CLIENT_RACK") == "" {
+		_, err = admin.DeleteTopics(ctx, topic)
+		check(err)
+	}
 	fmt.Println("ok")
 }

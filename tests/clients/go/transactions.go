@@ -18,7 +18,7 @@ func copyInTransactions(in, out, id string) {
 	defer cancel()
 	writer := client()
 	defer writer.Close()
-	created, err := kadm.NewClient(writer).CreateTopics(ctx, 1, 1, nil, in, out)
+	created, err := kadm.NewClient(writer).CreateTopics(ctx, 1, -1, nil, in, out)
 	check(err)
 	check(created.Error())
 	var wanted []string
@@ -29,7 +29,7 @@ func copyInTransactions(in, out, id string) {
 	}
 	check(writer.Flush(ctx))
 
-	session, err := kgo.NewGroupTransactSession(kgo.SeedBrokers(os.Args[1]), kgo.TransactionalID(id), kgo.ConsumerGroup(id), kgo.ConsumeTopics(in))
+	session, err := kgo.NewGroupTransactSession(kgo.SeedBrokers(os.Args[1]), rack, kgo.TransactionalID(id), kgo.ConsumerGroup(id), kgo.ConsumeTopics(in))
 	check(err)
 	defer session.Close()
 	for round, copied := 0, 0; copied < len(wanted); round++ {

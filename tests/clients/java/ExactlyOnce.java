@@ -12,12 +12,14 @@ import org.apache.kafka.common.serialization.*;
  * ExactlyOnce BOOTSTRAP PREFIX ID: one more worker, with this transactional id, until it is killed.
  */
 public class ExactlyOnce {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static String bootstrap, in, out, group;
     static final AtomicBoolean over = new AtomicBoolean(), stop = new AtomicBoolean();
     static final AtomicInteger aborted = new AtomicInteger();
 
     static KafkaConsumer<String, String> consumer(String id) {
-        return new KafkaConsumer<>(Map.of("bootstrap.servers", bootstrap, "group.id", id, "isolation.level", "read_committed",
+        return new KafkaConsumer<>(Map.of("bootstrap.servers", bootstrap, "client.rack", RACK,
+            "group.id", id, "isolation.level", "read_committed",
             "auto.offset.reset", "earliest", "enable.auto.commit", false, "session.timeout.ms", 10000, "max.poll.records", 50),
             new StringDeserializer(), new StringDeserializer());
     }

@@ -10,6 +10,7 @@ import org.apache.kafka.tools.consumer.group.ShareGroupCommand;
 
 /** NewGroups migrate|share BOOTSTRAP NAME: the name is that of the topic and of the group. */
 public class NewGroups {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static String bootstrap, name;
     static Admin admin;
     static Producer<String, String> producer;
@@ -17,7 +18,7 @@ public class NewGroups {
     static final Set<String> read = new HashSet<>();
 
     static Map<String, Object> settings(String... more) {
-        var all = new HashMap<String, Object>(Map.of("bootstrap.servers", bootstrap, "group.id", name));
+        var all = new HashMap<String, Object>(Map.of("bootstrap.servers", bootstrap, "client.rack", RACK, "group.id", name));
         all.putAll(Map.of("key.deserializer", StringDeserializer.class, "value.deserializer", StringDeserializer.class));
         for (String pair : more) all.put(pair.split("=")[0], pair.split("=")[1]);
         return all;

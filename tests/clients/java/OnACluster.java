@@ -9,6 +9,7 @@ import org.apache.kafka.common.serialization.*;
 
 /** OnACluster BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs, which describes them. */
 public class OnACluster {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static final int PARTITIONS = 12;
 
     static void write(String bootstrap, String codec, int transactions) throws Exception {
@@ -32,7 +33,7 @@ public class OnACluster {
     }
 
     static void read(String bootstrap, String topic, String end) {
-        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "isolation.level", "read_committed",
+        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "client.rack", RACK, "isolation.level", "read_committed",
             "auto.offset.reset", "earliest");
         try (Consumer<String, String> consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
             consumer.assign(IntStream.range(0, PARTITIONS).mapToObj(it -> new TopicPartition(topic, it)).toList());

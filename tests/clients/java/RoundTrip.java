@@ -10,6 +10,7 @@ import org.apache.kafka.common.serialization.*;
 
 /** RoundTrip BOOTSTRAP TOPIC GROUP: 20,000 records through the default producer and a cooperative group of two. */
 public class RoundTrip {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static final int RECORDS = 20_000;
     static final int PARTITIONS = 4;
     static final long BASE = 1_700_000_000_000L;
@@ -87,9 +88,9 @@ public class RoundTrip {
 
     public static void main(String[] args) throws Exception {
         String bootstrap = args[0], topic = args[1], group = args[2];
-        Map<String, Object> common = Map.of("bootstrap.servers", bootstrap);
+        Map<String, Object> common = Map.of("bootstrap.servers", bootstrap, "client.rack", RACK);
         try (Admin admin = Admin.create(common)) {
-            admin.createTopics(List.of(new NewTopic(topic, PARTITIONS, (short) 1).configs(Map.of("retention.ms", "-1"))))
+            admin.createTopics(List.of(new NewTopic(topic, PARTITIONS, (short) -1).configs(Map.of("retention.ms", "-1"))))
                 .all().get();
         }
         Map<String, Object> settings = new HashMap<>(common);

@@ -21,6 +21,7 @@ import org.apache.kafka.streams.state.*;
  * Streams feed BOOTSTRAP NAME writes the numbers until standard input ends, and then checks what the other has written.
  */
 public class Streams {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static final int PARTITIONS = 3;
     static final long END = System.nanoTime() + 100_000_000_000L;
     static String bootstrap, in, out, name;
@@ -39,7 +40,7 @@ public class Streams {
 
     /** What is committed in the topic of the results, in the order of each partition. */
     static List<ConsumerRecord<String, Long>> results(Admin admin) throws Exception {
-        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "isolation.level", "read_committed");
+        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "client.rack", RACK, "isolation.level", "read_committed");
         List<ConsumerRecord<String, Long>> records = new ArrayList<>();
         try (Consumer<String, Long> consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new LongDeserializer())) {
             List<TopicPartition> partitions = new ArrayList<>();
@@ -60,7 +61,8 @@ public class Streams {
 
     static KafkaStreams start(StreamsBuilder builder, String directory, Map<String, Object> more) {
         Properties settings = new Properties();
-        settings.putAll(Map.of("application.id", name, "bootstrap.servers", bootstrap, "state.dir", directory, "num.stream.threads", 2,
+        settings.putAll(Map.of("application.id", name, "bootstrap.servers", bootstrap, "client.rack", RACK,
+            "state.dir", directory, "num.stream.threads", 2,
             "commit.interval.ms", 500, "auto.offset.reset", "earliest", "session.timeout.ms", 6000));
         settings.put("default.key.serde", Serdes.String().getClass());
         settings.put("default.value.serde", Serdes.String().getClass());
@@ -139,7 +141,8 @@ public class Streams {
                 try { while (System.in.read() >= 0) { } } catch (java.io.IOException ended) { }
             });
             input.start();
-            for (; input.isAlive(); Thread.sleep(2)) {
+            // in bursts: a request for each record would leave three nodes on two cores no time for the application
+            for (; input.isAlive(); Thread.sleep(written % 25 == 0 ? 100 : 0)) {
                 List<Long> sums = wanted.computeIfAbsent("key-" + written % 11, key -> new ArrayList<>());
                 sums.add((sums.isEmpty() ? 0 : sums.get(sums.size() - 1)) + written);
                 producer.send(new ProducerRecord<>(in, "key-" + written % 11, "" + written));

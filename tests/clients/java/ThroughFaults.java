@@ -11,6 +11,7 @@ import org.apache.kafka.common.serialization.*;
 
 /** ThroughFaults BOOTSTRAP TOPIC GROUP: a producer and a consumer with Kafka's defaults, until standard input ends. */
 public class ThroughFaults {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static final int PARTITIONS = 3;
     static final Queue<String> wrong = new ConcurrentLinkedQueue<>();
     /** Each value's partition and offset. */
@@ -68,7 +69,7 @@ public class ThroughFaults {
 
     public static void main(String[] args) throws Exception {
         String bootstrap = args[0], topic = args[1];
-        Map<String, Object> common = Map.of("bootstrap.servers", bootstrap);
+        Map<String, Object> common = Map.of("bootstrap.servers", bootstrap, "client.rack", RACK);
         try (Admin admin = Admin.create(common)) {
             admin.createTopics(List.of(new NewTopic(topic, PARTITIONS, (short) 3))).all().get();
         }

@@ -9,6 +9,7 @@ import org.apache.kafka.common.serialization.*;
 
 /** Transactions BOOTSTRAP PREFIX: what is committed is read, what is aborted is not, and each input is worked on once. */
 public class Transactions {
+    static final String RACK = System.getenv().getOrDefault("CLIENT_RACK", "");
     static String bootstrap;
 
     static Producer<String, String> producer(String id) {
@@ -18,7 +19,8 @@ public class Transactions {
     }
 
     static Consumer<String, String> consumer(String group, String isolation) {
-        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "group.id", group, "isolation.level", isolation,
+        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "client.rack", RACK,
+            "group.id", group, "isolation.level", isolation,
             "auto.offset.reset", "earliest", "enable.auto.commit", false);
         return new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
     }

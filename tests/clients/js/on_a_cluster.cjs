@@ -53,7 +53,8 @@ async function write(codec, transactions) {
 }
 
 async function read(topic, end) {
-  const consumer = kafka.consumer({ groupId: `until ${end}`, readUncommitted: false, maxWaitTimeInMs: 100 });
+  const rackId = process.env.CLIENT_RACK;
+  const consumer = kafka.consumer({ groupId: `until ${end} ${rackId}`, readUncommitted: false, maxWaitTimeInMs: 100, rackId });
   await consumer.connect();
   await consumer.subscribe({ topics: [topic], fromBeginning: true });
   let ends = 0;

@@ -25,7 +25,7 @@ async function main() {
   }
   await producer.disconnect();
 
-  const consumer = kafka.consumer({ groupId: group, sessionTimeout: 6000 });
+  const consumer = kafka.consumer({ groupId: group, sessionTimeout: 6000, maxWaitTimeInMs: 200, rackId: process.env.CLIENT_RACK });
   await consumer.connect();
   await consumer.subscribe({ topics: [topic], fromBeginning: true });
   const seen = new Set();
@@ -77,7 +77,8 @@ async function main() {
   const described = await admin.describeGroups([group]);
   assert.equal(described.groups[0].state, "Empty");
   await admin.deleteGroups([group]);
-  await admin.deleteTopics({ topics: [topic] });
+  // The test of follower reads needs the topic's metrics.
+  if (!process.env.CLIENT_RACK) await admin.deleteTopics({ topics: [topic] });
   await admin.disconnect();
   console.log("ok");
 }

@@ -1,4 +1,5 @@
 """group.py BOOTSTRAP TOPIC GROUP: two members of one group, each with half of the partitions, read what an idempotent producer sends."""
+import os
 import sys
 import threading
 
@@ -9,7 +10,7 @@ bootstrap, topic, group = sys.argv[1:]
 RECORDS, PARTITIONS = 20_000, 6
 
 admin = AdminClient({"bootstrap.servers": bootstrap})
-admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(20)
+admin.create_topics([NewTopic(topic, PARTITIONS, -1)])[topic].result(20)
 
 seen, lock, done = {}, threading.Lock(), threading.Event()
 owned, shared = [set(), set()], threading.Event()
@@ -24,7 +25,8 @@ def member(number):
                     shared.set()
         return callback
 
-    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest",
+    consumer = Consumer({"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", ""),
+                         "group.id": group, "auto.offset.reset": "earliest",
                          "enable.auto.commit": False, "session.timeout.ms": 6000, "heartbeat.interval.ms": 500})
     consumer.subscribe([topic], on_assign=changed(set.update), on_revoke=changed(set.difference_update))
     while not done.is_set():

@@ -1,5 +1,6 @@
 """kafka_python_on_a_cluster.py BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs."""
 
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -27,7 +28,8 @@ def write(codec):
 
 
 def read(topic, end):
-    consumer = KafkaConsumer(bootstrap_servers=bootstrap, isolation_level="read_committed", auto_offset_reset="earliest")
+    consumer = KafkaConsumer(bootstrap_servers=bootstrap, isolation_level="read_committed", auto_offset_reset="earliest",
+                             client_rack=os.getenv("CLIENT_RACK", ""))
     consumer.assign([TopicPartition(topic, partition) for partition in range(PARTITIONS)])
     ends = 0
     while ends < PARTITIONS:

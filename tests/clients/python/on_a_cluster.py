@@ -33,7 +33,8 @@ def write(codec):
 
 
 def read(topic, end):
-    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "unused", "enable.auto.commit": False,
+    consumer = Consumer({"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", ""),
+                         "group.id": "unused", "enable.auto.commit": False,
                          "isolation.level": "read_committed", "check.crcs": True})
     consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
     ends = 0

@@ -1,4 +1,5 @@
 """seek_by_time.py BOOTSTRAP TOPIC: offsets for times, and reading from there."""
+import os
 import sys
 
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -7,7 +8,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 bootstrap, topic = sys.argv[1:]
 admin = AdminClient({"bootstrap.servers": bootstrap})
 admin.create_topics(
-    [NewTopic(topic, 1, 1, config={"retention.ms": "-1"})])[topic].result(20)
+    [NewTopic(topic, 1, -1, config={"retention.ms": "-1"})])[topic].result(20)
 producer = Producer({"bootstrap.servers": bootstrap, "linger.ms": 0})
 base = 1_700_000_000_000
 for n in range(1000):
@@ -16,7 +17,8 @@ for n in range(1000):
         producer.flush(20)
 assert producer.flush(20) == 0
 
-consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": topic, "enable.auto.commit": False})
+consumer = Consumer({"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", ""),
+                     "group.id": topic, "enable.auto.commit": False})
 
 
 def offset_at(timestamp):

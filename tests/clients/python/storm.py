@@ -14,7 +14,7 @@ MEMBERS, PARTITIONS, SECONDS = 50, 12, 25
 faulthandler.dump_traceback_later(100)  # if the client hangs, show where before the test times out
 
 admin = AdminClient({"bootstrap.servers": bootstrap})
-admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(20)
+admin.create_topics([NewTopic(topic, PARTITIONS, -1)])[topic].result(20)
 end = time.monotonic() + SECONDS
 locks = [threading.Lock() for _ in range(PARTITIONS)]
 progress, commits, refused, wrong, kept = [0] * PARTITIONS, [0], [0], [], []
@@ -23,7 +23,8 @@ progress, commits, refused, wrong, kept = [0] * PARTITIONS, [0], [0], [], []
 def member(number):
     chance = random.Random(number)
     while time.monotonic() < end and not wrong:
-        consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest",
+        consumer = Consumer({"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", ""),
+                             "group.id": group, "auto.offset.reset": "earliest",
                              "enable.auto.commit": False, "session.timeout.ms": 6000, "max.poll.interval.ms": 6000})
         consumer.subscribe([topic])
         leaves = time.monotonic() + chance.uniform(6, 20)

@@ -1,4 +1,5 @@
 """through_faults.py BOOTSTRAP TOPIC GROUP: an idempotent producer and two members of a group, until standard input ends."""
+import os
 import sys
 import threading
 import time
@@ -46,7 +47,8 @@ def member():
             if place.offset < known.get(place.partition, -1001):
                 wrong.append(f"partition {place.partition}: {place.offset} is committed, once it was {known[place.partition]}")
 
-    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest",
+    consumer = Consumer({"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", ""),
+                         "group.id": group, "auto.offset.reset": "earliest",
                          "enable.auto.commit": False, "session.timeout.ms": 10000})
     consumer.subscribe([topic], on_assign=assigned)
     while not is_read() and not wrong:

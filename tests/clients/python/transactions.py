@@ -1,4 +1,5 @@
 """transactions.py BOOTSTRAP PREFIX: what is committed is read, what is aborted is not, and each input is worked on once."""
+import os
 import sys
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
@@ -6,7 +7,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 bootstrap, prefix = sys.argv[1:]
 source, target = prefix + "-in", prefix + "-out"
-common = {"bootstrap.servers": bootstrap}
+common = {"bootstrap.servers": bootstrap, "client.rack": os.getenv("CLIENT_RACK", "")}
 admin = AdminClient(common)
 for created in admin.create_topics([NewTopic(source, 3, -1), NewTopic(target, 3, -1)]).values():
     created.result()
