@@ -62,3 +62,22 @@ fn a_consumer_is_redirected_only_to_a_follower_that_has_its_offset() {
     assert_eq!((ahead.error_code, ahead.preferred_read_replica), (0, -1));
     eventually("the follower has caught up", || fetch(leader, id, offset, -1).preferred_read_replica == 2);
 }
+
+/// Without a redirect, the follower learns of the last commit after 250 ms. `kcat -e` would stop before that record.
+#[test]
+#[ignore = ".ci/run timing"]
+fn a_redirected_consumer_finds_the_latest_record_on_the_follower() {
+    let cluster = start();
+    // Other heartbeats may happen to carry the commit, so one attempt proves little.
+    for name in ["a", "b", "c", "d", "e"] {
+        let id = create_on(&cluster, name, &[0, 1, 2]);
+        let leader = &mut Wire::open(&cluster.bootstrap[0]);
+        let offset = produce(leader, 9, name, id, 0, batch(&["last"])).base_offset;
+        eventually("the consumer is redirected", || {
+            fetch(leader, id, offset, -1).preferred_read_replica == 2
+        });
+        let request = FetchRequest { rack_id: "b".into(), ..fetch_from(id, 0, offset, 50) };
+        let response = Wire::open(&cluster.bootstrap[1]).call(&request, 13);
+        assert_eq!(response.responses[0].partitions[0].high_watermark, offset + 1);
+    }
+}

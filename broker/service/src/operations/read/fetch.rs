@@ -92,8 +92,8 @@ pub struct FetchedPartition {
     pub records: Vec<LogSlice>,
     /// The approximate number of records, for statistics.
     pub record_count: u64,
-    /// If the result says that the leader's log lacks the client's position: the leader epoch of the read, until a
-    /// quorum has confirmed it.
+    /// If the result says that the leader's log lacks the client's position, or redirects a client that has records to
+    /// read: the leader epoch of the read, until a quorum has confirmed it.
     pub unconfirmed_epoch: Option<i32>,
 }
 
@@ -160,8 +160,9 @@ pub async fn fetch(
     if let Some(bucket) = bucket {
         bucket.take_within(pass.bytes as f64, Duration::ZERO).map_err(Throttled)?;
     }
-    let past_end = reads.list.iter().zip(&mut pass.results).filter(|(_, it)| it.unconfirmed_epoch.is_some());
-    join_all(past_end.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
+    let unconfirmed =
+        reads.list.iter().zip(&mut pass.results).filter(|(_, it)| it.unconfirmed_epoch.is_some());
+    join_all(unconfirmed.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
     for (read, result) in reads.list.iter().zip(&mut pass.results) {
         read.finish(broker, options.leader_hints, result);
     }
@@ -369,6 +370,9 @@ impl Read {
         result.preferred_replica =
             self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
         if result.preferred_replica.is_some() {
+            // A follower without readers learns the high watermark late, and the client would take its old one for the
+            // end of the partition. The heartbeats that confirm the leadership carry the current one.
+            result.unconfirmed_epoch = (offset < offsets.high_watermark).then_some(offsets.epoch);
             return Ok((result, false));
         }
         *would_wait |= outcome.would_wait;
