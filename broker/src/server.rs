@@ -300,7 +300,7 @@ async fn serve(
         anyhow::Error::new(error).context(what)
     })?;
     node.wait_for_clocks().await;
-    clock.correct(node.median_time());
+    clock.correct(node.median_time(), node.is_clock_confirmed());
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
         admin: admin_address.map(|address| address.to_string()),
@@ -354,7 +354,7 @@ async fn serve(
         loop {
             tokio::time::sleep(CORRECTION_INTERVAL).await;
             let Some(node) = compared.upgrade() else { return };
-            clock.correct(node.median_time());
+            clock.correct(node.median_time(), node.is_clock_confirmed());
             repeats::report();
         }
     });

@@ -238,6 +238,10 @@ impl Node {
         self.membership.median_time()
     }
 
+    pub fn is_clock_confirmed(&self) -> bool {
+        self.membership.is_clock_confirmed()
+    }
+
     pub fn wait_for_clocks(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.membership.wait_for_clocks())
     }

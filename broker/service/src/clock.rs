@@ -9,7 +9,7 @@
 //!
 //! In a cluster, the system clock counts only as far as it is within `CLOCK_TOLERANCE_MS` of the median of all nodes' clocks. So
 //! one wrong clock neither expires anything early nor stamps it with a wrong time. Wall time is set back in one case: the
-//! node has followed its own clock, and the others outvote that later.
+//! node has followed a wrong clock, and the others outvote that later.
 //!
 //! Retention deletes data permanently, and the system clock may be wrong. Deletion therefore ignores a forward jump of
 //! more than an hour until the jump has persisted for a day (see `Clock::expiry_ms`). A single broker always trusts the
@@ -83,6 +83,8 @@ const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// How often to call [`Clock::correct`].
 pub const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Wall time is set back if other nodes show it to be this far ahead. A smaller error is corrected slowly.
+const MIN_STEP_BACK_MS: i64 = 10_000;
 /// The value of `lead_ms` before the first comparison with the other nodes.
 const UNCHECKED: i64 = i64::MAX;
 /// For tests of the real program: added to the system clock.
@@ -160,8 +162,8 @@ impl Clock {
     }
 
     /// Adjusts wall time toward the system clock, as far as the `median` of the nodes' clocks allows. Call it every
-    /// `CORRECTION_INTERVAL`.
-    pub fn correct(&self, median: RangeInclusive<i64>) {
+    /// `CORRECTION_INTERVAL`. `is_confirmed` means that another node's clock agrees with the system clock.
+    pub fn correct(&self, median: RangeInclusive<i64>, is_confirmed: bool) {
         let Shared { correction_ms, lead_ms, is_outvoted, trusted, .. } = &*self.shared;
         let own_ms = system_ms();
         let agreed_ms = own_ms.clamp(
@@ -175,7 +177,7 @@ impl Clock {
                 "the system clock differs from the other nodes' clocks; using their time"
             );
         }
-        let was_misled = is_wrong && self.now_ms() - agreed_ms > CLOCK_TOLERANCE_MS;
+        let was_misled = (is_wrong || is_confirmed) && self.now_ms() - agreed_ms > MIN_STEP_BACK_MS;
         if was_misled || lead_ms.load(Ordering::Relaxed) == UNCHECKED {
             correction_ms.fetch_add(agreed_ms - self.now_ms(), Ordering::Relaxed);
             *trusted.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -272,9 +274,11 @@ mod tests {
         {
             let clock = Clock::unchecked();
             assert_eq!(clock.expiry_ms(), 0);
-            clock.correct(own + median[0] * DAY..=own + median[1] * DAY);
+            clock.correct(own + median[0] * DAY..=own + median[1] * DAY, false);
             assert_eq!([clock.now_ms(), clock.expiry_ms()].map(days), expected, "{median:?}");
-            clock.correct(own - 30 * DAY..=own - 30 * DAY);
+            clock.correct(own..=own, true);
+            assert_eq!(days(clock.now_ms()), 0, "the system clock turns out to be right");
+            clock.correct(own - 30 * DAY..=own - 30 * DAY, false);
             assert_eq!(days(clock.now_ms()), -30, "a later majority counts too");
         }
     }

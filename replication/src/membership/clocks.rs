@@ -24,7 +24,7 @@ impl Membership {
     }
 
     /// Whether another node's clock agrees with this one's.
-    pub(super) fn is_clock_confirmed(&self) -> bool {
+    pub(crate) fn is_clock_confirmed(&self) -> bool {
         let own_ms = (self.context.options.system_now)();
         self.other_clocks()
             .iter()

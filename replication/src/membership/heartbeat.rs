@@ -37,8 +37,8 @@ const DISK_IS_SLOW: i32 = -3;
 /// Heartbeat flag: the node's only reason to decline leadership is a recent stall of its disk or of a partition that it
 /// leads.
 const ONLY_ON_PROBATION: i32 = -4;
-/// Heartbeat flag: the node knows no other node's clock that agrees with its own.
-const CLOCK_IS_UNCONFIRMED: i32 = -11;
+/// Heartbeat flag: another node's clock agrees with this node's.
+const CLOCK_IS_CONFIRMED: i32 = -11;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
 const FAULTS: [(NodeFault, i32); 7] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
@@ -134,7 +134,7 @@ impl Membership {
             (cannot_lead || is_on_probation).then_some(DECLINES_LEADERSHIP),
             (is_on_probation && !cannot_lead).then_some(ONLY_ON_PROBATION),
             is_full.then_some(DISK_IS_FULL),
-            (!self.is_clock_confirmed()).then_some(CLOCK_IS_UNCONFIRMED),
+            self.is_clock_confirmed().then_some(CLOCK_IS_CONFIRMED),
             // A slow thread has the same consequence: peers must not count on this node to take over.
             (progress.is_disk_slow() || progress.has_slow_thread()).then_some(DISK_IS_SLOW),
         ];
@@ -179,7 +179,7 @@ impl Membership {
         while let Ok(node) = node_heartbeat.try_get_i32() {
             reaches.push(node);
         }
-        let is_clock_confirmed = reaches.extract_if(.., |it| *it == CLOCK_IS_UNCONFIRMED).count() == 0;
+        let is_clock_confirmed = reaches.extract_if(.., |it| *it == CLOCK_IS_CONFIRMED).count() > 0;
         let peer_status = |cluster: &ClusterView, reported: Option<Report>| {
             let mut peer_status = cluster.peer_status();
             let last = peer_status.entry(node).or_insert_with(|| PeerStatus {
