@@ -209,7 +209,7 @@ messages! {
     fetch: FetchRequest / FetchResponse, 4..=17;
     list_offsets: ListOffsetsRequest / ListOffsetsResponse, 1..=10;
     metadata: MetadataRequest / MetadataResponse, 0..=13;
-    api_versions: ApiVersionsRequest / ApiVersionsResponse, 0..=4;
+    api_versions: ApiVersionsRequest / ApiVersionsResponse, 0..=5;
     init_producer_id: InitProducerIdRequest / InitProducerIdResponse, 0..=5;
     offset_for_leader_epoch: OffsetForLeaderEpochRequest / OffsetForLeaderEpochResponse, 2..=4;
     create_topics: CreateTopicsRequest / CreateTopicsResponse, 0..=7;
@@ -230,8 +230,8 @@ messages! {
     delete_share_group_offsets: DeleteShareGroupOffsetsRequest / DeleteShareGroupOffsetsResponse, 0..=0;
     heartbeat: HeartbeatRequest / HeartbeatResponse, 0..=4;
     leave_group: LeaveGroupRequest / LeaveGroupResponse, 0..=5;
-    offset_commit: OffsetCommitRequest / OffsetCommitResponse, 2..=9;
-    offset_fetch: OffsetFetchRequest / OffsetFetchResponse, 1..=9;
+    offset_commit: OffsetCommitRequest / OffsetCommitResponse, 2..=10;
+    offset_fetch: OffsetFetchRequest / OffsetFetchResponse, 1..=10;
     describe_groups: DescribeGroupsRequest / DescribeGroupsResponse, 0..=6;
     list_groups: ListGroupsRequest / ListGroupsResponse, 0..=5;
     delete_groups: DeleteGroupsRequest / DeleteGroupsResponse, 0..=2;
