@@ -500,6 +500,12 @@ fn format_16_of_a_killed_node_opens_intact() {
     assert_eq!(device.payloads(1), "retained");
 }
 
+/// The fixture's metadata has a rewrite with a deleted topic, and the records of a disk's replacement.
+#[test]
+fn format_17_of_a_cluster_opens_intact() {
+    assert_cluster_opens_intact("format-17");
+}
+
 /// Checks the topics of a killed node's directory, and returns a broker on a fresh copy of it.
 fn open_killed(format: &str) -> (tempfile::TempDir, Broker) {
     assert_opens_intact(format, "killed");
