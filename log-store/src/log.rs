@@ -462,12 +462,10 @@ impl Log {
     /// code still holds a reference to the log. Reads in progress can finish.
     pub fn close(&self) {
         let state = self.state();
-        state
-            .segments
-            .iter()
-            .map(|slot| &slot.segment)
-            .chain(&state.pending_deletion)
-            .for_each(|it| it.forget());
+        for segment in state.segments.iter().map(|slot| &slot.segment).chain(&state.pending_deletion) {
+            segment.forget();
+            segment.cancel_rewrite();
+        }
     }
 
     pub fn config(&self) -> LogConfig {

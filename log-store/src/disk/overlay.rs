@@ -500,7 +500,7 @@ impl Disk for OverlayDisk {
         let mut state = self.state();
         let node = match (state.find(path), access) {
             (Ok(node), _) => node,
-            (Err(error), Access::Read) => return Err(error),
+            (Err(error), Access::Read | Access::Existing) => return Err(error),
             (Err(error), _) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             (Err(_), _) => {
                 let (dir, name) = state.place(path)?;
@@ -725,6 +725,7 @@ mod tests {
     fn a_replaced_file_stays_open_only_for_its_handles() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), OverlayDisk::new(OverlayFaults::default()));
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        assert!(disk.open(&dir.path().join("missing"), Access::Existing).is_err());
         fs::write(&old, "old").unwrap();
         fs::write(&new, "new").unwrap();
         assert_eq!(&disk.open(&new, Access::Read).unwrap().read_all().unwrap()[..], b"new");
