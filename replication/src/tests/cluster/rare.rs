@@ -130,6 +130,7 @@ async fn history(seed: u64) -> String {
         history.next_event().await;
     }
     history.cluster.heal().await;
+    history.check_while_running();
     let stopped = tokio::time::timeout(Duration::from_secs(90), history.workload.stop(clients)).await;
     assert!(stopped.is_ok(), "seed {seed}: a client is stuck 90 s after all faults");
     history.cluster.settle().await;
@@ -175,10 +176,15 @@ fn more_seeds_on_rare_paths() {
 #[test]
 #[ignore = ".ci/run long"]
 fn bugs_on_rare_paths_are_found() {
-    for bug in [Bug::PartialImage, Bug::SnapshotsIgnored, Bug::UncommittedCovered] {
+    // The search begins at a seed that has found the bug before.
+    for (bug, first) in [(Bug::PartialImage, 0), (Bug::SnapshotsIgnored, 3), (Bug::UncommittedCovered, 30)] {
         planted::plant(Some(bug));
         let run = |seed| on_virtual_time(super::bounded(seed, history(seed)));
-        let seed = seeds(0..400).find(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
-        println!("{bug:?}: found by seed {}", seed.unwrap_or_else(|| panic!("{bug:?} is not found")));
+        let seed = seeds(first..400).find(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
+        let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not found"));
+        println!("{bug:?}: found by seed {seed}");
+        // The seed must pass without the bug.
+        planted::plant(None);
+        run(seed);
     }
 }

@@ -53,7 +53,7 @@ fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record
 
 impl History {
     fn name(&self, replica: &Partition) -> String {
-        format!("seed {}: {replica:?} on node {}", self.cluster.seed, self.cluster.node_of(replica) + 1)
+        format!("seed {}: {replica:?} (replica {})", self.cluster.seed, replica.replica())
     }
 
     pub(super) fn check_while_running(&mut self) {

@@ -105,7 +105,7 @@ impl History {
         }
         drop(leader);
         sleep_ms(self.cluster.chance.below(4000)).await;
-        if self.cluster.chance.one_in(2) {
+        if !self.cluster.chance.one_in(4) {
             self.cluster.node(at).context.flusher.checkpoint_now();
         }
         self.cluster.network.heal_all();
@@ -153,6 +153,13 @@ impl History {
     /// Ends all faults, and waits until every replica is an in-sync voter.
     async fn calm_down(&mut self) {
         self.cluster.heal().await;
+        // The cluster would repair a corrupt replica meanwhile.
+        self.check_while_running();
+        self.wait_until_whole().await;
+    }
+
+    async fn wait_until_whole(&mut self) {
+        self.cluster.heal().await;
         self.cluster.settle().await;
         self.cluster.recover().await;
         for topic in &self.cluster.topics {
@@ -188,7 +195,7 @@ impl History {
                 self.cluster.node(at).partition(topic, 0).inspect(|it| it.corrupt("a simulated fault"));
             }
         }
-        self.calm_down().await;
+        self.wait_until_whole().await;
     }
 
     /// Call this before and after an event that may lose acknowledged records.
