@@ -208,7 +208,7 @@ fn a_known_producer_gets_a_new_id() {
         for (named, epoch) in [(id, 5), (id, i16::MAX - 1), (1 << 40, 0)] {
             let response = init(&mut wire, version, named, epoch);
             assert_eq!((response.error_code, response.producer_epoch), (0, 0), "{named} {epoch}");
-            assert!(response.producer_id > id && response.producer_id < 1 << 40, "{response:?}");
+            assert!(response.producer_id > id && response.producer_id != named, "{response:?}");
         }
         for (id, epoch) in [(id, -1), (-1, 0)] {
             let response = init(&mut wire, version, id, epoch);

@@ -149,12 +149,14 @@ fn a_pre_kafka_4_producer_keeps_its_epoch() {
     run.add(producer, "a", false).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((101, 1), false)]);
-    assert_eq!(run.begin(None), Ok((101, 2)));
+    // It gets a new producer ID, because the coordinator has changed.
+    let id = run.next_id + 1;
+    assert_eq!(run.begin(None), Ok((id, 2)));
     assert_eq!(run.end(producer, true, false), Err(TransactionError::Fenced));
     // A producer recovers from an error, then retries because the response was lost.
-    assert_eq!(run.begin(Some((101, 2))), Ok((101, 3)));
-    assert_eq!(run.begin(Some((101, 2))), Ok((101, 3)));
-    assert_eq!(run.begin(Some((101, 1))), Err(TransactionError::Fenced));
+    assert_eq!(run.begin(Some((id, 2))), Ok((id, 3)));
+    assert_eq!(run.begin(Some((id, 2))), Ok((id, 3)));
+    assert_eq!(run.begin(Some((id, 1))), Err(TransactionError::Fenced));
     assert_eq!(run.begin(Some((7, 3))), Err(TransactionError::Fenced));
 }
 
