@@ -329,7 +329,8 @@ impl Partition {
     /// The last stable offset, on a leader or a follower, but no further than a checkpoint can cover.
     fn stable_upto(&self) -> Option<i64> {
         let offsets = self.offsets().or_else(|_| self.follower_offsets()).ok()?;
-        Some(offsets.last_stable.min(offsets.high_watermark - 1))
+        // The last stable offset is never below the log start offset, even if an open transaction is.
+        (offsets.last_stable > offsets.log_start).then(|| offsets.last_stable.min(offsets.high_watermark - 1))
     }
 }
 
