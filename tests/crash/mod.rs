@@ -46,8 +46,7 @@ fn minutes() -> u64 {
 enum Disk {
     /// All written data survives.
     Real,
-    /// Simulated power cuts: unsynced data is lost, except for a random subset that differs on each start. So do the
-    /// thresholds.
+    /// Simulated power cuts: unsynced data is lost, except for a random subset that differs on each start.
     PowerCuts,
 }
 
@@ -58,8 +57,7 @@ impl Disk {
             Self::Real => Vec::new(),
             // Avoid seed 0. It makes the simulated disk discard all unsynced data instead of a random subset.
             Self::PowerCuts => {
-                let seed = random.next().max(1);
-                vec![format!("--simulate-power-cuts=seed={seed}"), format!("--draw-thresholds={seed}")]
+                vec!["--simulate-power-cuts".to_owned(), format!("seed={}", random.next().max(1))]
             }
         }
     }
@@ -114,10 +112,13 @@ fn crash_run(disk: Disk) {
     let seed = seed();
     let mut random = Random::new(seed);
     let data = tempfile::tempdir().expect("a data directory");
+    let arguments = |random: &mut Random| {
+        [disk.arguments(random), vec![format!("--draw-thresholds={}", random.next())]].concat()
+    };
     fn borrowed(arguments: &[String]) -> Vec<&str> {
         arguments.iter().map(String::as_str).collect()
     }
-    let mut broker = Broker::on(data.path(), &borrowed(&disk.arguments(&mut random)));
+    let mut broker = Broker::on(data.path(), &borrowed(&arguments(&mut random)));
     let bootstrap = broker.bootstrap.clone();
     clients::create_topic(&bootstrap, PARTITIONS);
 
@@ -150,12 +151,12 @@ fn crash_run(disk: Disk) {
                 Broker::killed_while_starting(
                     data.path(),
                     &bootstrap,
-                    &borrowed(&disk.arguments(&mut random)),
+                    &borrowed(&arguments(&mut random)),
                     Duration::from_micros(random.below(60_000)),
                 );
             }
         }
-        broker = Broker::restart(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
+        broker = Broker::restart(data.path(), &bootstrap, &borrowed(&arguments(&mut random)));
         restarts.push((killed, Instant::now()));
     }
     thread::sleep(Duration::from_millis(200));
@@ -166,7 +167,7 @@ fn crash_run(disk: Disk) {
     reader.join().expect("the consumer");
     // Kill once more, so that the final reads see recovered data instead of in-memory state.
     broker.kill();
-    let broker = Broker::restart(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
+    let broker = Broker::restart(data.path(), &bootstrap, &borrowed(&arguments(&mut random)));
     let acked = verify(history, &bootstrap, (101, PARTITIONS), seed);
     println!("{acked} records acknowledged over {} crashes", rounds() + 1);
     print_outages(std::mem::take(&mut acks.lock().expect("the acknowledgements")), &restarts);

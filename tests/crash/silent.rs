@@ -181,7 +181,7 @@ impl Run<'_> {
             let leader = peer::leader(&self.brokers().join(","), topic, partition).ok();
             values = leader
                 .filter(|it| self.brokers().contains(it))
-                .and_then(|it| read_committed(&it, topic, partition).ok());
+                .and_then(|it| read_committed(&it, topic, partition, "").ok());
             values.is_some()
         });
         values.unwrap_or_default()

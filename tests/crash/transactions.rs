@@ -285,7 +285,7 @@ impl<'a> Producer<'a> {
             Seen { offset: peer::committed(&mut coordinator, &self.id, LEDGER)?.1, ..Seen::default() };
         for (topic, partition) in PARTITIONS {
             for replica in router::replicas(broker, topic, partition)? {
-                let values = read_committed(&replica, topic, partition)?;
+                let values = read_committed(&replica, topic, partition, "a")?;
                 let numbers = values.iter().filter_map(|it| it.strip_prefix(&self.id)?.trim().parse().ok());
                 let logs = if topic == LEDGER { &mut seen.ledgers } else { &mut seen.balances };
                 logs.push((format!("{topic}-{partition} at {replica}"), numbers.collect()));
@@ -298,12 +298,18 @@ impl<'a> Producer<'a> {
     }
 }
 
-/// The values that a consumer with `read_committed` gets from one replica.
-pub(super) fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<String>> {
+/// The values that a consumer with `read_committed` gets from one replica. With an empty `rack`, only the leader
+/// responds.
+pub(super) fn read_committed(
+    broker: &str,
+    topic: &str,
+    partition: i32,
+    rack: &str,
+) -> io::Result<Vec<String>> {
     let (mut connection, mut offset, mut values) = (peer::Connection::open(broker)?, 0, Vec::new());
     loop {
         let request =
-            peer::fetch_request(topic, partition, offset, 0).with_isolation_level(1).with_rack_id(text("a"));
+            peer::fetch_request(topic, partition, offset, 0).with_isolation_level(1).with_rack_id(text(rack));
         let response = connection.call(&request, 11)?.responses.remove(0).partitions.remove(0);
         if response.error_code != 0 || response.last_stable_offset < response.high_watermark {
             return Err(io::Error::other(format!(

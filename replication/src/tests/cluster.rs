@@ -362,9 +362,15 @@ impl Cluster {
         node.abandon();
         crate::partition::replicas::stop_raft_tasks(&partitions).await;
         let gone = Arc::downgrade(&node.context);
+        let replicas: Vec<_> = partitions.iter().map(Arc::downgrade).collect();
         drop((partitions, node));
         // Tasks that call other nodes keep the node alive until their requests time out.
+        let crashed = Instant::now();
         while gone.strong_count() > 0 {
+            if crashed.elapsed() > Duration::from_secs(6) {
+                // A leader starts new requests for as long as it has a completed reassignment to report.
+                replicas.iter().filter_map(Weak::upgrade).for_each(|it| it.stop());
+            }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if crash_kind == CrashKind::PowerCut {
