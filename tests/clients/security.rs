@@ -71,7 +71,8 @@ fn java() {
             [class, "--bootstrap-server", &broker.bootstrap].into_iter().chain(line.split(' ')).collect();
         run_checked(&mut super::java::java(&arguments), "").stdout
     };
-    let (configs, acls) = ("org.apache.kafka.tools.ConfigCommand", "org.apache.kafka.tools.AclCommand");
+    let configs = "org.apache.kafka.tools.ConfigCommand";
+    let acls = "org.apache.kafka.tools.AclCommand";
     admin(configs, "--alter --user bob --add-config SCRAM-SHA-512=[iterations=8192,password=his]");
     admin(configs, "--alter --user bob --add-config producer_byte_rate=1000000");
     let described = admin(configs, "--describe --user bob");

@@ -173,8 +173,9 @@ fn inject_faults(
     times
 }
 
+/// With low thresholds, the nodes keep up with the load only on an idle machine.
 #[test]
-#[ignore = ".ci/run long"]
+#[ignore = ".ci/run timing"]
 fn every_workload_progresses_through_lasting_faults() {
     let seed = seed();
     let mut random = Random::new(seed);
