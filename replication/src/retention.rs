@@ -66,7 +66,7 @@ impl Retention {
 
     /// Applies retention to the partitions for which `visit` returns true.
     pub(crate) async fn run(&self, now_ms: i64, visit: impl Fn(&Partition) -> bool) {
-        let behind_ms = self.membership.median_time().start().saturating_sub((self.context.options.now)());
+        let behind_ms = self.membership.behind_ms();
         if behind_ms.abs() > MAX_CLOCK_SKEW_MS {
             let hours = behind_ms as f64 / 3_600_000.0;
             tracing::warn!(

@@ -44,6 +44,14 @@ impl Membership {
         times[(times.len() - 1) / 2]..=times[times.len() / 2]
     }
 
+    /// How far this node's wall time is behind the median. Without other clocks to compare with, that is 0.
+    pub(crate) fn behind_ms(&self) -> i64 {
+        if self.other_clocks().is_empty() {
+            return 0;
+        }
+        self.median_time().start().saturating_sub((self.context.options.now)())
+    }
+
     /// Waits briefly for the first heartbeats after a start: until two clocks agree, or all are known.
     pub(crate) async fn wait_for_clocks(&self) {
         let is_known = || {
