@@ -82,6 +82,7 @@ use self::{
 use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError, lock,
+    metadata::METADATA_TOPIC_ID,
     raft::{
         entry::TypeConfig,
         invariants::Invariants,
@@ -204,6 +205,9 @@ struct Marks {
     /// Whether this replica is the only voter.
     alone: bool,
     log_start: i64,
+    /// The log start offset that a `Trim` entry or a snapshot has set. `log_start` follows the high watermark up to
+    /// it: a snapshot can end below it, and so can the compacted entries before the `Trim` (`BatchHeader::part`).
+    trimmed_to: i64,
     high_watermark: i64,
     /// The first offset of the earliest open transaction.
     unstable: Option<i64>,
@@ -715,6 +719,7 @@ impl Marks {
             membership: Members::default(),
             alone: false,
             log_start: state.log_start,
+            trimmed_to: state.log_start,
             high_watermark: state.log_start,
             unstable: None,
             durable: state.end.last,
@@ -725,6 +730,21 @@ impl Marks {
             snapshot: None,
             producers_saved: 0,
             invariants: Invariants::new(state.vote, applied, applied),
+        }
+    }
+
+    /// Moves the log start offset toward `offset`, as far as the high watermark allows.
+    fn trim_to(&mut self, offset: i64) {
+        self.trimmed_to = self.trimmed_to.max(offset);
+        self.log_start = self.log_start.max(self.trimmed_to.min(self.high_watermark));
+    }
+
+    /// Called for a term that begins at `offset`. After an unclean election, the offsets from there on belong to new
+    /// records, which an earlier trim must not delete. Otherwise the `Trim` entry is still to come. The metadata has no
+    /// such elections, and must not be read before the rewrite at `trimmed_to`.
+    fn begin_term(&mut self, topic: Uuid, offset: i64) {
+        if topic != METADATA_TOPIC_ID {
+            self.trimmed_to = self.trimmed_to.min(offset).max(self.log_start);
         }
     }
 
@@ -746,7 +766,7 @@ impl Marks {
             log_id,
             membership: members,
             next_offset,
-            log_start: self.log_start,
+            log_start: self.trimmed_to,
             producers: Bytes::new(),
         };
         self.snapshot = Some(contents.clone());

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod disk;
 mod durability;
+mod log_start;
 pub(crate) mod planted;
 mod storage_model;
 mod threads;
@@ -639,7 +640,9 @@ fn small_segments(name: &str, configs: &[(&str, &str)]) -> NewTopic {
 async fn retention_by_size_deletes_segments_and_survives_kills() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
-    let node = Node::start(options(dir.path(), &clock)).await.unwrap();
+    // The system clock has been set back, which wall time follows only slowly.
+    let set_back = NodeOptions { system_now: Arc::new(|| 0), ..options(dir.path(), &clock) };
+    let node = Node::start(set_back).await.unwrap();
     let created =
         node.create_topics(vec![small_segments("orders", &[("retention.bytes", "2048")])], false).await;
     let orders = node.partition(created[0].as_ref().unwrap().id, 0).unwrap();

@@ -82,7 +82,15 @@ impl MetadataStore {
         let _one_at_a_time = lock(&self.advancing);
         let before = self.image();
         let mut image = (*before).clone();
-        image.catch_up(&self.metadata)?;
+        let mut log_start = -1;
+        while let Err(error) = image.catch_up(&self.metadata) {
+            // Another thread may have applied a trim or a snapshot during the read.
+            let ReplicationError::OffsetOutOfRange { start, .. } = error else { return Err(error) };
+            if std::mem::replace(&mut log_start, start) == start {
+                return Err(error);
+            }
+            image = (*before).clone();
+        }
         if image.next_offset == before.next_offset {
             return Ok(before);
         }

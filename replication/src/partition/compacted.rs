@@ -78,7 +78,7 @@ impl Partition {
     }
 
     /// Does the work of the stopped Raft task's state machine, for the entries up to `last`.
-    fn apply_committed(self: &Arc<Self>, last: LogId) -> Result<(), ReplicationError> {
+    pub(crate) fn apply_committed(self: &Arc<Self>, last: LogId) -> Result<(), ReplicationError> {
         let storage = |error: &dyn std::error::Error| ReplicationError::Storage(error.to_string());
         self.commit(Some(last)).map_err(|violation| storage(&violation))?;
         let mut results = Vec::new();

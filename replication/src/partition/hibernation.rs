@@ -268,7 +268,7 @@ impl Partition {
     }
 
     /// Waits until the queued writes are durable. Returns `false` if the flusher has stopped.
-    pub(super) async fn flushed(&self) -> bool {
+    pub(crate) async fn flushed(&self) -> bool {
         let (sender, written) = oneshot::channel();
         self.lane.push(Work::barrier(sender));
         written.await.is_ok()

@@ -133,7 +133,7 @@ fn recovered(
     let mut marks = Marks::new(state, applied);
     if let Some(snapshot) = &snapshot {
         marks.membership = snapshot.membership.clone();
-        marks.log_start = marks.log_start.max(snapshot.log_start);
+        marks.trim_to(snapshot.log_start);
     }
     // A Raft membership takes effect as soon as it is in the log, committed or not.
     let mut voters: BTreeSet<u64> = marks.membership.voter_ids().collect();
@@ -146,7 +146,8 @@ fn recovered(
                     marks.membership = StoredMembership::new(Some(to_raft(control.log_id)), entry);
                 }
             }
-            Payload::Trim { log_start } if is_applied => marks.log_start = marks.log_start.max(log_start),
+            Payload::Trim { log_start } if is_applied => marks.trim_to(log_start),
+            Payload::Blank if is_applied => marks.begin_term(state.topic_id, control.offset),
             _ => {}
         }
     }
@@ -156,7 +157,7 @@ fn recovered(
         (Some(applied), _) => boundary_at(log, applied.index)?.next_offset,
         (None, _) => 0,
     };
-    marks.log_start = marks.log_start.min(marks.high_watermark);
+    marks.log_start = marks.trimmed_to.min(marks.high_watermark);
     marks.snapshot = snapshot;
     marks.alone = voters == BTreeSet::from([state.replica.0]);
     log.set_log_start(marks.log_start);

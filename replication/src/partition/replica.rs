@@ -338,7 +338,12 @@ impl Partition {
                 }
                 serves |= marks.leading == Some(log_id.term);
                 results.push(match payload {
-                    Payload::Blank | Payload::Skipped => Applied::Nothing,
+                    Payload::Skipped => Applied::Nothing,
+                    Payload::Blank => {
+                        let offset = marks.high_watermark;
+                        marks.begin_term(self.topic_id, offset);
+                        Applied::Nothing
+                    }
                     Payload::Membership(membership) => {
                         // Unsent batches may be cached for a follower that this membership change removed, so evict
                         // those batches.
@@ -349,7 +354,7 @@ impl Partition {
                         Applied::Nothing
                     }
                     Payload::Trim { log_start } => {
-                        marks.log_start = marks.log_start.max(log_start.min(marks.high_watermark));
+                        marks.trim_to(log_start);
                         Applied::Trimmed(marks.log_start)
                     }
                     Payload::Batch { batch, .. } | Payload::Copy { batch, .. } => self.apply_batch(
@@ -443,6 +448,7 @@ impl Partition {
     ) -> Result<Applied, Violation> {
         marks.invariants.entry(log_id, header.crc)?;
         marks.high_watermark = header.next_offset();
+        marks.trim_to(marks.trimmed_to);
         let appended = Appended {
             base_offset: header.base_offset,
             log_start: marks.log_start,
@@ -760,11 +766,8 @@ impl Partition {
         marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
-        // The leader's log start offset may be past the snapshot's end, so clamp it to that end for now. This replica
-        // later applies the `Trim` entry that advanced the leader's log start offset.
-        let start = contents.log_start.max(self.log().log_start()).min(contents.next_offset);
-        marks.log_start = marks.log_start.max(start);
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);
+        marks.trim_to(contents.log_start.max(self.log().log_start()));
         marks.invariants.installed(contents.log_id);
         marks.snapshot = Some(contents);
     }

@@ -104,9 +104,8 @@ impl Partition {
         })
     }
 
-    /// The range of offsets that this replica has applied. After a snapshot is installed, the local log may start in
-    /// the middle of records that the leader has deleted. The result is then `None` until this replica applies the
-    /// `Trim` entry that set the leader's log start offset.
+    /// The range of offsets that this replica has applied. `None` while a snapshot replaces the log, and afterwards
+    /// until the replica has reached the leader's log start offset.
     ///
     /// # Errors
     /// The replica is offline, stopping or deleted.
@@ -116,7 +115,8 @@ impl Partition {
             Role::Serving | Role::Waiting => {}
             role => return Err(role.error().unwrap_or(ReplicationError::NotLeader)),
         }
-        let is_whole = marks.snapshot.as_ref().is_none_or(|snapshot| snapshot.log_start <= marks.log_start);
+        let is_installing = self.open_log().is_some_and(|log| log.floor() > marks.applied);
+        let is_whole = !is_installing && marks.trimmed_to <= marks.log_start;
         Ok(is_whole.then_some(marks.log_start..marks.high_watermark))
     }
 

@@ -132,7 +132,8 @@ impl Cluster {
     /// simulated time, so a checkpoint may be written during the copy. The copy could then mix the new checkpoint with
     /// old segments. It is therefore retried until it matches the source.
     pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
-        let (dir, kept) = (self.members[at].dir.path(), crate::tests::memory_dir());
+        let dir = self.members[at].dir.path();
+        let kept = crate::tests::memory_dir();
         let is_copied = |_| {
             // `cp` fails if a file is removed meanwhile
             let run = |command: &mut Command| command.output().unwrap().status.success();
