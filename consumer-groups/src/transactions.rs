@@ -310,16 +310,14 @@ impl Transactions {
         let mut outcome = Outcome::default();
         while let Some(id) = self.deadlines.pop(now_ms) {
             let Some(transaction) = self.ids.get(&id).cloned() else { continue };
+            // The deadline does not prove the ID's age, because clock jumps shift it.
+            let expires_ms = transaction.updated_ms.saturating_add(self.config.id_expiration_ms);
+            let left_ms = expires_ms.saturating_add(self.expiry_delay_ms).saturating_sub(now_ms);
             match transaction.state {
                 TransactionState::Ongoing => {
                     self.store(&id, transaction.fenced(true, now_ms), &mut outcome);
                 }
-                _ if transaction.updated_ms.saturating_add(self.config.id_expiration_ms)
-                    > now_ms - self.expiry_delay_ms
-                    && self.expiry_delay_ms > 0 =>
-                {
-                    self.deadlines.set(id, now_ms + self.expiry_delay_ms.min(EXPIRY_RECHECK_MS));
-                }
+                _ if left_ms > 0 => self.deadlines.set(id, now_ms + left_ms.min(EXPIRY_RECHECK_MS)),
                 _ => {
                     self.put(&id, None);
                     self.loaded.remove(&id);

@@ -122,6 +122,20 @@ fn a_doubtful_clock_delays_the_expiration_of_an_id() {
 }
 
 #[test]
+fn an_id_outlives_a_clock_that_is_set_back() {
+    const MONTH_MS: i64 = 30 * 24 * 3_600_000;
+    let mut run = Run::new();
+    run.begin(None).unwrap();
+    let due_ms = run.transactions.next_deadline().unwrap();
+    run.transactions.delay_expiry(MONTH_MS);
+    assert!(run.transactions.tick(run.now_ms + MONTH_MS).records.is_empty());
+    run.transactions.on_clock_jump(-MONTH_MS);
+    run.transactions.delay_expiry(0);
+    assert!(run.transactions.tick(due_ms - 1).records.is_empty());
+    assert_eq!(run.transactions.tick(due_ms).records.len(), 1);
+}
+
+#[test]
 fn a_pre_kafka_4_producer_keeps_its_epoch() {
     let mut run = Run::new();
     let producer = run.begin(None).unwrap();

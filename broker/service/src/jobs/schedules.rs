@@ -194,9 +194,15 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
 /// Submits the jobs of the schedules that this node is responsible for.
 pub(crate) async fn run(broker: Weak<Broker>) {
     let (mut followed, mut catalog) = (HashMap::<(Uuid, String), Followed>::new(), Default::default());
+    let mut checked_ms = 0;
     while let Some(broker) = broker.upgrade() {
         let (image, now_ms) = (broker.node.metadata(), broker.clock.now_ms());
-        if image.catalog != catalog {
+        // If the other nodes have outvoted this node's clock, the next ticks were computed from a wrong time.
+        let is_set_back = std::mem::replace(&mut checked_ms, now_ms) > now_ms + CLOCK_TOLERANCE_MS;
+        if is_set_back {
+            followed.clear();
+        }
+        if is_set_back || image.catalog != catalog {
             catalog = image.catalog.clone();
             let entries = catalog.iter().filter(|(_, name, _)| *name != crate::sqs::ENTRY).filter_map(
                 |(topic, name, value)| {
