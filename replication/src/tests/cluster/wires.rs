@@ -1,7 +1,13 @@
 //! Simulated connections for nodes that use the real peer protocol. Data is delayed, stalls on lossy or cut links, and
 //! is occasionally corrupted. Connections close when their node stops.
 
-use std::{fmt, io, sync::Arc};
+use std::{
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
@@ -30,6 +36,7 @@ pub(super) struct Port {
     node: i32,
     network: Arc<Network>,
     arriving: Mutex<mpsc::UnboundedReceiver<Box<dyn Stream>>>,
+    is_closed: AtomicBool,
 }
 
 impl fmt::Debug for Port {
@@ -47,7 +54,12 @@ impl Port {
     pub(super) fn open(node: i32, network: &Arc<Network>) -> Arc<Self> {
         let (sender, arriving) = mpsc::unbounded_channel();
         network.open_port(node, sender);
-        Arc::new(Self { node, network: Arc::clone(network), arriving: Mutex::new(arriving) })
+        Arc::new(Self {
+            node,
+            network: Arc::clone(network),
+            arriving: Mutex::new(arriving),
+            is_closed: AtomicBool::new(false),
+        })
     }
 }
 
@@ -64,6 +76,10 @@ impl Net for Port {
             {
                 sleep(Duration::from_millis(50)).await;
             }
+            // A killed node's tasks run on, but a dead process completes no connection.
+            if self.is_closed.load(Ordering::Relaxed) {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
             let arriving = self.network.port(to).ok_or(io::ErrorKind::ConnectionRefused)?;
             let ((here, near), (far, there)) = (duplex(WINDOW), duplex(WINDOW));
             let ((from_here, to_here), (from_there, to_there)) = (split(near), split(far));
@@ -73,6 +89,10 @@ impl Net for Port {
             Ok(Box::new(here) as Box<dyn Stream>)
         }
         .boxed()
+    }
+
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
