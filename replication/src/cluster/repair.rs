@@ -106,6 +106,28 @@ impl Repair {
         partition: i32,
         lost: ReplicaId,
     ) -> bool {
+        let voter_sets = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
+        self.has_majorities(survey, topic, partition, lost, &voter_sets)
+    }
+
+    /// Like `can_replace_replica`, for a replica that does not vote anyway if its partition is being reassigned. The
+    /// target replicas may be the voters already. Half of them then have all that is committed.
+    fn can_repair(&self, survey: &Survey, topic: &TopicInfo, partition: i32, lost: ReplicaId) -> bool {
+        let original =
+            topic.replicas_of(partition).iter().copied().filter(|it| !topic.moves.joining.contains(it));
+        let online = topic.wanted(partition).filter(|it| *it != lost && survey.replicas.contains_key(it));
+        2 * online.count() >= topic.wanted(partition).count()
+            && self.has_majorities(survey, topic, partition, lost, &[original.collect()])
+    }
+
+    fn has_majorities(
+        &self,
+        survey: &Survey,
+        topic: &TopicInfo,
+        partition: i32,
+        lost: ReplicaId,
+        voter_sets: &[Vec<ReplicaId>],
+    ) -> bool {
         let Some(leader) = self.membership.leader(topic, partition) else { return false };
         let counts = |replica: &ReplicaId| {
             *replica != lost
@@ -117,7 +139,6 @@ impl Repair {
             leader.node == self.context.node_id()
                 || self.membership.is_reported_leader(leader.node, replica, leader.epoch)
         });
-        let voter_sets = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
         serves
             // Skip a replica that a reassignment is removing. If it were replaced, the reassignment would leave the new
             // replica behind.
@@ -214,10 +235,12 @@ impl Repair {
             // The ISR is unreliable just after an election. So replace a replica only once its repair has been
             // requested twice in the same leader epoch.
             let is_known = lock(&self.repair_requests).insert(replica, leader.epoch) == Some(leader.epoch);
-            if is_known
-                && !topic.is_moving(partition)
-                && self.can_replace_replica(&survey, topic, partition, replica)
-            {
+            // A reassignment can complete with a corrupt replica that is online, but it would wait for an offline one.
+            let is_replaced = |it: &ReplicaId| *it != replica && topic.moves.replacements.contains(it);
+            let is_next = !topic.is_moving(partition)
+                || !survey.replicas.contains_key(&replica)
+                    && !topic.replicas_of(partition).iter().any(is_replaced);
+            if is_known && is_next && self.can_repair(&survey, topic, partition, replica) {
                 lock(&self.repair_requests).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);

@@ -75,6 +75,31 @@ fn a_repair_cannot_be_cancelled_but_a_reassignment_beside_it_can() {
     });
 }
 
+#[test]
+fn a_reassignment_that_needs_a_corrupt_replica_has_it_repaired() {
+    // The last of the nodes has the corrupt replica: one that stays, or a new one.
+    for to in [vec![1, 3], vec![1, 2, 4]] {
+        on_virtual_time(async {
+            let mut cluster = Cluster::found(1, 3, Mutation::None).await;
+            cluster.network.corrupt_no_frames();
+            cluster.wait_for_leader(0).await.append_committed(batch(&["a"])).await.unwrap();
+            cluster.members.push(Member::new(4));
+            cluster.heal().await;
+            let topic = cluster.topics[0].id;
+            let change = Move { topic, partition: 0, to: Some(to.clone()), pinning: Pinning::Pin };
+            cluster.elected().await.reassign(vec![change]).await.remove(0).unwrap();
+            let replica = || cluster.node(to[to.len() - 1] as usize - 1).partition(topic, 0);
+            while !replica().is_some_and(|it| it.has_raft_task() || !it.is_blank()) {
+                sleep_ms(1).await;
+            }
+            replica().unwrap().corrupt("a simulated fault");
+            cluster.settle().await;
+            assert_eq!(replica().unwrap().log().next_offset(), 1);
+            cluster.end().await;
+        });
+    }
+}
+
 /// Kafka Streams deletes the records of a repartition topic that it has processed, while new ones arrive.
 #[test]
 fn repeated_trims_do_not_grow_the_checkpoint() {
