@@ -237,9 +237,10 @@ impl Repair {
             let is_known = lock(&self.repair_requests).insert(replica, leader.epoch) == Some(leader.epoch);
             // A reassignment can complete with a corrupt replica that is online, but it would wait for an offline one.
             let is_replaced = |it: &ReplicaId| *it != replica && topic.moves.replacements.contains(it);
+            let is_offline =
+                survey.used_percent.contains_key(&node) && !survey.replicas.contains_key(&replica);
             let is_next = !topic.is_moving(partition)
-                || !survey.replicas.contains_key(&replica)
-                    && !topic.replicas_of(partition).iter().any(is_replaced);
+                || is_offline && !topic.replicas_of(partition).iter().any(is_replaced);
             if is_known && is_next && self.can_repair(&survey, topic, partition, replica) {
                 lock(&self.repair_requests).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
