@@ -767,6 +767,8 @@ impl Partition {
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);
+        // The snapshot may skip the start of a term; see `Marks::begin_term`.
+        marks.trimmed_to = marks.log_start;
         marks.trim_to(contents.log_start.max(self.log().log_start()));
         marks.invariants.installed(contents.log_id);
         marks.snapshot = Some(contents);

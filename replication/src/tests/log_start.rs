@@ -65,6 +65,21 @@ async fn a_trim_from_before_an_unclean_election_deletes_no_new_records() {
 }
 
 #[tokio::test]
+async fn a_snapshot_from_after_an_unclean_election_ends_an_earlier_trim() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
+    let partition = follower(&node).await;
+    assert_eq!(receive(&partition, Payload::Trim { log_start: 100 }).await, None);
+    let mut snapshot = partition.take_snapshot_now();
+    snapshot.log_id = snapshot.log_id.map(|last| LogId { index: 50, ..last });
+    snapshot.next_offset = 50;
+    snapshot.log_start = 50;
+    partition.install(snapshot).await.unwrap();
+    assert_eq!(partition.applied_offsets().unwrap(), Some(50..50));
+    node.abandon();
+}
+
+#[tokio::test]
 async fn nothing_is_readable_while_a_snapshot_replaces_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
