@@ -100,6 +100,10 @@ fn a_node_whose_clock_is_ahead_expires_nothing_early() {
     let codes = [idle.add(&mut site.wire(2), 3, "ledger", 0), open.end(&mut site.wire(2), 5, true)];
     assert_eq!((compactions, codes), (0, [0, 0]));
     site.nodes[&2].wait_for_log("the system clock differs");
+
+    // Only the lag kept the cleaner from running.
+    site.run("topic config set table min.compaction.lag.ms=1").succeeds();
+    eventually("node 2 compacts", || site.nodes[&2].metric("alluvium_compaction_runs_total") > 0);
 }
 
 #[test]
