@@ -157,6 +157,10 @@ impl Registration {
 
     /// Commits a node's registration. Returns the next metadata offset and the node's metadata replica ID.
     pub(crate) async fn register(&self, mut broker: BrokerInfo) -> Result<(i64, ReplicaId), Failure> {
+        if self.context.is_metadata_leader() {
+            // A new controller's image may lack the node's last registration. Taking the lock brings it up to date.
+            drop(self.controller.change_lock().await.map_err(unreachable)?);
+        }
         let checked_peer = self.context.metadata().peer(broker.id).cloned();
         self.check_claim(&broker).await?;
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
