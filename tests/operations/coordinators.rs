@@ -81,9 +81,6 @@ fn an_operator_cannot_abort_a_live_transaction() {
 #[ignore = ".ci/run cluster"]
 fn a_node_whose_clock_is_ahead_expires_nothing_early() {
     let mut site = Site::with_a_ledger();
-    let lag = "-c cleanup.policy=compact -c min.compaction.lag.ms=86400000 -c internal.segment.bytes=1024";
-    site.run(&format!("topic create table -p 1 -r 3 {lag}")).succeeds();
-    (0..5).for_each(|number| _ = site.run(&format!("produce table -k key {number:0600}")).succeeds());
     site.move_coordinators([1, 2, 3]);
     let [idle, mut open] = ["idle", "open"].map(|id| Transactional::begin(&mut site.wire(1), id));
     site.write(&mut open, "committed");
@@ -95,6 +92,11 @@ fn a_node_whose_clock_is_ahead_expires_nothing_early() {
     site.nodes.insert(2, node);
     site.start(&[1]);
     site.move_coordinators([2, 1, 3]);
+    let lag = "-c cleanup.policy=compact -c min.compaction.lag.ms=86400000 -c internal.segment.bytes=1024";
+    site.run(&format!("topic create table -p 1 -r 3 {lag}")).succeeds();
+    site.run("cluster reassign table 0:3,2,1").succeeds();
+    site.wait_for_leader("table", 0, 3);
+    (0..5).for_each(|number| _ = site.run(&format!("produce table -k key {number:0600}")).succeeds());
     sleep(Duration::from_secs(2));
     let compactions = site.nodes[&2].metric("alluvium_compaction_runs_total");
     let codes = [idle.add(&mut site.wire(2), 3, "ledger", 0), open.end(&mut site.wire(2), 5, true)];
