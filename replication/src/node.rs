@@ -153,7 +153,7 @@ impl Node {
     /// Finishes all queued work, writes a checkpoint, and closes everything.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let _change_lock = self.context.store.change_lock().await;
+            let _change_lock = self.context.store.lock_for_shutdown().await;
             self.context.replicas.stop(&self.context.metadata).await;
             if let Some(peer_transport) = &self.context.peer_transport {
                 peer_transport.stop();

@@ -77,6 +77,19 @@ impl MetadataStore {
         change_lock
     }
 
+    /// Acquires the change lock. Without a quorum, a change in progress would hold it for ever, so such a change is
+    /// failed by stopping the metadata replica. The change may still be committed after the next start.
+    pub(crate) async fn lock_for_shutdown(&self) -> ChangeGuard<'_> {
+        const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+        let mut locking = std::pin::pin!(self.change_lock());
+        if let Ok(change_lock) = tokio::time::timeout(CHANGE_TIMEOUT, &mut locking).await {
+            return change_lock;
+        }
+        self.metadata.stop();
+        self.metadata.stop_raft_task().await;
+        locking.await
+    }
+
     /// Applies the records that were committed since the last call.
     pub(crate) fn advance(&self) -> Result<Arc<MetadataImage>, ReplicationError> {
         let _one_at_a_time = lock(&self.advancing);

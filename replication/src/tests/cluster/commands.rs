@@ -1,6 +1,9 @@
 //! Commands of operators and applications that meet replication in progress.
 
+use std::time::Duration;
+
 use log_store::disk::Disk;
+use tokio::time::{Instant, timeout};
 
 use super::{Cluster, CrashKind, Member, on_virtual_time, sleep_ms};
 use crate::{
@@ -89,7 +92,9 @@ fn a_reassignment_that_needs_a_corrupt_replica_has_it_repaired() {
             let change = Move { topic, partition: 0, to: Some(to.clone()), pinning: Pinning::Pin };
             cluster.elected().await.reassign(vec![change]).await.remove(0).unwrap();
             let replica = || cluster.node(to[to.len() - 1] as usize - 1).partition(topic, 0);
+            let deadline = Instant::now() + Duration::from_secs(60);
             while !replica().is_some_and(|it| it.has_raft_task() || !it.is_blank()) {
+                assert!(Instant::now() < deadline, "the replica was not created");
                 sleep_ms(1).await;
             }
             replica().unwrap().corrupt("a simulated fault");
@@ -149,5 +154,29 @@ fn batches_behind_a_rejected_one_get_a_retriable_error() {
         assert!(matches!(send(5).await, Err(ReplicationError::OutOfOrderSequence { .. })), "no retry came");
         drop(leader);
         cluster.end().await;
+    });
+}
+
+/// When a whole cluster is stopped, the controller can be the last node, with a change that no majority will commit.
+#[test]
+fn a_controller_without_a_quorum_stops_during_a_change() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
+        let controller = cluster.elected().await;
+        for other in &cluster.members {
+            cluster.network.cut(controller.context.node_id(), other.id, true);
+        }
+        let settings = Configs::from([("leader.replication.throttled.rate".to_owned(), "1".to_owned())]);
+        let change = controller.alter_broker(None, |_| Ok::<_, MetadataError>(settings));
+        let shutdown = async {
+            sleep_ms(10).await;
+            for at in 0..3 {
+                if cluster.members[at].id != controller.context.node_id() {
+                    cluster.crash_node(at, CrashKind::Killed).await;
+                }
+            }
+            timeout(Duration::from_secs(10), controller.shutdown()).await.expect("the node does not stop");
+        };
+        assert!(tokio::join!(change, shutdown).0.is_err());
     });
 }
