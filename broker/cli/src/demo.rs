@@ -157,13 +157,13 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         ready.into_iter().enumerate().map(|(index, ready)| async move { ready.await.map_err(|_| index) });
     let addresses = tokio::select! {
         addresses = try_join_all(ready) => addresses,
-        () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
+        () = interrupted() => return Ok(brokers.stop(Exit::Interrupted).await),
     };
     let addresses = match addresses {
         Ok(addresses) => addresses,
         Err(index) => {
             let message = format!("broker {} did not start: {}", index + 1, brokers.reason(index));
-            brokers.stop(Exit::Failed);
+            brokers.stop(Exit::Failed).await;
             return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
         }
     };
@@ -203,9 +203,9 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         }
     }
     match result {
-        Ok(exit) => Ok(brokers.stop(exit)),
+        Ok(exit) => Ok(brokers.stop(exit).await),
         Err(error) => {
-            brokers.stop(Exit::Failed);
+            brokers.stop(Exit::Failed).await;
             Err(error)
         }
     }

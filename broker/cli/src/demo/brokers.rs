@@ -176,8 +176,13 @@ impl Brokers {
         error.unwrap_or_else(|| "it exited before it was ready".to_owned())
     }
 
-    /// Stops all brokers.
-    pub(super) fn stop(mut self, exit: Exit) -> Exit {
+    /// Stops all brokers. The runtime keeps running meanwhile: it closes the connections of the demo's clients, for
+    /// which the brokers wait, and it handles a second Ctrl-C.
+    pub(super) async fn stop(self, exit: Exit) -> Exit {
+        tokio::task::spawn_blocking(move || self.stop_and_wait(exit)).await.unwrap_or(Exit::Failed)
+    }
+
+    fn stop_and_wait(mut self, exit: Exit) -> Exit {
         let mut handles = Vec::new();
         for member in &mut self.members {
             handles.push(match std::mem::replace(&mut member.handle, BrokerHandle::Ended) {
