@@ -357,7 +357,12 @@ fn make_stale_backup(cluster: &mut Cluster) -> PathBuf {
 }
 
 fn run(cluster: &Cluster, line: &str) -> String {
-    let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
+    // A controller election that needs a second round takes longer than the default timeout.
+    let ran = Command::new(program())
+        .env("ALLUVIUM_TIMEOUT", "60s")
+        .args(line.split(' '))
+        .args(["-B", &cluster.brokers()])
+        .output();
     let ran = ran.expect("the command");
     assert!(ran.status.success(), "{line}: {ran:?}");
     String::from_utf8_lossy(&ran.stdout).into_owned()
