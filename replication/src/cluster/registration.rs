@@ -114,7 +114,11 @@ impl Registration {
         self.context.directory.join(&image.cluster_id)?;
         peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
-        if let Err(error) = self.context.replicas.reconcile(&image, Confirmed).await.serve().await {
+        // This node may be the controller already, and other nodes' requests then reconcile too.
+        let _change_lock = self.context.store.change_lock().await;
+        if let Err(error) =
+            self.context.replicas.reconcile(&self.context.metadata(), Confirmed).await.serve().await
+        {
             tracing::error!(%error, "failed to open a partition; will retry at the next start");
         }
         Ok(())
