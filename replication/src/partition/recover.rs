@@ -102,10 +102,15 @@ impl Partition {
     /// Reopens the partition at its last durable log entry, after a failed segment write stopped the Raft task.
     ///
     /// # Errors
-    /// As [`Partition::new`].
+    /// As [`Partition::new`], or the replica has been stopped for good meanwhile.
     pub(crate) fn reopen(&self, state: &GroupState, log: Arc<Log>) -> Result<(), ReplicationError> {
         let (marks, producers) = recovered(state, &log, &self.files, self.now_ms())?;
-        *lock(&self.marks) = marks;
+        let mut current = lock(&self.marks);
+        if let Some(error) = current.role.error().filter(|_| current.role.is_final()) {
+            return Err(error);
+        }
+        *current = marks;
+        drop(current);
         *lock(&self.producers) = producers;
         lock(&self.segment_starts).clear();
         lock(&self.closed).clear();
