@@ -82,12 +82,16 @@ impl MetadataStore {
     pub(crate) async fn lock_for_shutdown(&self) -> ChangeGuard<'_> {
         const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
         let mut locking = std::pin::pin!(self.change_lock());
-        if let Ok(change_lock) = tokio::time::timeout(CHANGE_TIMEOUT, &mut locking).await {
-            return change_lock;
+        loop {
+            if let Ok(change_lock) = tokio::time::timeout(CHANGE_TIMEOUT, &mut locking).await {
+                return change_lock;
+            }
+            if !self.metadata.is_alone() {
+                self.metadata.stop();
+                self.metadata.stop_raft_task().await;
+                return locking.await;
+            }
         }
-        self.metadata.stop();
-        self.metadata.stop_raft_task().await;
-        locking.await
     }
 
     /// Applies the records that were committed since the last call.
