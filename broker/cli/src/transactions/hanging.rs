@@ -42,6 +42,18 @@ struct Open {
     start_offset: i64,
 }
 
+impl Open {
+    fn identity(&self) -> (&str, i32, i64, i64) {
+        (&self.topic, self.partition, self.producer.0, self.start_offset)
+    }
+}
+
+/// The transactions of `later` that are also in `earlier`. Their partitions may have other leaders by now.
+fn in_both(earlier: &BTreeSet<Open>, later: &BTreeSet<Open>) -> BTreeSet<Open> {
+    let known = BTreeSet::from_iter(earlier.iter().map(Open::identity));
+    later.iter().filter(|it| known.contains(&it.identity())).cloned().collect()
+}
+
 /// How long to wait for leaderless partitions. Just after a recovery, a broker may not know the new leaders yet.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
@@ -144,7 +156,7 @@ async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), 
         }
     }
     let (still_open, offline_now) = open_in_partitions(client).await?;
-    Ok((&open & &still_open, offline.into_iter().chain(offline_now).collect()))
+    Ok((in_both(&open, &still_open), offline.into_iter().chain(offline_now).collect()))
 }
 
 /// Returns `false` if the leader has found that the transaction is live.
@@ -202,7 +214,7 @@ pub(super) async fn abort(
     if should_apply && !found.is_empty() {
         // Check again: a transaction may have ended during the confirmation prompt.
         let (still_hanging, offline) = hanging(client).await?;
-        found = &found & &still_hanging;
+        found = in_both(&found, &still_hanging);
         unchecked.extend(offline);
     }
     if let Some(first) = unchecked.first() {
@@ -229,4 +241,25 @@ pub(super) async fn abort(
         }));
     }
     Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_found_again_on_a_new_leader() {
+        let open = |leader, start_offset| {
+            BTreeSet::from([Open {
+                topic: "ledger".to_owned(),
+                partition: 1,
+                leader,
+                producer: (7, 0),
+                coordinator_epoch: 0,
+                start_offset,
+            }])
+        };
+        assert!(in_both(&open(2, 40), &open(4, 40)) == open(4, 40));
+        assert!(in_both(&open(2, 40), &open(2, 43)).is_empty(), "the producer's next transaction");
+    }
 }
