@@ -1,16 +1,9 @@
 //! Tests of `alluvium topic`: name patterns, changes and deletion.
 
-use std::{
-    fs::File,
-    io::{Read, Write},
-    process::Command,
-};
-
-use rustix::pty::{self, OpenptFlags};
 use serde_json::json;
 
 use super::{document, records_in, rows, run, run_ok, run_with, shared, topic};
-use crate::support::broker::program;
+use crate::support::terminal::answer_prompt;
 
 /// Runs the CLI command `line` with `-O name` and returns the names that it prints.
 fn names(line: &str) -> Vec<String> {
@@ -46,29 +39,6 @@ fn a_pattern_selects_matching_topics() {
     );
 }
 
-/// Runs a command on a pseudoterminal on which `input` is typed. Returns its exit code and what the terminal shows.
-fn on_terminal(line: &str, input: &str) -> (Option<i32>, String) {
-    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let mut terminal = File::from(pty::openpt(flags).expect("a pseudoterminal"));
-    pty::unlockpt(&terminal).expect("unlocking it");
-    let device = pty::ioctl_tiocgptpeer(&terminal, flags).expect("its device");
-    let stream = || device.try_clone().expect("a descriptor");
-    let mut child = Command::new(program())
-        .args(line.split(' '))
-        .env("ALLUVIUM_BROKERS", shared())
-        .stdin(stream())
-        .stdout(stream())
-        .stderr(stream())
-        .spawn()
-        .expect("starting alluvium");
-    drop(device);
-    terminal.write_all(input.as_bytes()).expect("typing");
-    let mut shown = Vec::new();
-    // The read fails with EIO when the command has exited.
-    drop(terminal.read_to_end(&mut shown));
-    (child.wait().expect("the exit status").code(), String::from_utf8_lossy(&shown).into_owned())
-}
-
 /// `topic delete` first lists the topics that match a pattern, then deletes exactly those.
 #[test]
 fn a_pattern_deletes_what_it_showed() {
@@ -80,7 +50,7 @@ fn a_pattern_deletes_what_it_showed() {
     assert!(rejected.stderr.contains("Delete 2 topics with 8 records?"), "{rejected:?}");
 
     // On a terminal, the command lists the topics and prompts for confirmation.
-    let response = |response: &str| on_terminal("topic delete gone.*", response);
+    let response = |response: &str| answer_prompt(shared(), "topic delete gone.*", || response.to_owned());
     let (code, shown) = response("n\n");
     assert_eq!(code, Some(1), "{shown}");
     for line in ["gone.a: 4 records", "gone.b: 4 records", "Delete 2 topics with 8 records?"] {

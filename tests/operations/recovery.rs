@@ -18,7 +18,8 @@ use super::{MANUAL, Site, files, run};
 use crate::support::{
     broker::{Broker, program},
     cluster::{StopMode, copy},
-    peer::Connection,
+    peer::{Connection, leader},
+    terminal::answer_prompt,
     wait::{eventually, poll},
 };
 
@@ -395,7 +396,17 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     site.run("produce ledger behind").succeeds();
     let preview = site.run("transaction abort-hanging --dry-run -O json").succeeds();
     assert!(preview.rows().first().is_some_and(|row| row["start_offset"] == 0), "{preview:?}");
-    assert_eq!(site.run_documented(abort, 1).succeeds().rows()[0]["result"], "aborted");
+    // After a recovery, the leader may change while the command runs.
+    let (code, shown) = answer_prompt(&site.brokers(), "transaction abort-hanging --timeout 60s", || {
+        eventually("the partition is reassigned", || site.run("cluster reassign ledger 0:2").code == 0);
+        eventually("all nodes know the new leader", || {
+            site.nodes
+                .values()
+                .all(|it| leader(&it.bootstrap, "ledger", 0).is_ok_and(|it| it == site.nodes[&2].bootstrap))
+        });
+        "yes\n".to_owned()
+    });
+    assert!(code == Some(0) && shown.contains("aborted"), "{shown}");
     assert_eq!(site.committed("ledger"), ["behind"]);
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod ports;
 pub(crate) mod rabbitmq;
 pub(crate) mod seed;
 mod sockets;
+pub(crate) mod terminal;
 pub(crate) mod tokens;
 pub(crate) mod toolchain;
 pub(crate) mod wait;
