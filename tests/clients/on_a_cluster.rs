@@ -245,7 +245,7 @@ fn script(mut interpreter: Command, path: &str) -> Command {
 #[test]
 #[ignore = ".ci/run interop"]
 fn franz_go() {
-    case_of_program(40, || Command::new(toolchain::franz_go()));
+    case_of_program(20, || Command::new(toolchain::franz_go()));
 }
 
 #[test]
