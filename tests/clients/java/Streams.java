@@ -51,8 +51,9 @@ public class Streams {
             Map<TopicPartition, Long> ends = new HashMap<>();
             for (TopicPartition one : partitions)
                 ends.put(one, admin.listOffsets(Map.of(one, OffsetSpec.latest())).partitionResult(one).get().offset());
+            long deadline = System.nanoTime() + 60_000_000_000L;
             while (partitions.stream().anyMatch(it -> consumer.position(it) < ends.get(it))) {
-                check(System.nanoTime() < END, "the end does not come: " + ends);
+                check(System.nanoTime() < deadline, "the end does not come: " + ends + ", at " + partitions.stream().map(consumer::position).toList());
                 consumer.poll(Duration.ofMillis(100)).forEach(records::add);
             }
         }
@@ -149,9 +150,11 @@ public class Streams {
                 written++;
             }
         }
+        // the application has started twice by now, which can take a minute
+        long deadline = System.nanoTime() + 100_000_000_000L;
         // the results are committed together with these offsets
         for (long done = 0; done < written; Thread.sleep(50)) {
-            check(System.nanoTime() < END, done + " of " + written + " are done");
+            check(System.nanoTime() < deadline, done + " of " + written + " are done");
             done = 0;
             // each transaction's marker takes an offset, but only in the topic of the results
             for (OffsetAndMetadata offset : admin.listConsumerGroupOffsets(name).partitionsToOffsetAndMetadata().get().values()) done += offset.offset();
