@@ -5,7 +5,7 @@
 //! threads "worker-N"       runtimes for client connections, partitions and their replication (`node.threads`)
 //! thread "heartbeat"       runtime for heartbeats and votes between nodes, in a cluster
 //! thread "admin"           runtime for metrics, signals, clock correction and housekeeping
-//! thread "http"            runtime for the HTTP API and gRPC, if enabled
+//! threads "http-N"         runtimes for the HTTP API and gRPC, if enabled
 //! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
 //! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
@@ -55,7 +55,10 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
-use replication::{ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, supervise};
+use replication::{
+    ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, supervise,
+    workers::{Worker, follow_load},
+};
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -322,25 +325,26 @@ async fn serve(
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
-    let mut http_thread = None;
+    let affordable = alluvium_service::limits::memory_budget(&broker.config) / HTTP_THREAD_BYTES;
+    let http_threads = (0..node.workers().len().div_ceil(2).min(affordable).max(1))
+        .filter(|_| http.is_some() || registry.is_some())
+        .map(|number| RuntimeThread::start(&format!("http-{number}"), READER_NICE))
+        .collect::<Result<Vec<_>, _>>()
+        .context("could not start the HTTP threads")?;
     for port in http.into_iter().chain(registry) {
-        let thread = match &mut http_thread {
-            Some(thread) => thread,
-            none => none.insert(
-                RuntimeThread::start("http", READER_NICE).context("could not start the HTTP thread")?,
-            ),
-        };
-        accepting.push(thread.runtime.spawn(port.serve(
+        let balancer = Balancer::new(http_threads.iter().map(|it| Worker::on(&it.runtime)).collect());
+        accepting.push(http_threads[0].runtime.spawn(port.serve(
             Arc::clone(&broker),
             Arc::clone(&by_address),
             guests::of_http(mqtt.is_some()),
+            Box::new(move |connection| balancer.spawn_pinned(connection)),
         )));
     }
     let open_to = warn_about_open_ports(&broker.config, &sockets);
     let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
     for port in amqp.into_iter().chain(mqtt) {
         let balancer = Arc::clone(&balancer);
-        let spawn = move |connection| balancer.spawn(connection);
+        let spawn = move |connection| balancer.spawn_pinned(connection);
         accepting.push(tokio::spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), spawn)));
     }
     for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
@@ -365,15 +369,16 @@ async fn serve(
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
     #[cfg(target_os = "linux")]
     {
-        let others = http_thread.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
+        let others = http_threads.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
         let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
         let runtimes = runtimes.chain([runtime::Handle::current()]).collect();
         admin_thread.runtime.spawn(memory::release_periodically(runtimes));
     }
     // `/livez` reports on the runtimes that tick.
-    for runtime in node.workers().iter().chain([&runtime::Handle::current()]) {
+    for runtime in node.workers().iter().map(Worker::thread).chain([&runtime::Handle::current()]) {
         runtime.spawn(admin.clone().tick());
     }
+    tokio::spawn(follow_load(node.workers().to_vec()));
     admin.started(operator);
     tracing::info!(
         node_id = addresses.node_id,
@@ -418,7 +423,7 @@ async fn serve(
         task.abort();
     }
     drain(&broker).await;
-    RuntimeThread::stop_all(http_thread);
+    RuntimeThread::stop_all(http_threads);
     node.shutdown().await;
     broker.stop_tracing();
     tracing::info!("stopped");
@@ -428,6 +433,9 @@ async fn serve(
     }
 }
 
+/// The memory budget for each HTTP thread, which decompresses records and builds responses before it can charge them.
+/// There is at most one such thread for two workers, so that HTTP leaves cores to Kafka clients.
+const HTTP_THREAD_BYTES: usize = 64 << 20;
 /// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
 const START_AFTER_STOP: Duration = Duration::from_secs(2);
 /// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep

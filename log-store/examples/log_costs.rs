@@ -74,7 +74,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     while offset < end {
         let read = log.read(offset, 1 << 20, true, end, Waiting::ForDisk)?;
         for slice in &read.slices {
-            if let LogSlice::Bytes(bytes) = slice {
+            if let LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) = slice {
                 black_box(bytes.len());
             }
             slices += 1;

@@ -17,7 +17,7 @@
 //!    record refers to are kept (`unclaimed`).
 //! 6. The first failed sync, WAL write or checkpoint write is fatal: nothing more is acknowledged, the process aborts,
 //!    and recovery determines what is durable at the next startup. A failed segment write stops only its own Raft
-//!    group.
+//!    group. If its batches are already in the WAL, no checkpoint covers them before they are saved elsewhere.
 //!
 //! | modules, in reading order | contents |
 //! | --- | --- |

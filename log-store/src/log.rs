@@ -64,8 +64,10 @@ use crate::{
 /// A zero-copy slice of the log.
 #[derive(Clone, Debug)]
 pub enum LogSlice {
-    /// Bytes in memory or in a memory-mapped file.
+    /// Bytes on the heap.
     Bytes(Bytes),
+    /// Bytes of a memory-mapped file.
+    Mapped(Bytes),
     /// A range of a file, for `sendfile` on a thread that may wait for the disk.
     File {
         /// Remains readable while this handle exists, even if the file is unlinked.
@@ -466,6 +468,12 @@ impl Log {
             segment.forget();
             segment.cancel_rewrite();
         }
+    }
+
+    /// Whether compaction or a key index reads this log.
+    pub fn is_read_by_key(&self) -> bool {
+        let config = &self.state().config;
+        config.cleanup_policy.compact || config.has_key_index
     }
 
     pub fn config(&self) -> LogConfig {

@@ -5,13 +5,15 @@
 //!   1  load the checkpoint (or its copy); sync the WAL; read the rounds after the checkpoint
 //!   2  apply their records in memory, which gives each replica's log end, purge point and vote without reading a segment
 //!   3  delete the directories of dropped replicas and move unreferenced ones aside; compare each surviving batch header
-//!      with its segment, and on a mismatch rewrite that replica's batches from the WAL
+//!      with its segment, and on a mismatch rewrite that replica's batches from there on
 //!   4  open each log: truncate it to its end and verify every batch written since the checkpoint
-//!   5  if a log fails to open, rewrite its batches from the WAL and retry
+//!   5  if a log fails to open, rewrite all its batches from the WAL and retry
 //!   6  mark the WAL's batches as unsynced in their segments and resume the WAL after the last round; the next
 //!      checkpoint releases the rounds
 //! ```
-//! After kill -9 the segments are complete, because their data is still in the page cache. Recovery then writes no batches and reads only the WAL records and the unverified segment tails. After a power failure it rewrites the batches that never reached the disk.
+//! After kill -9 the segments lack only the last moment's batches, because the others are still in the page cache.
+//! Recovery then reads only the WAL records and the unverified segment tails. After a power failure it rewrites the
+//! batches that never reached the disk.
 //!
 //! In unusual cases, recovery does not resume the existing WAL. Instead, it copies every batch from the WAL to its
 //! segment and syncs everything. It then starts an empty WAL with a checkpoint and a new salt, all before the node
@@ -65,7 +67,7 @@ use std::{
     sync::Arc,
 };
 
-pub use self::spill::forget as forget_rescued;
+pub use self::spill::{end_rescue, forget as forget_rescued, keep as keep_rescued, rescue};
 use self::{history::History, redo::Redo, ring::Ring};
 pub use crate::error::doctor;
 use crate::{

@@ -14,6 +14,7 @@
 //! `sync` makes a segment durable. `index` maintains the index files, whose formats are defined in
 //! [`offset_index`], [`time_index`] and [`raft_file`].
 
+mod eviction;
 mod index;
 mod mapped;
 pub mod offset_index;
@@ -30,7 +31,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -86,6 +87,9 @@ pub struct Segment {
     /// sync. This mutex is held during that write, and while the file is truncated.
     found: Mutex<Range<u64>>,
     persisted: Mutex<Persisted>,
+    eviction: eviction::Eviction,
+    /// The end of the disk space that is reserved for delayed writes.
+    reserved: AtomicU64,
     /// While this is `false`, the next read triggers a verification of the segment. It is `true` if this process
     /// created the segment, or if an earlier read already triggered the verification.
     checked: AtomicBool,
@@ -126,6 +130,8 @@ impl Segment {
             unsynced: Mutex::default(),
             found: Mutex::default(),
             persisted: Mutex::default(),
+            eviction: Default::default(),
+            reserved: AtomicU64::new(0),
             checked: AtomicBool::new(false),
             corrupt: Mutex::default(),
         })
@@ -290,7 +296,7 @@ impl Segment {
             return Err(LogStoreError::cut_short(&self.path(), len, position));
         }
         if let Err(error) = open.file.write_all_at(pieces, position) {
-            // Undo the partial write. It was never acknowledged, and the log will be reopened at its durable end.
+            // Undo the partial write. The log will be reopened at its durable end.
             if let Err(error) = open.file.set_len(position) {
                 tracing::warn!(%error, path = %self.path().display(), "failed to truncate the segment after a failed write");
             }
@@ -337,6 +343,7 @@ impl Segment {
             let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
             file.set_len(bytes).map_err(LogStoreError::io("cut", &path))?;
             found.end = found.end.min(bytes);
+            self.reserved.store(0, Ordering::Relaxed);
         }
         Ok(())
     }

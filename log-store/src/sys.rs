@@ -94,6 +94,11 @@ pub(crate) fn pages(bytes: usize) -> MmapMut {
     pages
 }
 
+/// Whether the process has a limit on the size of its files.
+pub fn limits_file_size() -> bool {
+    rustix::process::getrlimit(rustix::process::Resource::Fsize).current.is_some()
+}
+
 /// The host's name, if it has one.
 pub fn host_name() -> Option<String> {
     let mut name = [0_u8; 256];

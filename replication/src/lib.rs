@@ -19,7 +19,8 @@
 //! | --- | --- |
 //! | [`partition`] | local replicas: appends, reads, producer state |
 //! | [`raft`] | openraft adapters |
-//! | [`storage`] | group commit and checkpoints |
+//! | [`storage`] | group commit, delayed segment writes and checkpoints |
+//! | [`workers`] | the threads that run the partitions |
 //! | [`metadata`] | replicated cluster state, the controller and its client |
 //! | `peers` | connections between nodes |
 //! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
@@ -66,6 +67,7 @@ mod supervisor;
 mod tasks;
 #[cfg(test)]
 mod tests;
+pub mod workers;
 
 /// A hash map whose order is the same in every run, so that a simulation can be repeated. Only for keys that clients
 /// cannot choose.
@@ -102,6 +104,7 @@ pub use peers::net::{PeerEncryption, Stream};
 pub use storage::flusher::FlusherStats;
 pub use storage::space::DiskSpace;
 pub use supervisor::supervise;
+pub use workers::Worker;
 
 /// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -652,7 +652,7 @@ impl MetadataImage {
 /// Returns a slice's bytes. Reads them from the file if they are not in memory.
 fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
     match slice {
-        LogSlice::Bytes(bytes) => Ok(bytes),
+        LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => Ok(bytes),
         LogSlice::File { file, position, len } => {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, position).map_err(unreadable)?;

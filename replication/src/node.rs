@@ -98,9 +98,9 @@ impl Node {
         self.context.partition(topic.id, partition).filter(|it| it.replica() == replica)
     }
 
-    /// The runtimes that share the partitions.
-    pub fn workers(&self) -> &[tokio::runtime::Handle] {
-        &self.context.options.runtimes
+    /// The workers that share the partitions.
+    pub fn workers(&self) -> &[crate::Worker] {
+        self.context.replicas.workers()
     }
 
     /// The largest number of replicas that a node can hold.

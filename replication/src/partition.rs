@@ -89,7 +89,7 @@ use crate::{
         snapshot::{Members, SnapshotContents},
         state_machine::StateMachine,
     },
-    storage::{background::Files, lane::Lane, space::Space},
+    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
 };
 
 /// Which records consumers can see.
@@ -287,6 +287,7 @@ pub struct Partition {
     /// `acks=1` appends waiting for local durability, in index order.
     local: Mutex<VecDeque<(u64, Appended, Ticket)>>,
     unsent: Mutex<Unsent>,
+    backlog: Backlog,
     /// Cached aborted transactions of closed segments, for `read_committed` fetches.
     closed: ClosedSegments,
     /// Start offsets of the segments in which no batch has been applied yet. When the first batch of such a segment is
@@ -380,7 +381,7 @@ impl Partition {
     }
 
     /// The runtime of the partition's Raft task. Work that follows each append is cheapest there.
-    pub fn runtime(&self) -> &tokio::runtime::Handle {
+    pub fn runtime(&self) -> &crate::Worker {
         self.lane.runtime()
     }
 
@@ -420,6 +421,18 @@ impl Partition {
     ) -> Result<ReadOutcome, ReplicationError> {
         self.follower_read_ms.store(self.now_ms(), Ordering::Relaxed);
         self.read_within(self.follower_offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
+    }
+
+    pub(crate) fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// Whether this is a follower whose records no consumer, cleaner or new coordinator is likely to read.
+    pub(crate) fn is_unread(&self) -> bool {
+        !self.internal
+            && self.has_remote_leader()
+            && !self.has_follower_readers()
+            && !self.log().is_read_by_key()
     }
 
     /// Whether consumers have recently read from this replica as a follower.

@@ -61,7 +61,7 @@ use self::{
     net::Net,
 };
 use crate::{
-    NodeOptions, Partition, lock,
+    NodeOptions, Partition, Worker, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     partition::replicas::Replicas,
     raft::{
@@ -215,21 +215,24 @@ impl Links {
 
 /// The runtimes that peer connections use.
 pub(crate) struct PeerRuntimes {
-    heartbeat: Handle,
-    control: Handle,
-    workers: Vec<Handle>,
+    heartbeat: Worker,
+    control: Worker,
+    workers: Vec<Worker>,
 }
 
 impl PeerRuntimes {
     /// Call this on the runtime that starts the node.
-    pub(crate) fn of(options: &NodeOptions) -> Self {
-        let (heartbeat, workers) = (options.heartbeat_runtime.clone(), options.runtimes.clone());
-        Self { heartbeat, control: Handle::current(), workers }
+    pub(crate) fn of(options: &NodeOptions, workers: Vec<Worker>) -> Self {
+        Self {
+            heartbeat: Worker::on(&options.heartbeat_runtime),
+            control: Worker::on(&Handle::current()),
+            workers,
+        }
     }
 
     /// The worker that runs a bulk connection. If there are more workers than connections, different values of `peer`
     /// choose different workers.
-    fn of_bulk(&self, index: u16, peer: usize) -> &Handle {
+    fn of_bulk(&self, index: u16, peer: usize) -> &Worker {
         let groups = self.workers.len().div_ceil(MAX_BULK_LINKS);
         &self.workers[(usize::from(index) + peer % groups * MAX_BULK_LINKS) % self.workers.len()]
     }

@@ -2,9 +2,11 @@
 //!
 //! - [`flusher`] writes *rounds*. A round is one group commit to the write-ahead log (WAL), whose set of files is the *ring*.
 //! - A `lane` is the flush queue of one runtime.
+//! - `write_behind` writes batches to their segments: those of a busy partition later, in large pieces.
 //! - `background` syncs and seals segments, writes checkpoints and deletes files.
 //! - `space` rejects appends before the disk is full.
 pub(crate) mod background;
 pub mod flusher;
 pub(crate) mod lane;
 pub(crate) mod space;
+pub(crate) mod write_behind;

@@ -1,15 +1,16 @@
 //! Type erasure for spawned tasks. Tokio's task machinery is compiled once for each type of future, and without
-//! boxes it is a tenth of this crate's code. A task that is spawned for each batch or request is not boxed.
+//! boxes it is a tenth of this crate's code.
 
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 pub(crate) fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+    test_hook! { let task = crate::tests::cluster::costs::counted(Box::pin(task)); }
     Box::pin(task)
 }
 
 pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(boxed(task))
+    crate::workers::spawn(boxed(task))
 }
 
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
@@ -20,4 +21,12 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
         let work = crate::tests::cluster::rare::for_another_thread(work);
     }
     tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
+}
+
+pub(crate) struct AbortOnDrop<T = ()>(pub(crate) JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }

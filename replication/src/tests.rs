@@ -8,6 +8,7 @@ pub(crate) mod planted;
 mod storage_model;
 mod threads;
 mod transactions;
+mod write_behind;
 
 use std::{
     collections::BTreeMap,
@@ -199,7 +200,7 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
 
 fn batches_of(slices: Vec<LogSlice>) -> Vec<RecordBatch> {
     let pieces = slices.into_iter().map(|slice| match slice {
-        LogSlice::Bytes(bytes) => bytes.to_vec(),
+        LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes.to_vec(),
         LogSlice::File { file, position, len } => {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, position).unwrap();

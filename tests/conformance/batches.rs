@@ -82,7 +82,7 @@ pub(crate) fn bytes(records: &Records) -> Bytes {
     let mut all = BytesMut::new();
     for slice in &records.0 {
         match slice {
-            LogSlice::Bytes(bytes) => all.extend_from_slice(bytes),
+            LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => all.extend_from_slice(bytes),
             other => panic!("{other:?} was decoded from the wire"),
         }
     }

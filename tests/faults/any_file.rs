@@ -283,7 +283,7 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
         }
         for slice in read.slices {
             let mut bytes = match slice {
-                LogSlice::Bytes(bytes) => bytes,
+                LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes,
                 LogSlice::File { file, position, len } => {
                     let mut bytes = vec![0; len];
                     file.read_exact_at(&mut bytes, position).map_err(|error| format!("sending: {error}"))?;

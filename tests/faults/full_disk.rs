@@ -162,6 +162,25 @@ fn a_full_disk_rejects_produce_and_recovers_by_itself() {
     assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("a response"), (0, 99));
 }
 
+/// Recovery must write the batches that a busy partition had acknowledged, but not yet written to its segment.
+#[test]
+#[ignore = ".ci/run system"]
+fn a_broker_that_was_killed_under_load_starts_on_a_full_disk() {
+    let disk = SmallDisk::mount(160);
+    let arguments = ["--set", "wal.file.bytes=4194304"];
+    let data = disk.path().join("data");
+    let mut broker = Broker::on(&data, &arguments);
+    let mut connection = connect(&broker);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
+    for next in (0..10_000).step_by(100) {
+        let batch = peer::batch(&values(TOPIC, next..next + 100));
+        assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("a response").0, 0);
+    }
+    broker.kill();
+    disk.fill("more");
+    assert_eq!(read(&Broker::on(&data, &arguments), TOPIC), values(TOPIC, 0..10_000));
+}
+
 /// Once the file system turns read-only, no write is acknowledged. After a remount and restart, all earlier
 /// acknowledged records are present.
 #[test]

@@ -442,5 +442,5 @@ fn protocols_that_are_not_used_have_no_port_topic_or_thread() {
     let threads = std::fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap();
     let names =
         Vec::from_iter(threads.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("comm")).ok()));
-    assert!(names.iter().any(|it| it == "http\n") && names.iter().all(|it| it != "otlp\n"), "{names:?}");
+    assert!(names.iter().any(|it| it == "http-0\n") && names.iter().all(|it| it != "otlp\n"), "{names:?}");
 }

@@ -24,13 +24,14 @@ use self::json::{ConsumedRecord, ProducedRecord};
 /// Copies the bytes of all slices into one buffer. May block on disk I/O.
 pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
     let size = |slice: &LogSlice| match slice {
-        LogSlice::Bytes(bytes) => bytes.len(),
+        LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes.len(),
         LogSlice::File { len, .. } => *len,
     };
     let mut all = Vec::with_capacity(slices.iter().map(size).sum());
     for slice in slices {
         match slice {
-            LogSlice::Bytes(bytes) => copy_mapped(bytes, &mut all)?,
+            LogSlice::Bytes(bytes) => all.extend_from_slice(bytes),
+            LogSlice::Mapped(bytes) => copy_mapped(bytes, &mut all)?,
             LogSlice::File { file, position, len } => {
                 let begin = all.len();
                 all.resize(begin + len, 0);

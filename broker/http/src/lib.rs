@@ -3,7 +3,7 @@
 //! ```text
 //! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> service operation
 //! ```
-//! The HTTP server runs on its own thread, so that JSON processing does not delay Kafka clients. Any node serves
+//! The HTTP server has threads of its own, so that JSON processing does not delay Kafka clients. Any node serves
 //! requests for the whole cluster. `broker/HTTP.md` is the manual.
 
 mod access_keys;
@@ -59,6 +59,7 @@ use alluvium_service::{
 };
 use anyhow::Context as _;
 use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
+use futures_util::future::BoxFuture;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
@@ -179,7 +180,14 @@ impl Port {
         if self.authenticator.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
     }
 
-    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress, guests: Guests) {
+    /// Accepts connections, and passes each one's task to `spawn`.
+    pub async fn serve(
+        self,
+        broker: Arc<Broker>,
+        by_address: ByAddress,
+        guests: Guests,
+        spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send>,
+    ) {
         let guests = (!self.is_registry_only).then_some(guests);
         let (guard, http2) = (Arc::new(Guard::new(&broker.config, &self, guests)), guests.map(|it| it.http2));
         // Build the router lazily, so that it costs nothing if HTTP is never used.
@@ -194,18 +202,27 @@ impl Port {
             let mut context = Context::new(peer, self.listener);
             (context.client_id, context.api) = ("http".into(), "HTTP");
             let user = User::new(Caller { broker: Arc::clone(&broker), context }, slot);
-            tokio::spawn(serve_connection(stream, user, self.authenticator.clone(), router.clone(), http2));
+            // The socket is registered with the runtime that serves it.
+            let Ok(stream) = stream.into_std() else { continue };
+            spawn(Box::pin(serve_connection(
+                stream,
+                user,
+                self.authenticator.clone(),
+                router.clone(),
+                http2,
+            )));
         }
     }
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    stream: std::net::TcpStream,
     mut user: User,
     authenticator: Option<Arc<Authenticator>>,
     router: Router,
     http2: Option<Server>,
 ) {
+    let Ok(stream) = TcpStream::from_std(stream) else { return };
     let broker = Arc::clone(&user.broker);
     if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {
         return;
@@ -241,7 +258,11 @@ async fn serve_connection(
 }
 
 fn guarded(router: Router, guard: Arc<Guard>) -> Router {
-    router.layer(DefaultBodyLimit::disable()).layer(middleware::from_fn_with_state(guard, guard::admit))
+    // Without `with_state`, each request would build its handler's middleware again.
+    router
+        .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn_with_state(guard, guard::admit))
+        .with_state(())
 }
 
 /// Tools check a registry with `GET /`.

@@ -29,6 +29,7 @@ use std::{
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
+    thread::ThreadId,
     time::Duration,
 };
 
@@ -99,6 +100,7 @@ pub async fn serve(
     listener: usize,
     authenticator: Option<Arc<Authenticator>>,
 ) {
+    let thread = std::thread::current().id();
     let context = RequestContext::new(peer, listener);
     let admitted = match &authenticator {
         _ if !quotas::admit(&broker, peer.ip()).await => Err(Close::Rate),
@@ -107,7 +109,8 @@ pub async fn serve(
     };
     let close = match admitted {
         Ok(admitted) => {
-            serve_requests(&broker, admitted, authenticator.as_ref().and_then(|it| it.sasl.as_ref())).await
+            serve_requests(&broker, admitted, thread, authenticator.as_ref().and_then(|it| it.sasl.as_ref()))
+                .await
         }
         Err(close) => close,
     };
@@ -118,7 +121,13 @@ pub async fn serve(
     }
 }
 
-async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Option<&Sasl>) -> Close {
+/// `thread` is the one whose runtime polls for the socket's events.
+async fn serve_requests(
+    broker: &Arc<KafkaBroker>,
+    admitted: Admitted,
+    mut thread: ThreadId,
+    sasl: Option<&Sasl>,
+) -> Close {
     let Admitted { mut socket, context, incoming, session } = admitted;
     let _place =
         match alluvium_service::access::connections::UserConnectionSlot::take(broker, &context.principal) {
@@ -130,6 +139,10 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
     let close = loop {
         let paused = std::future::poll_fn(|context| {
             stopping.register(context.waker());
+            if std::mem::replace(&mut thread, std::thread::current().id()) != thread {
+                // The worker has moved. A socket that cannot follow only costs wakeups.
+                _ = socket.register_here();
+            }
             connection.poll(&mut socket, context)
         });
         let handshake = match paused.await {
@@ -632,7 +645,7 @@ impl Connection {
             if let Some(remote) = &phases.remote {
                 remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
             }
-            share.charge(response.memory(api::sends_from_files(api)));
+            share.charge(response.memory());
             self.output.push(response, share, now, &phases.send);
             self.last_active = now;
         }

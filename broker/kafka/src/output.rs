@@ -42,7 +42,7 @@ const SLICES: usize = 128;
 
 fn len(piece: &Piece) -> usize {
     match piece {
-        Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes)) => bytes.len(),
+        Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => bytes.len(),
         Piece::Slice(LogSlice::File { len, .. }) => *len,
     }
 }
@@ -57,10 +57,17 @@ pub struct EncodedResponse {
 }
 
 impl EncodedResponse {
-    /// The bytes to charge to the memory budget for this response. If `from_files` is set, the records are sent from
-    /// the page cache and are not counted.
-    pub(crate) fn memory(&self, from_files: bool) -> usize {
-        self.pieces.iter().filter(|piece| !from_files || matches!(piece, Piece::Encoded(_))).map(len).sum()
+    pub(crate) fn size(&self) -> usize {
+        self.pieces.iter().map(len).sum()
+    }
+
+    /// The bytes to charge to the memory budget for this response. Records in the page cache are not counted.
+    pub(crate) fn memory(&self) -> usize {
+        self.pieces
+            .iter()
+            .filter(|it| matches!(it, Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_))))
+            .map(len)
+            .sum()
     }
 }
 
@@ -151,7 +158,7 @@ impl Output {
         loop {
             let sent = match self.pieces.front() {
                 None => break,
-                Some(Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_))) => {
+                Some(Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_) | LogSlice::Mapped(_))) => {
                     if turn == 0 {
                         context.waker().wake_by_ref();
                         return Poll::Pending;
@@ -181,7 +188,11 @@ impl Output {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let (mut count, mut left) = (0, limit);
         for piece in self.pieces.iter().take(SLICES) {
-            let (Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes))) = piece else { break };
+            let (Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes))) =
+                piece
+            else {
+                break;
+            };
             if left == 0 {
                 break;
             }
@@ -267,7 +278,9 @@ impl Output {
                 continue;
             }
             match piece {
-                Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes)) => bytes.advance(sent),
+                Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => {
+                    bytes.advance(sent)
+                }
                 Piece::Slice(LogSlice::File { position, len, .. }) => {
                     *position += sent as u64;
                     *len -= sent;

@@ -359,7 +359,7 @@ impl Writer {
         let mut whole = BytesMut::new();
         for piece in self.finish() {
             match piece {
-                Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes)) => {
+                Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => {
                     whole.extend_from_slice(&bytes)
                 }
                 Piece::Slice(other) => panic!("{other:?} is not in memory"),
@@ -587,7 +587,7 @@ impl Records {
     /// Returns the record bytes. Only valid for a decoded message, whose records are a single in-memory slice.
     pub fn into_bytes(self) -> Bytes {
         match self.0.into_iter().next() {
-            Some(LogSlice::Bytes(bytes)) => bytes,
+            Some(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => bytes,
             Some(LogSlice::File { .. }) | None => Bytes::new(),
         }
     }
@@ -595,7 +595,7 @@ impl Records {
     /// Total size in bytes.
     pub fn len(&self) -> usize {
         let len = |slice: &LogSlice| match slice {
-            LogSlice::Bytes(bytes) => bytes.len(),
+            LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes.len(),
             LogSlice::File { len, .. } => *len,
         };
         self.0.iter().map(len).sum()

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    os::fd::AsFd,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -19,6 +20,16 @@ pub enum Socket {
 }
 
 impl Socket {
+    /// Lets the current runtime poll for the socket's events. After a failure, the previous one still does.
+    pub fn register_here(&mut self) -> io::Result<()> {
+        let stream = match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => stream.get_mut().0.get_mut(),
+        };
+        *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
+
     /// Writes all of `bytes` and flushes.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {

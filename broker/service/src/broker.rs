@@ -120,7 +120,7 @@ impl Broker {
     }
 
     /// A runtime for an operation that did not arrive on a Kafka connection. The workers take turns.
-    pub(crate) fn worker(&self) -> &tokio::runtime::Handle {
+    pub(crate) fn worker(&self) -> &replication::Worker {
         let workers = self.node.workers();
         &workers[self.next_worker.fetch_add(1, Ordering::Relaxed) % workers.len()]
     }

@@ -97,7 +97,7 @@ pub(crate) fn append(
             // On the thread of a local replica, an append needs no wakeup.
             let replica = broker.partitions.replica(&topic, index).ok();
             let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
-            runtime.spawn(serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
+            crate::tasks::spawn_on(runtime, serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
             lane
         });
         lane.push(record, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {

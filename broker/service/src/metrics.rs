@@ -471,7 +471,7 @@ fn storage(broker: &Broker, families: &mut Families) {
 /// request handler pools, so both of Kafka's metrics get the same value.
 fn idle_ratios(broker: &Broker, families: &mut Families) {
     let now = broker.clock.instant();
-    let workers = broker.node.workers();
+    let workers = Vec::from_iter(broker.node.workers().iter().map(replication::Worker::thread));
     let busy = workers.iter().map(|worker| worker.metrics().worker_total_busy_duration(0)).sum::<Duration>();
     let busy = busy / u32::try_from(workers.len()).unwrap_or(u32::MAX);
     let last = std::mem::replace(
@@ -487,6 +487,8 @@ fn idle_ratios(broker: &Broker, families: &mut Families) {
         let help = "Fraction of time that the worker threads were idle on average since the last scrape, from 0 to 1";
         families.add(name, "gauge", help, &[], idle);
     }
+    let in_use = 1 + broker.node.workers().iter().filter(|it| it.host() > 0).count();
+    families.add("alluvium_worker_threads_in_use", "gauge", "Threads that run the workers", &[], in_use);
 }
 
 /// Number of series for each offset that a group committed.

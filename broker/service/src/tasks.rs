@@ -7,14 +7,15 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use tokio::{runtime::Handle, sync::oneshot, task::JoinHandle};
+use replication::{Worker, workers};
+use tokio::{sync::oneshot, task::JoinHandle};
 
 pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(task.boxed())
+    workers::spawn(task.boxed())
 }
 
 pub(crate) fn spawn_on<T: Send + 'static>(
-    runtime: &Handle,
+    runtime: &Worker,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     runtime.spawn(task.boxed())
@@ -23,7 +24,7 @@ pub(crate) fn spawn_on<T: Send + 'static>(
 /// Starts `task` on `runtime`. Dropping the returned future cancels it. The result is `None` if it panics or the broker is
 /// shutting down.
 pub(crate) fn run_on<T: Send + 'static>(
-    runtime: &Handle,
+    runtime: &Worker,
     task: impl Future<Output = T> + Send + 'static,
 ) -> Cancellable<T> {
     let (sender, result) = oneshot::channel();

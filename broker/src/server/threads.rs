@@ -1,7 +1,7 @@
 //! The server's threads, each with a runtime of its own.
 //!
-//! A task stays on the worker that it was spawned on. One work-stealing runtime would cost about the same CPU time (see
-//! `broker/ARCHITECTURE.md`), but a partition's tasks could then run at the same time, and on any core.
+//! One work-stealing runtime would cost about the same CPU time as workers on all threads, but a partition's tasks
+//! could then run at the same time.
 
 use std::{
     io,
@@ -14,7 +14,9 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{FutureExt, future::BoxFuture};
 use log_store::sys;
+use replication::Worker;
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
@@ -23,7 +25,8 @@ use tokio::{
 /// Niceness of the blocking threads, which read from the disk for consumers and followers. Their priority is lowered so
 /// that the write path gets the CPU first.
 pub(super) const READER_NICE: i32 = 10;
-/// The workers share this many blocking threads, but each has at least `MIN_BLOCKING_THREADS`.
+/// The workers share this many blocking threads, but each has at least `MIN_BLOCKING_THREADS`. The first thread has the
+/// full number, because it may run all workers.
 pub(super) const BLOCKING_THREADS: usize = 16;
 const MIN_BLOCKING_THREADS: usize = 4;
 /// How long shutdown waits for threads that are blocked on a slow disk.
@@ -47,8 +50,9 @@ impl RuntimeThread {
 
     /// Starts the threads that share the client connections and the partitions.
     pub(super) fn start_workers(count: usize) -> io::Result<Vec<Self>> {
-        let blocking_threads = (BLOCKING_THREADS / count).max(MIN_BLOCKING_THREADS);
+        let share = (BLOCKING_THREADS / count).max(MIN_BLOCKING_THREADS);
         let start = |number| {
+            let blocking_threads = if number == 0 { BLOCKING_THREADS } else { share };
             Self::start_with(format!("worker-{number}"), reader_runtime(blocking_threads), DISK_TIMEOUT)
         };
         (0..count).map(start).collect()
@@ -98,12 +102,12 @@ pub(super) fn reader_runtime(blocking_threads: usize) -> Builder {
 /// Assigns each new client connection to the worker that has the fewest. Workers with equally many take turns.
 pub(super) struct Balancer {
     /// Each worker, and a reference count that is one higher than its number of connections.
-    workers: Vec<(Handle, Arc<()>)>,
+    workers: Vec<(Worker, Arc<()>)>,
     turn: AtomicUsize,
 }
 
 impl Balancer {
-    pub(super) fn new(workers: Vec<Handle>) -> Self {
+    pub(super) fn new(workers: Vec<Worker>) -> Self {
         Self {
             workers: workers.into_iter().map(|worker| (worker, Arc::default())).collect(),
             turn: AtomicUsize::new(0),
@@ -111,15 +115,23 @@ impl Balancer {
     }
 
     pub(super) fn spawn(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        let (turn, count) = (self.turn.load(Ordering::Relaxed), self.workers.len());
+        let (worker, counted) = self.next();
+        worker.spawn(connection.map(|()| drop(counted)).boxed());
+    }
+
+    /// Keeps a connection on its worker's own thread, because it has sockets and tasks that cannot follow the worker.
+    pub(super) fn spawn_pinned(&self, connection: BoxFuture<'static, ()>) {
+        let (worker, counted) = self.next();
+        worker.thread().spawn(connection.map(|()| drop(counted)).boxed());
+    }
+
+    fn next(&self) -> (Worker, Arc<()>) {
+        let turn = self.turn.load(Ordering::Relaxed);
+        let count = self.workers.len();
         let indexes = (turn..turn + count).map(|index| index % count);
         let index = indexes.min_by_key(|index| Arc::strong_count(&self.workers[*index].1)).unwrap_or(0);
         self.turn.store(index + 1, Ordering::Relaxed);
-        let (worker, counted) = self.workers[index].clone();
-        worker.spawn(async move {
-            let _counted = counted;
-            connection.await;
-        });
+        self.workers[index].clone()
     }
 }
 
@@ -130,7 +142,7 @@ mod tests {
     #[test]
     fn a_connection_goes_to_the_worker_with_the_fewest() {
         let workers = RuntimeThread::start_workers(3).unwrap();
-        let balancer = Balancer::new(workers.iter().map(|it| it.runtime.clone()).collect());
+        let balancer = Balancer::new(workers.iter().map(|it| Worker::on(&it.runtime)).collect());
         let connect = || {
             let ((close, closed), (sender, thread)) = (oneshot::channel::<()>(), mpsc::channel());
             balancer.spawn(async move {

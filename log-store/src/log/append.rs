@@ -2,8 +2,13 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::{Log, State, TailBatch, entry::Entry, write::QueuedWrite};
 use crate::{ControlEntry, LogId, RecordBatch};
+
+/// A batch of this size is a fair share of its receive buffer, and copying it would cost more than it saves.
+const SHARED_BYTES: usize = 8 << 10;
 
 impl Log {
     /// Appends entries, making them readable immediately. Assigns each batch its base offset, leader epoch and file
@@ -92,6 +97,34 @@ impl Log {
         state.place = (segment.base_offset(), position + header.size() as u64);
         state.next_offset = next_offset;
         QueuedWrite::Batch { log_id, segment, position, batch }
+    }
+
+    /// Reserves disk space for writes that are made later, possibly by recovery. Returns whether that succeeded.
+    pub fn reserve(&self, writes: &[QueuedWrite]) -> bool {
+        writes.iter().all(|write| match write {
+            QueuedWrite::Control { .. } => true,
+            QueuedWrite::Batch { segment, position, batch, .. } => segment
+                .reserve_ahead(*position..position + batch.size() as u64, || {
+                    self.state().config.segment_bytes
+                }),
+        })
+    }
+
+    /// Gives small batches that will stay in memory an allocation of their own. As slices of a receive buffer, they
+    /// would keep all of it alive.
+    pub fn detach(&self, writes: &mut [QueuedWrite]) {
+        for write in writes {
+            let QueuedWrite::Batch { log_id, batch, .. } = write else { continue };
+            if batch.size() >= SHARED_BYTES {
+                continue;
+            }
+            batch.records = Bytes::copy_from_slice(&batch.records);
+            let tail = &mut self.state().tail;
+            let at = tail.partition_point(|it| it.log_id.index < log_id.index);
+            if let Some(held) = tail.get_mut(at).filter(|it| it.log_id == *log_id) {
+                held.records = Some(batch.records.clone());
+            }
+        }
     }
 
     /// Marks entries up to `index` as written to their segments, and drops their records from memory.

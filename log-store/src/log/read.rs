@@ -39,6 +39,7 @@ fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T,
 }
 
 /// A snapshot of a segment's metadata, usable without holding the log's lock.
+#[derive(Clone)]
 pub(super) struct View {
     pub(super) segment: Arc<Segment>,
     pub(super) stats: SegmentStats,
@@ -138,16 +139,34 @@ impl State {
     /// Locates the first appended byte that has not been written to a segment file yet. Returns (segment base offset,
     /// position in the segment).
     pub(super) fn unwritten_from(&self) -> Option<(i64, u64)> {
-        let at = self.tail.partition_point(|batch| batch.log_id.index < self.written);
-        self.tail.get(at).map(|batch| (batch.segment, batch.position))
+        self.first_unwritten().map(|batch| (batch.segment, batch.position))
+    }
+
+    pub(super) fn first_unwritten(&self) -> Option<&super::TailBatch> {
+        self.tail.get(self.tail.partition_point(|batch| batch.log_id.index < self.written))
+    }
+
+    /// The batches of a segment that are in the in-memory tail, from `position` on.
+    fn tail_from(&self, segment: i64, position: u64) -> impl Iterator<Item = &super::TailBatch> {
+        let first = self.tail.partition_point(|batch| (batch.segment, batch.position) < (segment, position));
+        self.tail.range(first..).take_while(move |batch| batch.segment == segment)
+    }
+
+    /// How many of the bytes that `view` covers are in the file by now.
+    fn written_bytes(&self, view: &View) -> u64 {
+        self.written_of(view.segment.base_offset(), view.stats.bytes).min(view.stats.bytes)
+    }
+
+    fn written_of(&self, base_offset: i64, bytes: u64) -> u64 {
+        match self.unwritten_from() {
+            Some((segment, position)) if segment == base_offset => position,
+            Some((segment, _)) if segment < base_offset => 0,
+            _ => bytes,
+        }
     }
 
     pub(super) fn view(&self, slot: &Slot) -> View {
-        let written = match self.unwritten_from() {
-            Some((segment, position)) if segment == slot.base_offset() => position,
-            Some((segment, _)) if segment < slot.base_offset() => 0,
-            _ => slot.stats.bytes,
-        };
+        let written = self.written_of(slot.base_offset(), slot.stats.bytes);
         View {
             segment: Arc::clone(&slot.segment),
             stats: slot.stats,
@@ -382,7 +401,7 @@ impl Log {
             let offset = upper_bound.min(view.stats.end_offset);
             (end, known_end.map(|_| offset))
         } else {
-            self.boundary_below(&view, &mut open, start, start + max_bytes, at_least_one, waiting)?
+            self.boundary_below(&mut view, &mut open, start, start + max_bytes, at_least_one, waiting)?
         };
         if stop <= start {
             return Ok(None);
@@ -413,7 +432,7 @@ impl Log {
     /// returns the end of the first batch instead.
     fn boundary_below(
         &self,
-        view: &View,
+        view: &mut View,
         open: &mut Option<Arc<OpenSegment>>,
         start: u64,
         limit: u64,
@@ -423,23 +442,13 @@ impl Log {
         let base_offset = view.segment.base_offset();
         {
             let state = self.state();
-            let in_tail = |position: u64| {
-                let end = |batch: &super::TailBatch| batch.position + batch.size;
-                state
-                    .tail
-                    .iter()
-                    .rev()
-                    .filter(|batch| batch.segment == base_offset)
-                    .find(|batch| end(batch) <= position && batch.position >= start)
-                    .map(|batch| (end(batch), Some(batch.next_offset)))
-            };
-            if let Some(found) = in_tail(limit) {
-                return Ok(found);
+            let fitting = state.tail_from(base_offset, start).take_while(|it| it.position + it.size <= limit);
+            if let Some(batch) = fitting.last() {
+                return Ok((batch.position + batch.size, Some(batch.next_offset)));
             }
             // No in-memory batch ends within the limit. So if the batch at `start` is in memory, that single batch is
             // already larger than the limit allows.
-            let first =
-                state.tail.iter().find(|batch| batch.segment == base_offset && batch.position >= start);
+            let first = state.tail_from(base_offset, start).next();
             if let Some(batch) = first
                 && batch.position == start
             {
@@ -449,6 +458,7 @@ impl Log {
                     (start, None)
                 });
             }
+            view.written = state.written_bytes(view);
         }
         let handle = handle(view, open)?;
         match view.seek(handle, SeekTarget::Position(limit), waiting) {
@@ -493,9 +503,7 @@ impl Log {
         let mut in_file = stop;
         if stop > view.written {
             let state = self.state();
-            let unwritten = state.tail.iter().filter(|batch| {
-                batch.segment == base_offset && batch.position >= start && batch.position < stop
-            });
+            let unwritten = state.tail_from(base_offset, start).take_while(|batch| batch.position < stop);
             for batch in unwritten {
                 // A batch that was written in the meantime is read from the file instead.
                 let Some(records) = &batch.records else { continue };
@@ -515,11 +523,11 @@ impl Log {
             // enough for older bytes: header reads or read-ahead may have cached just the two ends of the range, and
             // this thread would block on the pages in between.
             let resident = waiting == Waiting::Never
-                && view.written - start <= TAIL_BYTES.get()
+                && view.written.saturating_sub(start) <= TAIL_BYTES.get()
                 && handle.is_resident(start, len).map_err(failed("read"))?;
             if resident || handle.file.descriptor().is_none() {
                 let bytes = handle.bytes(start, len).map_err(failed("map"))?;
-                read.slices.push(LogSlice::Bytes(bytes));
+                read.slices.push(LogSlice::Mapped(bytes));
             } else {
                 // Check the length now: an error cannot be reported once the response is being sent.
                 if handle.file.len().map_err(failed("measure"))? < in_file {
@@ -706,6 +714,15 @@ impl Log {
             &mut dyn FnMut() -> Result<RecordBatch, LogStoreError>,
         ) -> Result<Option<T>, LogStoreError>,
     ) -> Result<Option<T>, LogStoreError> {
+        // Batches move from memory to the file at any time, so find out under one lock which are where.
+        let state = self.state();
+        let view = &View { written: state.written_bytes(view), ..view.clone() };
+        let unwritten: Vec<RecordBatch> = state
+            .tail_from(view.segment.base_offset(), view.written)
+            .take_while(|batch| batch.position < view.stats.bytes)
+            .filter_map(|batch| Some(RecordBatch { head: batch.head, records: batch.records.clone()? }))
+            .collect();
+        drop(state);
         if view.written > 0 {
             let open = view.segment.handle()?;
             let index = view.index()?;
@@ -727,14 +744,6 @@ impl Log {
                 }
             }
         }
-        let unwritten: Vec<RecordBatch> = {
-            let state = self.state();
-            let mine = state.tail.iter().filter(|batch| {
-                batch.segment == view.segment.base_offset() && batch.position >= view.written
-            });
-            mine.filter_map(|batch| Some(RecordBatch { head: batch.head, records: batch.records.clone()? }))
-                .collect()
-        };
         for batch in unwritten {
             let header = batch.header();
             if header.base_offset < upper_bound

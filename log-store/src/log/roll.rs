@@ -3,7 +3,12 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use super::{Log, Slot, State};
-use crate::{LogStoreError, disk::write_cache_file, leader_epochs};
+use crate::{
+    LogId, LogStoreError, Segment,
+    disk::write_cache_file,
+    leader_epochs,
+    segment::{SegmentIndex, raft_file::SegmentStats, relative},
+};
 
 impl Log {
     /// Rolls the active segment if it is not empty, so that retention can remove it. The next append starts a new one.
@@ -81,7 +86,7 @@ impl Log {
         Ok(waiting)
     }
 
-    /// Writes the active segment's indexes (if it has no pending writes) and `leader-epoch-checkpoint`. Called at
+    /// Writes the active segment's indexes (up to its pending writes) and `leader-epoch-checkpoint`. Called at
     /// checkpoints and on shutdown. These files are derived, so they need not be durable.
     pub fn write_indexes(&self) -> Result<(), LogStoreError> {
         self.finish_rolled()?;
@@ -90,16 +95,7 @@ impl Log {
             let rows = leader_epochs::rows(&state.terms, state.log_start, state.next_offset);
             let epochs = (state.epochs.as_ref() != Some(&rows)).then(|| rows.clone());
             state.epochs = Some(rows);
-            // The statistics in the `.raft` file include every appended batch, so they can be saved only when no batch
-            // is waiting to be written.
-            let written = state.unwritten_from().is_none();
-            let slot = state.active();
-            let active = slot
-                .first
-                .filter(|_| written && !slot.is_empty())
-                .zip(slot.index.clone())
-                .map(|(first, index)| (Arc::clone(&slot.segment), first, slot.stats, index));
-            (active, epochs)
+            (state.written_part(), epochs)
         };
         if let Some((segment, first, stats, index)) = active {
             segment.write_indexes(first, &stats, &index, false)?;
@@ -111,5 +107,21 @@ impl Log {
                 .map_err(LogStoreError::io("write", &path))?;
         }
         Ok(())
+    }
+}
+
+impl State {
+    /// The active segment and its first entry, with the statistics and the index of the batches that are in its file.
+    fn written_part(&self) -> Option<(Arc<Segment>, LogId, SegmentStats, Arc<SegmentIndex>)> {
+        let slot = self.segments.back()?;
+        let mut stats = slot.stats;
+        let mut index = slot.index.clone()?;
+        if let Some(unwritten) = self.first_unwritten() {
+            stats = (unwritten.segment == slot.base_offset()).then_some(unwritten.before)?;
+            let index = Arc::make_mut(&mut index);
+            index.offsets.truncate(unwritten.position);
+            index.times.truncate(relative(stats.end_offset, slot.base_offset()));
+        }
+        (stats.bytes > 0).then_some((Arc::clone(&slot.segment), slot.first?, stats, index))
     }
 }

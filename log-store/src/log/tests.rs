@@ -236,7 +236,7 @@ impl Node {
         let mut bytes = Vec::new();
         for slice in &read.slices {
             match slice {
-                LogSlice::Bytes(slice) => bytes.extend_from_slice(slice),
+                LogSlice::Bytes(slice) | LogSlice::Mapped(slice) => bytes.extend_from_slice(slice),
                 LogSlice::File { file, position, len } => {
                     let mut slice = vec![0; *len];
                     file.read_exact_at(&mut slice, *position).unwrap();

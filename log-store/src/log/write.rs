@@ -5,7 +5,7 @@ use std::{io::IoSlice, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::{LogId, LogStoreError, RecordBatch, segment::Segment};
+use crate::{LogId, LogStoreError, RecordBatch, ReplicaId, WalRecord, segment::Segment};
 
 /// An appended entry waiting for the flusher to write it to the segment and the WAL.
 #[derive(Clone, Debug)]
@@ -30,6 +30,37 @@ pub enum QueuedWrite {
 }
 
 impl QueuedWrite {
+    /// The segment of a batch.
+    pub fn segment(&self) -> Option<&Arc<Segment>> {
+        match self {
+            Self::Control { .. } => None,
+            Self::Batch { segment, .. } => Some(segment),
+        }
+    }
+
+    pub fn wal_record(&self, replica: ReplicaId) -> WalRecord {
+        match self {
+            Self::Control { log_id, offset, payload } => {
+                WalRecord::Control { replica, log_id: *log_id, offset: *offset, payload: payload.clone() }
+            }
+            Self::Batch { log_id, segment, position, batch } => WalRecord::Batch {
+                replica,
+                index: log_id.index,
+                segment: segment.base_offset(),
+                position: *position,
+                batch: batch.clone(),
+            },
+        }
+    }
+
+    /// The size of the entry in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Control { payload, .. } => payload.len(),
+            Self::Batch { batch, .. } => batch.size(),
+        }
+    }
+
     /// The ID of the last Raft entry that this write stores.
     pub fn last_entry(&self) -> LogId {
         match self {

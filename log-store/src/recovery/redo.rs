@@ -40,6 +40,10 @@ const OPEN_FILES: Threshold<usize> = Threshold::new("files open in recovery", 1.
 /// it.
 const MAX_INDIVIDUAL_SYNCS: Threshold<usize> = Threshold::new("syncs in recovery", 1..=256);
 
+/// A segment's base offset, and a position in it.
+type Place = (i64, u64);
+const START: Place = (i64::MIN, 0);
+
 /// A batch whose data is stored in the WAL.
 struct WalBatch {
     position: u64,
@@ -121,8 +125,8 @@ impl<'a> Redo<'a> {
         directory.ends_with("-delete") || self.history.dropped.values().any(|dropped| dropped == directory)
     }
 
-    /// Creates missing directories. If a replica's segments differ from the WAL, rewrites the replica's batches.
-    /// Returns the replicas that were rewritten. The WAL may not fit in memory, so this step reads it again.
+    /// Creates missing directories. If a replica's segments differ from the WAL, rewrites the replica's batches from there
+    /// on. Returns the replicas that were rewritten completely. The WAL may not fit in memory, so this step reads it again.
     pub(super) fn prepare(
         &mut self,
         rounds: &mut WalReader,
@@ -135,15 +139,15 @@ impl<'a> Redo<'a> {
         }
         self.write_rescued(options.mutation)?;
         let mut different = self.compare(rounds, options)?;
-        different.extend(self.rescued.keys());
+        different.extend(self.rescued.keys().map(|replica| (*replica, START)));
         if planted!(options.mutation, HeadsNotCompared) {
-            different.retain(|replica| self.rescued.contains_key(replica));
+            different.retain(|replica, _| self.rescued.contains_key(replica));
         }
-        self.write_batches(&different, Access::Write, rounds, options)?;
+        self.write_batches_from(&different, Access::Write, rounds, options)?;
         if !planted!(options.mutation, CutTailsKept) {
             self.redo_truncations();
         }
-        Ok(different)
+        Ok(different.into_iter().filter(|(_, from)| *from == START).map(|(replica, _)| replica).collect())
     }
 
     /// Dry run: returns each replica with the error that opening its log would produce.
@@ -191,12 +195,15 @@ impl<'a> Redo<'a> {
 
     /// Finds the replicas that have batches in the WAL which are missing from their segments. If a segment also lacks
     /// data that precedes the WAL's batches, its replica is marked as failed.
+    ///
+    /// Returns where to begin rewriting: one group commit before the first difference, because that one may be torn.
     fn compare(
         &mut self,
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
-    ) -> Result<BTreeSet<ReplicaId>, LogStoreError> {
-        let mut different = BTreeSet::new();
+    ) -> Result<BTreeMap<ReplicaId, Place>, LogStoreError> {
+        let mut different = BTreeMap::new();
+        let mut previous = HashMap::new();
         let mut compared = 0;
         self.each_run(rounds, options, |redo, _, progress, replica, segment, batches| {
             let begin = batches[0].position;
@@ -212,8 +219,9 @@ impl<'a> Redo<'a> {
                 range.end = range.end.max(end);
                 compared += end - batch.position;
             }
-            if !different.contains(&replica) && !redo.has_heads(replica, segment, &batches) {
-                different.insert(replica);
+            let from = previous.insert(replica, (segment, begin)).unwrap_or(START);
+            if !different.contains_key(&replica) && !redo.has_heads(replica, segment, &batches) {
+                different.insert(replica, from);
             }
             progress(Progress::Comparing(compared, redo.history.batch_bytes));
             Ok(())
@@ -303,6 +311,16 @@ impl<'a> Redo<'a> {
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<(), LogStoreError> {
+        self.write_batches_from(&replicas.iter().map(|it| (*it, START)).collect(), access, rounds, options)
+    }
+
+    fn write_batches_from(
+        &mut self,
+        replicas: &BTreeMap<ReplicaId, Place>,
+        access: Access,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<(), LogStoreError> {
         self.open.clear();
         if replicas.is_empty() {
             return Ok(());
@@ -310,7 +328,7 @@ impl<'a> Redo<'a> {
         let mutation = options.mutation;
         let mut written = 0;
         self.each_run(rounds, options, |redo, rounds, progress, replica, segment, batches| {
-            if !replicas.contains(&replica) {
+            if replicas.get(&replica).is_none_or(|from| (segment, batches[0].position) < *from) {
                 return Ok(());
             }
             let mut whole = Vec::with_capacity(batches.len());

@@ -1,6 +1,5 @@
-//! If recovery cannot use a partition's directory, it saves the batches that it could not write there in
-//! `<data>/<replica>.rescued`. Recovery then writes a checkpoint, after which the WAL may be overwritten. This file is
-//! therefore the only copy of these batches.
+//! Batches that are durable in the WAL, but cannot be written to their partition, are saved in `<data>/<replica>.rescued`.
+//! After the next checkpoint the WAL may be overwritten, and this file is their only copy.
 //!
 //! ```text
 //!   records, encoded as in the WAL | CRC-32 of the records (4 bytes)
@@ -13,7 +12,9 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::{
     LogStoreError, ReplicaId, WalRecord,
     disk::{Access, Disk, write_file_atomically},
+    log::QueuedWrite,
     partition_files::remove_file,
+    unclaimed::set_aside,
 };
 
 const SUFFIX: &str = ".rescued";
@@ -62,4 +63,48 @@ pub fn forget(disk: &dyn Disk, data: &Path, replica: ReplicaId) {
     if let Err(error) = remove_file(disk, &path(data, replica)) {
         tracing::warn!(%error, "failed to delete the .rescued file of a deleted partition");
     }
+}
+
+/// Moves the `.rescued` file of a replica whose files are kept, if it has one, to the unclaimed files.
+pub fn keep(disk: &dyn Disk, data: &Path, replica: ReplicaId) -> Result<(), LogStoreError> {
+    let path = path(data, replica);
+    if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+        set_aside(disk, data, &format!("{replica}{SUFFIX}"))?;
+    }
+    Ok(())
+}
+
+/// Saves the writes that a running node cannot make. The replica must not change its log until [`end_rescue`].
+pub fn rescue(
+    disk: &dyn Disk,
+    data: &Path,
+    replica: ReplicaId,
+    writes: &[QueuedWrite],
+) -> Result<(), LogStoreError> {
+    // Recovery restores these batches only to a file that reaches them.
+    sync_segments(writes)?;
+    let batches = writes.iter().filter(|it| it.segment().is_some());
+    write(disk, &path(data, replica), &Vec::from_iter(batches.map(|it| it.wal_record(replica))))
+}
+
+/// Makes rescued writes durable after they have succeeded, and durably deletes their copy. An error is fatal.
+pub fn end_rescue(
+    disk: &dyn Disk,
+    data: &Path,
+    replica: ReplicaId,
+    writes: &[QueuedWrite],
+) -> Result<(), LogStoreError> {
+    sync_segments(writes)?;
+    remove_file(disk, &path(data, replica))?;
+    disk.sync_dir(data).map_err(LogStoreError::io("sync", data))
+}
+
+fn sync_segments(writes: &[QueuedWrite]) -> Result<(), LogStoreError> {
+    for segment in writes.iter().filter_map(QueuedWrite::segment) {
+        // The record that removes a segment may not be durable yet.
+        if !segment.sync_placed()? {
+            segment.sync()?;
+        }
+    }
+    Ok(())
 }

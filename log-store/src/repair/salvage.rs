@@ -548,7 +548,7 @@ mod tests {
             while next < END {
                 let read = log.read(next, 1, true, END, Waiting::ForDisk).unwrap();
                 let bytes = match &read.slices[0] {
-                    crate::LogSlice::Bytes(bytes) => bytes.clone(),
+                    crate::LogSlice::Bytes(bytes) | crate::LogSlice::Mapped(bytes) => bytes.clone(),
                     crate::LogSlice::File { file, position, len } => {
                         let mut bytes = vec![0; *len];
                         file.read_exact_at(&mut bytes, *position).unwrap();

@@ -13,6 +13,9 @@ use crate::{LogStoreError, disk::Access, mutation::planted, partition_files::is_
 /// Chunk size for rewriting recovered batches.
 const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 
+/// Space for delayed writes is reserved in steps of half the segment's size, within these bounds.
+const RESERVED_BYTES: Range<u64> = 64 << 10..4 << 20;
+
 impl Segment {
     /// Makes everything written so far durable, including the segment's directory entries, and marks the segment clean.
     /// A segment whose files were deleted (purged or dropped) has nothing to sync.
@@ -83,7 +86,8 @@ impl Segment {
                 return Ok(());
             }
             self.rewrite_recovered(u64::MAX)?;
-            open.file.write_back(unsynced).map_err(LogStoreError::io("write back", self.path()))?;
+            open.file.write_back(unsynced.clone()).map_err(LogStoreError::io("write back", self.path()))?;
+            self.eviction.note_clean(unsynced.end);
             open.file.sync().map_err(LogStoreError::io("sync", self.path()))
         })
     }
@@ -123,6 +127,16 @@ impl Segment {
         self.handle()?.file.reserve(range).map_err(LogStoreError::io("reserve space for", self.path()))
     }
 
+    /// Makes sure that `range` has disk space. Reserves some more for later calls, up to the segment's `limit`.
+    pub(crate) fn reserve_ahead(&self, range: Range<u64>, limit: impl FnOnce() -> u64) -> bool {
+        if range.end <= self.reserved.load(Ordering::Relaxed) {
+            return true;
+        }
+        let step = (range.end / 2).clamp(RESERVED_BYTES.start, RESERVED_BYTES.end);
+        let end = (range.end + step).min(limit()).max(range.end);
+        self.reserve(range.start..end).map(|()| self.reserved.store(end, Ordering::Relaxed)).is_ok()
+    }
+
     /// Number of bytes that a sync would have to write to the disk.
     pub fn unsynced_bytes(&self) -> u64 {
         let unsynced = lock(&self.unsynced);
@@ -147,7 +161,9 @@ impl Segment {
         match self.opened() {
             Ok(open) => self.unless_failed(|| {
                 self.rewrite_recovered(chunk.end)?;
-                open.file.write_back(chunk).map_err(LogStoreError::io("write back", self.path()))
+                open.file.write_back(chunk.clone()).map_err(LogStoreError::io("write back", self.path()))?;
+                self.eviction.note_clean(chunk.end);
+                Ok(())
             }),
             Err(error) if is_missing(&error) => Ok(()),
             Err(error) => Err(error),
@@ -240,7 +256,7 @@ impl Segment {
         // Clear the flags before the file system sync, so that a concurrent write marks the segment dirty again.
         self.dirty.store(false, Ordering::SeqCst);
         self.dir_dirty.store(false, Ordering::SeqCst);
-        std::mem::take(&mut *lock(&self.unsynced));
+        self.eviction.note_clean(std::mem::take(&mut *lock(&self.unsynced)).end);
     }
 
     /// Marks the segment as unsynced; returns whether it was clean before.

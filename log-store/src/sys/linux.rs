@@ -164,6 +164,14 @@ pub(super) fn use_huge_pages(pages: &MmapMut) {
     _ = pages.advise(memmap2::Advice::HugePage);
 }
 
+/// mimalloc avoids huge pages by disabling them for the whole process. This allows them again where they are asked for,
+/// as for the buffers of direct I/O. It has no effect before Linux 6.18.
+pub fn allow_advised_huge_pages() {
+    const EXCEPT_ADVISED: libc::c_ulong = 2;
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, EXCEPT_ADVISED, 0_usize, 0_usize) };
+}
+
 /// Makes the C library's allocator retain some free memory. Otherwise glibc returns each request's buffers to the OS, and the next
 /// request faults them in again.
 pub fn keep_free_memory() {

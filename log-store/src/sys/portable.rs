@@ -117,6 +117,9 @@ pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
 
 pub(super) fn use_huge_pages(_pages: &MmapMut) {}
 
+/// Does nothing: only Linux has transparent huge pages.
+pub fn allow_advised_huge_pages() {}
+
 /// Does nothing: the tuning is specific to glibc.
 pub fn keep_free_memory() {}
 

@@ -819,7 +819,7 @@ fn compare_lookups(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
             let read = log.read(last, 1, true, log.next_offset(), Waiting::ForDisk).map_err(failed)?;
             let mut head = [0; 61];
             match read.slices.first() {
-                Some(LogSlice::Bytes(bytes)) => head.copy_from_slice(&bytes[..61]),
+                Some(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => head.copy_from_slice(&bytes[..61]),
                 Some(LogSlice::File { file, position, .. }) => {
                     file.read_exact_at(&mut head, *position).map_err(|error| error.to_string())?;
                 }

@@ -574,17 +574,9 @@ impl Membership {
     }
 }
 
-struct AbortOnDrop(tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Runs one heartbeat polling task per peer until this node is dropped.
 pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
-    let mut requested: HashMap<Arc<str>, AbortOnDrop> = HashMap::new();
+    let mut requested: HashMap<Arc<str>, tasks::AbortOnDrop> = HashMap::new();
     loop {
         let (others, runtime) = match membership.upgrade() {
             Some(membership) => {
@@ -613,7 +605,7 @@ pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
             requested.entry(Arc::clone(&address)).or_insert_with(|| {
                 let membership = Weak::clone(&membership);
                 let run = move || poll_heartbeats_of(Weak::clone(&membership), Arc::clone(&address));
-                AbortOnDrop(runtime.spawn(tasks::boxed(supervise("heartbeats of a node", run))))
+                tasks::AbortOnDrop(runtime.spawn(tasks::boxed(supervise("heartbeats of a node", run))))
             });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

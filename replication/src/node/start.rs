@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::Node;
 use crate::{
-    ClusterOptions, ReplicationError,
+    ClusterOptions, ReplicationError, Worker,
     cleaner::{Cleaner, compact_logs},
     cluster::{
         bootstrap::{Bootstrap, BootstrapQuorum},
@@ -109,6 +109,7 @@ impl Unopened {
             (None, Some(_)) => NO_REPLICA,
             (None, None) => METADATA_REPLICA,
         };
+        let workers = Worker::all_on(&options.runtimes);
         let peer_transport = options.cluster.as_ref().map(|cluster| {
             let hello = Hello {
                 cluster: directory.meta().cluster_id.clone(),
@@ -124,7 +125,8 @@ impl Unopened {
                 ..Hello::default()
             };
             let lost_writes = LostWriteDetector::read(&*options.disk, &options.data_dir);
-            let (net, runtimes) = (Arc::clone(&cluster.net), PeerRuntimes::of(&options));
+            let net = Arc::clone(&cluster.net);
+            let runtimes = PeerRuntimes::of(&options, workers.clone());
             PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtimes)
         });
         let transport =
@@ -156,7 +158,7 @@ impl Unopened {
         })?;
         let (restart_requests, revived) = mpsc::unbounded_channel();
         let replicas = Replicas::new(
-            options.clone(),
+            (options.clone(), workers),
             pool,
             Arc::clone(&flusher),
             Arc::clone(&space),

@@ -270,7 +270,7 @@ impl Partition {
     /// Waits until the queued writes are durable. Returns `false` if the flusher has stopped.
     pub(crate) async fn flushed(&self) -> bool {
         let (sender, written) = oneshot::channel();
-        self.lane.push(Work::barrier(sender));
+        self.lane.push(Work::barrier(self.replica, sender));
         written.await.is_ok()
     }
 

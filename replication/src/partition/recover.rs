@@ -79,6 +79,7 @@ impl Partition {
             waiters: Mutex::default(),
             local: Mutex::default(),
             unsent: Mutex::default(),
+            backlog: Default::default(),
             segment_starts: Mutex::default(),
             closed: Mutex::default(),
             files,

@@ -48,7 +48,7 @@ use super::{
     changes::{ChangeLog, Changes},
 };
 use crate::{
-    NodeOptions, Partition, ReplicationError,
+    NodeOptions, Partition, ReplicationError, Worker,
     context::selection::PartitionKey,
     lock,
     membership::progress::NodeProgress,
@@ -78,6 +78,7 @@ pub(crate) struct Replicas {
     space: Arc<Space>,
     /// One lane per worker, and then the lane of the runtime that started the node.
     lanes: Vec<Arc<Lane>>,
+    workers: Vec<Worker>,
     timers: Timers,
     metadata_timers: Timers,
     transport: Arc<dyn Transport>,
@@ -175,7 +176,7 @@ impl Replicas {
     }
 
     pub(crate) fn new(
-        options: NodeOptions,
+        (options, workers): (NodeOptions, Vec<Worker>),
         pool: Arc<SegmentPool>,
         flusher: Arc<Flusher>,
         space: Arc<Space>,
@@ -183,13 +184,14 @@ impl Replicas {
         restart_requests: mpsc::UnboundedSender<ReplicaId>,
         committed_before: LastCommits,
     ) -> Result<Arc<Self>, ReplicationError> {
-        let start = |runtime: &tokio::runtime::Handle| {
+        let start = |runtime: &Worker| {
             flusher.add_lane(|number| Lane::start(number, runtime.clone(), Arc::clone(flusher.queue())))
         };
         if options.runtimes.is_empty() {
             return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));
         }
-        let lanes = options.runtimes.iter().chain([&tokio::runtime::Handle::current()]).map(start).collect();
+        let lanes =
+            workers.iter().chain([&Worker::on(&tokio::runtime::Handle::current())]).map(start).collect();
         let (timers, metadata_timers) = match &options.cluster {
             Some(_) => (watched()?, of_metadata()?),
             None => (unwatched()?, unwatched()?),
@@ -202,6 +204,7 @@ impl Replicas {
             flusher,
             space,
             lanes,
+            workers,
             reconciled_replica_ids: AtomicU64::new(0),
             confirmed_replica_ids: AtomicU64::new(0),
             timers,
@@ -235,7 +238,11 @@ impl Replicas {
 
     /// The runtime of the control loops and of the metadata Raft group.
     pub(crate) fn control_runtime(&self) -> &tokio::runtime::Handle {
-        self.lanes[self.lanes.len() - 1].runtime()
+        self.lanes[self.lanes.len() - 1].runtime().thread()
+    }
+
+    pub(crate) fn workers(&self) -> &[Worker] {
+        &self.workers
     }
 
     /// The throttle for replicas that are far behind.
@@ -510,9 +517,14 @@ impl Replicas {
     async fn reopen(&self, partition: Arc<Partition>, image: &MetadataImage) -> Result<(), ReplicationError> {
         // The flusher drops anything that the old Raft task still queues.
         partition.stop_raft_task().await;
-        let (sender, drained) = oneshot::channel();
-        partition.lane().push(Work::barrier(sender));
-        drained.await.map_err(|_| ReplicationError::Stopping)?;
+        if !partition.flushed().await {
+            return Err(ReplicationError::Stopping);
+        }
+        if !partition.backlog().resume() {
+            return Err(ReplicationError::Storage(
+                "its last batches cannot be written to their segment".to_owned(),
+            ));
+        }
         let Some(mut state) = self.flusher.durable_state(partition.replica()) else { return Ok(()) };
         let (committed, log_start) = partition.checkpoint_marks();
         state.clamp(committed, log_start);

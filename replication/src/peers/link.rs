@@ -156,7 +156,7 @@ impl Link {
         dialer: Dialer,
         relay: watch::Receiver<Option<Arc<str>>>,
         silenced: Arc<Notify>,
-        runtime: &tokio::runtime::Handle,
+        runtime: &crate::Worker,
     ) -> Self {
         let (queue, requested) = mpsc::unbounded_channel();
         let (is_down, down) = watch::channel(false);

@@ -80,7 +80,7 @@ impl Tcp {
 /// Sets TCP_NODELAY and boxes the stream.
 fn with_nodelay(stream: TcpStream) -> Box<dyn Stream> {
     let _ = stream.set_nodelay(true);
-    Box::new(stream)
+    Box::new(Movable::new(stream))
 }
 
 impl Net for Tcp {
@@ -106,11 +106,6 @@ impl Net for Tcp {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        async move {
-            let stream = self.next().await?;
-            let _ = stream.set_nodelay(true);
-            Ok(Box::new(Movable::new(stream)) as Box<dyn Stream>)
-        }
-        .boxed()
+        async move { self.next().await.map(with_nodelay) }.boxed()
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use log_store::ReplicaId;
 use openraft::{errors::Unreachable, type_config::alias::VoteOf};
-use tokio::{io::AsyncWriteExt, runtime::Handle, sync::mpsc, task::JoinSet, time::timeout};
+use tokio::{io::AsyncWriteExt, sync::mpsc, task::JoinSet, time::timeout};
 
 use super::{
     CANCEL, Failure, HANDSHAKE_TIMEOUT, NodeRequest, PRE_VOTE, PeerTransport, SNAPSHOT, Status,
@@ -28,7 +28,11 @@ use super::{
     net::Stream,
     probe,
 };
-use crate::raft::{entry::TypeConfig, transport::Channel};
+use crate::{
+    Worker,
+    raft::{entry::TypeConfig, transport::Channel},
+    tasks,
+};
 
 /// Maximum number of pending handshakes. Beyond it, the oldest connection is closed.
 const MAX_PENDING_HANDSHAKES: usize = 64;
@@ -112,14 +116,13 @@ impl PeerTransport {
             // Older versions do not say what a connection is for.
             None => self.runtimes.of_bulk(0, 0),
         };
-        // Dropping the set closes the connection.
-        let mut task = JoinSet::new();
-        task.spawn_on(Arc::clone(&self).serve_requests(stream, other), runtime);
-        task.join_next().await.map_or(Ok(()), |ended| ended.map_err(io::Error::other)?)
+        let mut task =
+            tasks::AbortOnDrop(runtime.spawn(tasks::boxed(Arc::clone(&self).serve_requests(stream, other))));
+        (&mut task.0).await.map_err(io::Error::other)?
     }
 
     /// The runtime that must handle a request, or `None` for the current one.
-    fn runtime_for(&self, request: &Request) -> Option<Handle> {
+    fn runtime_for(&self, request: &Request) -> Option<Worker> {
         match NodeRequest::of(request.kind) {
             Some(NodeRequest::NodeHeartbeat | NodeRequest::Leaders) => None,
             Some(_) => Some(self.runtimes.control.clone()),
@@ -166,15 +169,19 @@ impl PeerTransport {
                         "the controller has not admitted this node yet".to_owned(),
                     ))),
                     kind if kind == NodeRequest::Client.kind() => {
-                        tokio::spawn(
+                        tasks::spawn(
                             peer_transport
                                 .respond_to_client(request.body, cancellations.add(number))
                                 .map(reply),
                         );
                     }
                     _ => {
-                        let runtime = self.runtime_for(&request).unwrap_or_else(Handle::current);
-                        runtime.spawn(async move { reply(peer_transport.respond(request).await) });
+                        let worker = self.runtime_for(&request);
+                        let task = tasks::boxed(async move { reply(peer_transport.respond(request).await) });
+                        match worker {
+                            Some(worker) => worker.spawn(task),
+                            None => crate::workers::spawn(task),
+                        };
                     }
                 }
             }

@@ -31,7 +31,10 @@ use log_store::{
     },
 };
 
-use super::flusher::{Fatal, FatalOnPanic};
+use super::{
+    flusher::{Fatal, FatalOnPanic},
+    write_behind::WriteBehind,
+};
 use crate::{Partition, lock, wait, wait_for};
 
 /// After a segment becomes dirty, the node writes this many bytes before it fsyncs the segment. The value is large
@@ -118,6 +121,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(10);
 /// A checkpoint to be written.
 struct Request {
     checkpoint: Checkpoint,
+    write_behind: Arc<WriteBehind>,
     touched: Vec<Arc<Partition>>,
     done: Box<dyn FnOnce(bool) + Send>,
 }
@@ -247,7 +251,7 @@ pub(crate) struct Files {
     data_dir: PathBuf,
     /// Raft groups whose state was unreadable during recovery.
     corrupt: Mutex<Vec<CorruptGroup>>,
-    fatal: Fatal,
+    pub(super) fatal: Fatal,
     syncing: Mutex<Syncing>,
     sync: Condvar,
     /// The idle callback: runs when a write burst ends, and for scheduled idle checks.
@@ -351,6 +355,11 @@ impl Files {
         }
         lock(&self.jobs).queue.push_back(job);
         self.job.notify_one();
+    }
+
+    /// The disk and the data directory.
+    pub(crate) fn directory(&self) -> (&dyn Disk, &Path) {
+        (&*self.disk, &self.data_dir)
     }
 
     /// Reads a cache file in a partition's directory; an unreadable one counts as missing.
@@ -462,9 +471,9 @@ impl Files {
     /// write burst or a crash, to reduce writeback throttling.
     pub(crate) fn checkpoint(
         &self,
-        salt: u64,
-        position: WalPosition,
+        (salt, position): (u64, WalPosition),
         groups: GroupStates,
+        write_behind: Arc<WriteBehind>,
         touched: Vec<Arc<Partition>>,
         soon: bool,
         done: impl FnOnce(bool) + Send + 'static,
@@ -472,7 +481,7 @@ impl Files {
         let checkpoint = Checkpoint { salt, position, groups, corrupt: lock(&self.corrupt).clone() };
         let mut syncing = lock(&self.syncing);
         syncing.pause = if soon { SHORT_WRITE_BACK_PAUSE } else { WRITE_BACK_PAUSE };
-        syncing.request = Some(Request { checkpoint, touched, done: Box::new(done) });
+        syncing.request = Some(Request { checkpoint, write_behind, touched, done: Box::new(done) });
         drop(syncing);
         self.sync.notify_all();
     }
@@ -585,9 +594,8 @@ impl Files {
                 };
             }
             if let Some(request) = syncing.request.take() {
-                let dirty: Vec<Arc<Segment>> = syncing.dirty.drain(..).map(|dirty| dirty.segment).collect();
                 drop(syncing);
-                let written = self.write_checkpoint(&request, &dirty);
+                let written = self.write_checkpoint(&request);
                 lock(&self.syncing).pause = WRITE_BACK_PAUSE;
                 match written {
                     Ok(written) => (request.done)(written),
@@ -622,6 +630,7 @@ impl Files {
             while left > 0 {
                 let Some(chunk) = self.next_chunk(left) else { return Ok(()) };
                 segment.write_back(chunk)?;
+                evict(segment);
                 left -= chunk;
             }
             let written_meanwhile = segment.unsynced_bytes();
@@ -668,7 +677,9 @@ impl Files {
         (!syncing.is_unthrottled()).then_some(chunk)
     }
 
-    fn write_checkpoint(&self, request: &Request, dirty: &[Arc<Segment>]) -> Result<bool, LogStoreError> {
+    fn write_checkpoint(&self, request: &Request) -> Result<bool, LogStoreError> {
+        let is_complete = request.write_behind.save_all();
+        let dirty = &Vec::from_iter(lock(&self.syncing).dirty.drain(..).map(|dirty| dirty.segment));
         request.touched.iter().for_each(|partition| write_indexes(partition));
         test_hook! {
             if self.checkpoint_first.load(std::sync::atomic::Ordering::SeqCst) {
@@ -676,7 +687,8 @@ impl Files {
             }
         }
         sync_segments(&*self.disk, &self.data_dir, dirty, |segment| self.write_back(segment))?;
-        match request.checkpoint.write(&*self.disk, &self.data_dir) {
+        dirty.iter().for_each(|segment| evict(segment));
+        match is_complete.and_then(|()| request.checkpoint.write(&*self.disk, &self.data_dir)) {
             Ok(()) => Ok(true),
             // Not fatal: the previous checkpoint stays intact until a new one is complete.
             Err(error) if error.is_out_of_space() => {
@@ -728,6 +740,12 @@ impl Files {
             }
             Job::Run(run) => run(&*self.disk),
         }
+    }
+}
+
+fn evict(segment: &Segment) {
+    if let Some(range) = segment.take_evictable() {
+        segment.evict(range);
     }
 }
 

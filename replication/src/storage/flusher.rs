@@ -3,19 +3,18 @@
 //! flush queue.
 //!
 //! ```text
-//!   lanes ──submit──> queue ──> gather: write batches to their segments, encode the round      (<= 8 MiB)
+//!   lanes ──submit──> queue ──> gather: write or delay the segment writes, encode the round    (<= 8 MiB)
 //!                                 │
 //!                                 v  only once the previous round is durable
 //!                               apply the records to the shadow state, write and fsync the round, run callbacks in order
 //! ```
 //!
-//! Two threads alternate. While one syncs group commit k, the other gathers k+1. Each thread syncs the group commit
-//! that it gathered. A single batch on an idle node thus wakes only one thread, and a busy node needs no handoff
-//! between threads. Batches are first written to their segments, but only to the page cache. No batch is reported as
-//! durable until its group commit is durable. If a group commit has many bytes for one segment, that segment is fsynced
-//! first, and the WAL gets only pointers to those batches. Large batches on a busy node therefore reach the disk only
-//! once (see `SegmentSyncer`). After a group commit acknowledges some producers, the next group commit waits briefly
-//! for their new batches (see `Queue`).
+//! One thread gathers a group commit and syncs it. A second one wakes only if much work arrives meanwhile, and gathers the
+//! next. A busy partition's batches reach their segment later (see `write_behind`); others are first written there, but
+//! only to the page cache. If a group commit has many bytes for one segment, that segment is fsynced first, and the WAL
+//! gets only pointers to those batches. Large batches on a busy node therefore reach the disk only once (see
+//! `SegmentSyncer`). After a group commit acknowledges some producers, the next group commit waits briefly for their new
+//! batches (see `Queue`).
 //!
 //! The *shadow* is an in-memory copy of every Raft group's durable state as of the last completed group commit. A
 //! checkpoint writes the shadow to disk. The checkpoint also stores each running partition's commit index, but never an
@@ -66,7 +65,7 @@ pub(crate) use self::{
     faults::{Fatal, FatalOnPanic, Faults},
 };
 use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter};
-use super::{background::Files, lane::Lane, space::Space};
+use super::{background::Files, lane::Lane, space::Space, write_behind::WriteBehind};
 use crate::{Partition, Tuning, lock, read, write};
 
 /// Retry backoff after failing to create a WAL file or to write a checkpoint.
@@ -131,6 +130,9 @@ pub(crate) struct Flusher {
     max_record_bytes: usize,
     segment_syncer: SegmentSyncer,
     segment_writer: SegmentWriter,
+    write_behind: Arc<WriteBehind>,
+    /// The thread of `write_behind`.
+    writer: Mutex<Option<JoinHandle<()>>>,
     rounds: AtomicU64,
     round_total_bytes: AtomicU64,
     /// Sequence number of the last durable group commit.
@@ -186,7 +188,10 @@ impl Flusher {
             // A simulation stays deterministic only on one thread.
             let threads = if faults.simulated.is_some() { 1 } else { threads };
         }
-        let segment_writer = SegmentWriter::new(threads, Arc::clone(&faults.fatal));
+        let files = Files::start(disk, data_dir, corrupt, tuning.idle_after, Arc::clone(&faults.fatal))?;
+        let write_behind = WriteBehind::new(&files, &space);
+        let segment_writer =
+            SegmentWriter::new(threads, Arc::clone(&write_behind), Arc::clone(&faults.fatal));
         let checkpoint_begun = monotonic();
         let durable_round = AtomicU64::new(wal.position().round);
         let flusher = Arc::new(Self {
@@ -206,7 +211,9 @@ impl Flusher {
             space_available: Condvar::new(),
             lanes: Mutex::default(),
             partitions: RwLock::default(),
-            files: Files::start(disk, data_dir, corrupt, tuning.idle_after, Arc::clone(&faults.fatal))?,
+            files,
+            write_behind,
+            writer: Mutex::default(),
             space,
             monotonic,
             synced,
@@ -245,6 +252,12 @@ impl Flusher {
                 return Ok(flusher);
             }
         }
+        let this = Arc::clone(&flusher);
+        let writer = std::thread::Builder::new().name("write-behind".to_owned()).spawn(move || {
+            let _panic_guard = FatalOnPanic(Arc::clone(&this.faults.fatal));
+            this.write_behind.run();
+        })?;
+        *lock(&flusher.writer) = Some(writer);
         for number in 0..2 {
             let this = Arc::clone(&flusher);
             let thread =
@@ -323,7 +336,7 @@ impl Flusher {
             let _ = thread.join();
         }
         if self.queue.is_ended() {
-            self.files.stop();
+            self.stop_file_threads();
             return;
         }
         // Wait for any checkpoint in progress, then write a final checkpoint.
@@ -335,8 +348,15 @@ impl Flusher {
         let obsolete = durable.wal.shrink_to(1);
         while zeroing::wipe_chunk(&mut durable) {}
         drop(durable);
-        self.files.stop();
+        self.stop_file_threads();
         self.files.remove(&obsolete);
+    }
+
+    fn stop_file_threads(&self) {
+        self.files.stop();
+        self.write_behind.stop();
+        // A panic has already been logged.
+        let _ = lock(&self.writer).take().map(JoinHandle::join);
     }
 
     /// Simulates a kill: queued work is lost, and no checkpoint is written.
@@ -346,7 +366,7 @@ impl Flusher {
         for thread in std::mem::take(&mut *lock(&self.threads)) {
             thread.join().unwrap();
         }
-        self.files.stop();
+        self.stop_file_threads();
         for lane in lock(&self.lanes).iter() {
             lane.forget();
         }

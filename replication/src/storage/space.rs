@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use log_store::disk::Disk;
+use log_store::{disk::Disk, sys};
 
 use crate::ReplicationError;
 
@@ -43,6 +43,7 @@ pub(crate) struct Space {
     reserve: u64,
     now: Arc<dyn Fn() -> i64 + Send + Sync>,
     full: AtomicBool,
+    ample: AtomicBool,
     checked_ms: AtomicI64,
     written: AtomicU64,
 }
@@ -70,6 +71,7 @@ impl Space {
             reserve: ring_bytes + ring_bytes / 8,
             now,
             full: AtomicBool::new(false),
+            ample: AtomicBool::new(false),
             checked_ms: AtomicI64::new(i64::MIN),
             written: AtomicU64::new(0),
         };
@@ -134,6 +136,11 @@ impl Space {
         self.disk.free_bytes(&self.dir).is_ok_and(|free| free / AMPLE >= self.reserve)
     }
 
+    /// Whether a write that is made a little later can be expected to find space.
+    pub(crate) fn is_ample(&self) -> bool {
+        self.ample.load(Ordering::Relaxed)
+    }
+
     /// Checks the free space now.
     ///
     /// # Errors
@@ -174,6 +181,7 @@ impl Space {
     }
 
     fn set(&self, full: bool, free: u64) {
+        self.ample.store(free / 2 >= self.reserve && !sys::limits_file_size(), Ordering::Relaxed);
         if self.full.swap(full, Ordering::Relaxed) == full {
             return;
         }

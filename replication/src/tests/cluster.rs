@@ -20,6 +20,7 @@
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
 mod commands;
+pub(crate) mod costs;
 mod faults;
 mod forwarding;
 mod lasting;

@@ -22,6 +22,7 @@ pub(crate) enum Event {
     Synced(PathBuf),
     Cut(PathBuf),
     Removed(PathBuf),
+    Evicted(Range<u64>),
 }
 
 #[derive(Debug, Default)]
@@ -380,6 +381,9 @@ impl DiskFile for TestFile {
     }
 
     fn advise(&self, range: Range<u64>, advice: Advice) -> io::Result<()> {
+        if advice == Advice::DontNeed {
+            lock(&self.shared.rules).events.push(Event::Evicted(range.clone()));
+        }
         self.file.advise(range, advice)
     }
 }

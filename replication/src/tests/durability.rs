@@ -437,7 +437,7 @@ async fn a_purge_above_the_end_is_rejected(mutation: Mutation) -> RuleResult {
     log.purges_beyond_end = mutation == Mutation::PurgedBeyondEnd;
     let purged = log.purge(to_raft(LogId { term: 1, index: 9 })).await;
     let (sender, reached) = oneshot::channel();
-    group.lane().push(Work::barrier(sender));
+    group.lane().push(Work::barrier(group.replica(), sender));
     let after = match reached.await {
         Ok(()) => orders.append_committed(one_record_batch()).await,
         Err(_) => Err(ReplicationError::Stopping),

@@ -143,7 +143,8 @@ impl Storage {
         })
         .unwrap();
         let runtime = tokio::runtime::Handle::current();
-        let lane = flusher.add_lane(|number| Lane::start(number, runtime, Arc::clone(flusher.queue())));
+        let lane = flusher
+            .add_lane(|number| Lane::start(number, crate::Worker::on(&runtime), Arc::clone(flusher.queue())));
         let (state, log) = match recovered.groups.into_iter().next() {
             Some(group) => (group.state, group.log.unwrap()),
             None => {
@@ -179,7 +180,7 @@ impl Storage {
 
     async fn barrier(&self) {
         let (sender, receiver) = oneshot::channel();
-        self.partition.lane().push(Work::barrier(sender));
+        self.partition.lane().push(Work::barrier(self.partition.replica(), sender));
         receiver.await.unwrap();
     }
 }

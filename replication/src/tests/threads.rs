@@ -83,7 +83,8 @@ impl Cluster {
     }
 }
 
-/// Producers on several threads write to all partitions. Their pauses are about as long as it takes to hibernate.
+/// Producers on several threads write to all partitions, while the workers move between threads. The producers' pauses
+/// are about as long as it takes to hibernate.
 #[tokio::test]
 async fn appends_from_any_thread_are_stored_once_and_in_order() {
     const BATCHES: i32 = 40;
@@ -107,7 +108,16 @@ async fn appends_from_any_thread_are_stored_once_and_in_order() {
                 }
             }))
         });
-    join_all(producers).await.into_iter().for_each(Result::unwrap);
+    let moves = async {
+        for worker in cluster.nodes.iter().flat_map(|node| node.workers()).cycle() {
+            worker.set_spread(worker.host() == 0).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        results = join_all(producers) => results.into_iter().for_each(Result::unwrap),
+        () = moves => unreachable!(),
+    }
     for index in 0..6 {
         let stored = values(&eventually("a leader", || Cluster::leader(&cluster.nodes, index)).await.1, 0);
         for producer in 0..4 {

@@ -315,11 +315,6 @@ pub fn may_wait(api: usize) -> bool {
     releases_frame_early(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
 }
 
-/// Whether the API's responses send records zero-copy from segment files.
-pub(crate) fn sends_from_files(api: usize) -> bool {
-    APIS[api].key == FetchRequest::KEY
-}
-
 /// The API names, in the order of `APIS`.
 pub fn names() -> Vec<&'static str> {
     APIS.iter().map(|api| api.name).collect()
@@ -345,7 +340,7 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
         return joined(pieces);
     }
     let response = EncodedResponse::from(pieces);
-    let Ok(memory) = broker.budget.reserve(response.memory(false)).await else { return Bytes::new() };
+    let Ok(memory) = broker.budget.reserve(response.size()).await else { return Bytes::new() };
     let pieces = response.pieces;
     let slice = |piece| match piece {
         Piece::Encoded(bytes) => LogSlice::Bytes(bytes),

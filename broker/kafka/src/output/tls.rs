@@ -90,8 +90,10 @@ impl Output {
         for piece in &self.pieces {
             let spare = COLLECTED_BYTES - collected.len();
             match piece {
-                Piece::Encoded(bytes) => collected.extend_from_slice(&bytes[..bytes.len().min(spare)]),
-                Piece::Slice(LogSlice::Bytes(bytes)) => {
+                Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes)) => {
+                    collected.extend_from_slice(&bytes[..bytes.len().min(spare)])
+                }
+                Piece::Slice(LogSlice::Mapped(bytes)) => {
                     copy_mapped(&bytes[..bytes.len().min(spare)], &mut collected)?;
                 }
                 Piece::Slice(LogSlice::File { .. }) => break,

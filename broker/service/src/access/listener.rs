@@ -84,7 +84,11 @@ impl Authenticator {
         let step = async move {
             Some(users.step(own.sasl.as_ref()?, address, Expected::First(mechanism), &message).await)
         };
-        match tasks::run_on(&self.runtime, step).await.flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
+        match tasks::run_on(&replication::Worker::on(&self.runtime), step)
+            .await
+            .flatten()
+            .ok_or(ErrorCode::BrokerNotAvailable)?
+        {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
             Ok((_, Next::Done(known))) if known.is_stored || settings.mechanisms.contains(&mechanism) => {
                 context.principal = Principal::user(&known.user);

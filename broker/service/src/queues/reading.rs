@@ -94,7 +94,8 @@ fn read_as(
         }
         read => read?,
     };
-    let is_in_memory = !read.would_wait && read.slices.iter().all(|it| matches!(it, LogSlice::Bytes(_)));
+    let is_in_memory = !read.would_wait
+        && read.slices.iter().all(|it| matches!(it, LogSlice::Bytes(_) | LogSlice::Mapped(_)));
     if waiting == Waiting::Never && (!is_in_memory || read.bytes > MAX_INLINE_BYTES) {
         return Err(would_block());
     }

@@ -21,7 +21,7 @@ use futures_util::{
 use log_store::{
     LogStoreError, ReplicaId,
     disk::Disk,
-    recovery::{forget_rescued, remove_partition_directory},
+    recovery::{forget_rescued, keep_rescued, remove_partition_directory},
     unclaimed::{self, Replaced, holds_records, protect, set_aside, unprotect},
     wal::WalRecord,
 };
@@ -35,7 +35,6 @@ use crate::{
     storage::{
         background::{DiskWork, Job},
         flusher::{AfterDurable, Flusher, Work},
-        lane::Lane,
     },
     tasks,
 };
@@ -164,7 +163,7 @@ impl Leaving {
         self.flusher.remove_partition(replica);
         let lane = Arc::clone(partition.lane());
         if disposition != FileDisposition::Removed {
-            self.protect(&lane, directory).await?;
+            self.protect(&partition, directory, disposition).await?;
         }
         let (topic_id, index) = (partition.topic_id(), partition.index());
         let replaced = (disposition == FileDisposition::Replaced).then_some(Replaced {
@@ -195,12 +194,22 @@ impl Leaving {
 
     /// Prepares a replica's directory before the replica's `Dropped` WAL record is written. If the node crashes after
     /// that record, the directory and all its batches still survive.
-    async fn protect(&self, lane: &Lane, directory: &str) -> Result<(), ReplicationError> {
-        let (sender, written) = oneshot::channel();
-        lane.push(Work::barrier(sender));
-        written.await.map_err(|_| ReplicationError::Stopping)?;
-        let dir = self.options.data_dir.join(directory);
-        if let Err(error) = self.on_worker(move |disk| protect(disk, &dir)).await? {
+    async fn protect(
+        &self,
+        partition: &Partition,
+        directory: &str,
+        disposition: FileDisposition,
+    ) -> Result<(), ReplicationError> {
+        if !partition.flushed().await {
+            return Err(ReplicationError::Stopping);
+        }
+        let data_dir = self.options.data_dir.clone();
+        let dir = data_dir.join(directory);
+        let kept = (disposition == FileDisposition::Kept).then_some(partition.replica());
+        let work = move |disk: &dyn Disk| {
+            protect(disk, &dir).and(kept.map_or(Ok(()), |it| keep_rescued(disk, &data_dir, it)))
+        };
+        if let Err(error) = self.on_worker(work).await? {
             tracing::warn!(%error, "failed to sync a replica's files; setting them aside anyway");
         }
         Ok(())

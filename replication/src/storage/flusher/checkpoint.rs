@@ -178,7 +178,8 @@ impl Flusher {
             }
         }
         let this = Arc::clone(self);
-        self.files.checkpoint(salt, position, states, touched, soon, move |written| {
+        let write_behind = Arc::clone(&self.write_behind);
+        self.files.checkpoint((salt, position), states, write_behind, touched, soon, move |written| {
             if written {
                 ends.into_iter().for_each(|(partition, offset)| partition.covered(offset));
                 saves.into_iter().for_each(|job| this.files.add(job));

@@ -12,7 +12,12 @@ use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
 use super::{Durable, Flusher, RETRY_BACKOFF, checkpoint::IDLE_WAL_FILES, queue::AfterDurable, round::Round};
-use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::Job, wait_for};
+use crate::{
+    Partition, lock,
+    raft::entry::TypeConfig,
+    storage::{background::Job, lane::Lane},
+    wait_for,
+};
 
 /// A completion to run on the submitter's runtime once a group commit is durable.
 pub(crate) enum Finished {
@@ -26,6 +31,8 @@ pub(crate) enum Finished {
     },
     /// Notifies a caller that is waiting for the group commit.
     Signal(oneshot::Sender<()>),
+    /// Wakes another lane on the same thread. From the flusher, that would cost a system call.
+    Wake(Arc<Lane>),
 }
 
 impl fmt::Debug for Finished {
@@ -33,6 +40,7 @@ impl fmt::Debug for Finished {
         match self {
             Self::Appended { partition, last, .. } => write!(f, "{partition:?} up to {last:?}"),
             Self::Signal(_) => f.write_str("a record"),
+            Self::Wake(_) => f.write_str("a wakeup"),
         }
     }
 }
@@ -61,6 +69,7 @@ impl Finished {
             }
             // The receiver may have been dropped.
             Self::Signal(sender) => _ = sender.send(()),
+            Self::Wake(lane) => lane.wake(),
         }
     }
 }
@@ -124,7 +133,7 @@ impl Flusher {
         // Dropping a completion tells its waiter that the Raft group has stopped.
         round.finished.retain(|(_, finished)| match finished {
             Finished::Appended { partition, .. } => !rejected.contains_key(&partition.replica()),
-            Finished::Signal(_) => true,
+            Finished::Signal(_) | Finished::Wake(_) => true,
         });
         round.after.retain(|(_, replica, _)| replica.is_none_or(|replica| !rejected.contains_key(&replica)));
         for (replica, reason) in rejected {
@@ -195,14 +204,14 @@ impl Flusher {
     /// Runs the follow-up actions of a durable group commit (`round`), and passes each completion to the flush queue
     /// (`Lane`) that submitted the work.
     pub(super) fn respond(&self, round: &mut Round) {
-        let lanes = lock(&self.lanes).clone();
-        let mut completion_results: Vec<Vec<Finished>> = lanes.iter().map(|_| Vec::new()).collect();
+        let completion_results = &mut round.by_lane;
+        completion_results.resize_with(lock(&self.lanes).len(), Vec::new);
         for (lane, finished) in round.finished.drain(..) {
             if let Finished::Appended { partition, last, .. } = &finished {
                 partition.log().durable(*last);
             }
             test_hook! {
-                let Some(finished) = self.plant_late(lane, finished, &mut completion_results) else { continue };
+                let Some(finished) = self.plant_late(lane, finished, completion_results) else { continue };
             }
             completion_results[lane].push(finished);
         }
@@ -228,10 +237,21 @@ impl Flusher {
                 AfterDurable::Then(action) => self.files.add(Job::Run(action)),
             }
         }
-        for (lane, mut finished) in lanes.iter().zip(completion_results) {
-            if !finished.is_empty() {
-                lane.finish(&mut finished);
+        deliver(&lock(&self.lanes), completion_results);
+    }
+}
+
+/// Passes each lane its completions, with one wakeup for each thread.
+fn deliver(lanes: &[Arc<Lane>], completions: &mut [Vec<Finished>]) {
+    let mut first: Option<&Arc<Lane>> = None;
+    for (lane, finished) in lanes.iter().zip(completions).filter(|(_, it)| !it.is_empty()) {
+        lane.finish(finished.drain(..));
+        match first {
+            Some(first) if first.runtime().shares_thread_with(lane.runtime()) => {
+                first.finish([Finished::Wake(Arc::clone(lane))])
             }
+            _ => first.replace(lane).into_iter().for_each(|it| it.wake()),
         }
     }
+    first.into_iter().for_each(|it| it.wake());
 }

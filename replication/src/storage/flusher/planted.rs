@@ -67,7 +67,7 @@ impl Flusher {
             Finished::Appended { partition, .. } => {
                 &**partition.topic() == "orders" && partition.offsets().is_ok()
             }
-            Finished::Signal(_) => false,
+            Finished::Signal(_) | Finished::Wake(_) => false,
         };
         if self.faults.mutation != Mutation::AcksOutOfOrder || !is_ours {
             return Some(finished);
@@ -85,7 +85,9 @@ impl Flusher {
     pub(super) fn plant(&self, lane: usize, after: AfterDurable) -> AfterDurable {
         match (self.faults.mutation, after) {
             (Mutation::VotePastTheQueue, AfterDurable::Signal(sender)) => {
-                lock(&self.lanes)[lane].finish(&mut vec![Finished::Signal(sender)]);
+                let lane = &lock(&self.lanes)[lane];
+                lane.finish([Finished::Signal(sender)]);
+                lane.wake();
                 AfterDurable::Nothing
             }
             (Mutation::FileCutBeforeItsRecord, AfterDurable::CutFiles(partition, sender)) => {
@@ -104,7 +106,9 @@ impl Flusher {
                 AfterDurable::Signal(sender)
             }
             (Mutation::InstalledBeforeItsRound, AfterDurable::Remove(files, sender)) => {
-                lock(&self.lanes)[lane].finish(&mut vec![Finished::Signal(sender)]);
+                let lane = &lock(&self.lanes)[lane];
+                lane.finish([Finished::Signal(sender)]);
+                lane.wake();
                 AfterDurable::Remove(files, oneshot::channel().0)
             }
             (_, after) => after,

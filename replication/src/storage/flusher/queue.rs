@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use log_store::{LogId, log::QueuedWrite, wal::WalRecord};
+use log_store::{LogId, ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
@@ -43,7 +43,7 @@ pub(super) enum Kind {
         after: AfterDurable,
     },
     /// Writes nothing to the WAL. Notifies the caller once all earlier work is durable.
-    Barrier(oneshot::Sender<()>),
+    Barrier(ReplicaId, oneshot::Sender<()>),
 }
 
 /// What to do once a record is durable.
@@ -69,7 +69,7 @@ impl fmt::Debug for Work {
         match &self.kind {
             Kind::Append { partition, last, .. } => write!(f, "append to {partition:?} up to {last:?}"),
             Kind::Record { record, .. } => write!(f, "{record:?}"),
-            Kind::Barrier(_) => f.write_str("a barrier"),
+            Kind::Barrier(..) => f.write_str("a barrier"),
         }
     }
 }
@@ -118,9 +118,9 @@ impl Work {
         Self { lane: 0, bytes: record.encoded_len(), kind: Kind::Record { record, after } }
     }
 
-    /// Notifies `sender` once everything that was queued before is durable.
-    pub(crate) fn barrier(sender: oneshot::Sender<()>) -> Self {
-        Self { lane: 0, bytes: 1, kind: Kind::Barrier(sender) }
+    /// Notifies `sender` once everything that was queued before is durable, and the batches of `replica` are in its files.
+    pub(crate) fn barrier(replica: ReplicaId, sender: oneshot::Sender<()>) -> Self {
+        Self { lane: 0, bytes: 1, kind: Kind::Barrier(replica, sender) }
     }
 
     /// Approximate size in the WAL.
@@ -132,7 +132,7 @@ impl Work {
     fn entries(&self) -> usize {
         match &self.kind {
             Kind::Append { writes, .. } => writes.len(),
-            Kind::Record { .. } | Kind::Barrier(_) => 0,
+            Kind::Record { .. } | Kind::Barrier(..) => 0,
         }
     }
 
@@ -143,14 +143,17 @@ impl Work {
     }
 }
 
-/// Work of at least this many bytes is encoded while the previous group commit is still being synced.
-const EARLY_BYTES: usize = 64 << 10;
+/// This much work wakes an idle flusher while the workers still add more, so that disk and CPU work overlap. If it were
+/// above the bytes that producers have in flight, batches would move in lockstep: all received, then all written, then
+/// all acknowledged.
+const WAKE_BYTES: Threshold<usize> = Threshold::new("submitted bytes", 1..=256 << 10);
 
-/// Once a group commit has this many bytes, it is synced immediately, unless another one is still syncing. Later work
-/// goes into the next group commit. Without this threshold, one group commit would collect all in-flight batches, and
-/// all producers would wait for it in lockstep. With half this value, 16 producers of 16 KiB batches needed almost as
-/// many fsyncs as four producers.
-const PROMPT_BYTES: usize = 128 << 10;
+/// This much work is worth waking the second thread, which encodes it while the previous group commit is being synced.
+/// With no sync in progress, a group commit takes no more than this, and leaves the rest to the next.
+const EARLY_BYTES: usize = 512 << 10;
+
+/// A group commit of this size does not wait for more entries.
+const LINGER_BYTES: usize = 64 << 10;
 
 /// Maximum time that a group commit waits for more batches from active producers: about one round trip to a producer on
 /// the same machine.
@@ -165,11 +168,7 @@ pub(super) const RECORD_BYTES: usize = 48;
 
 /// An entry's approximate size in the WAL.
 pub(super) fn write_bytes(write: &QueuedWrite) -> usize {
-    RECORD_BYTES
-        + match write {
-            QueuedWrite::Control { payload, .. } => payload.len(),
-            QueuedWrite::Batch { batch, .. } => batch.size(),
-        }
+    RECORD_BYTES + write.size()
 }
 
 /// The shared queue that carries work from each runtime's flush queue (`Lane`) to the flusher's threads.
@@ -258,7 +257,7 @@ impl LingerEstimate {
 
     /// How many more entries the group commit should wait for.
     fn missing(&self, gathered: &Gathered) -> usize {
-        if self.expected > FEW_ENTRIES || gathered.bytes >= EARLY_BYTES {
+        if self.expected > FEW_ENTRIES || gathered.bytes >= LINGER_BYTES {
             return 0;
         }
         self.expected.saturating_sub(gathered.entries)
@@ -272,33 +271,47 @@ impl fmt::Debug for Queue {
 }
 
 impl Queue {
-    /// Adds work, in order.
-    pub(crate) fn submit(&self, work: Vec<Work>) {
-        if work.is_empty() {
-            return;
-        }
-        let bytes: usize = work.iter().map(|work| work.bytes).sum();
-        self.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    /// Adds work. It may wait until [`Queue::submit`].
+    pub(crate) fn push(&self, work: Work) {
+        self.queued_bytes.fetch_add(work.bytes as u64, Ordering::Relaxed);
         let mut state = lock(&self.state);
         if state.dead {
             // Drop the work. Its callbacks then never run, so nothing is acknowledged.
             return;
         }
-        state.entries += work.iter().map(Work::entries).sum::<usize>();
-        state.work.extend(work);
-        state.bytes += bytes;
+        state.entries += work.entries();
+        state.bytes += work.bytes;
+        state.work.push_back(work);
+        if state.bytes >= WAKE_BYTES.get() {
+            drop(state);
+            self.submit();
+        }
+    }
+
+    /// Makes sure that a thread will take the queued work.
+    pub(crate) fn submit(&self) {
+        let mut state = lock(&self.state);
+        if state.work.is_empty() {
+            return;
+        }
         test_hook! {
             self.arrived.notify_one();
         }
-        // Skip the wakeup in two cases. A thread that is syncing checks for work by itself when it finishes. A thread
-        // that is waiting for more entries need not wake until all of them have arrived. In both cases, an early wakeup
-        // is worth its cost only once `EARLY_BYTES` of work is queued.
-        if (state.syncing || state.entries < state.wanted) && state.bytes < EARLY_BYTES {
+        // A thread that is syncing checks for work by itself when it finishes. One that lingers need not wake until all
+        // the entries that it expects have arrived.
+        let may_wait = match state.syncing {
+            true => state.bytes < EARLY_BYTES,
+            false => state.entries < state.wanted && state.bytes < LINGER_BYTES,
+        };
+        if may_wait {
             return;
         }
-        if state.gatherer_waits {
+        // A thread that is woken while the lock is held would block again at once.
+        if std::mem::take(&mut state.gatherer_waits) {
+            drop(state);
             self.gathering.notify_one();
         } else if !state.gatherer {
+            drop(state);
             self.standby.notify_one();
         }
     }
@@ -330,7 +343,7 @@ impl Queue {
                 self.standby.notify_all();
                 return None;
             }
-            let target_bytes = if state.syncing { round_bytes } else { PROMPT_BYTES.min(round_bytes) };
+            let target_bytes = if state.syncing { round_bytes } else { EARLY_BYTES.min(round_bytes) };
             let taken = state.take(&mut gathered, round_bytes, target_bytes);
             if !taken.is_empty() {
                 drop(state);
@@ -354,8 +367,9 @@ impl Queue {
                 }
                 state.syncing = true;
                 state.gatherer = false;
-                // Wake the standby flusher thread only if work is queued. Otherwise the next `submit` wakes it.
-                if !state.work.is_empty() {
+                // Wake the standby flusher thread only for much work. Otherwise this thread takes it after the sync.
+                if state.bytes >= EARLY_BYTES {
+                    drop(state);
                     self.standby.notify_one();
                 }
                 return Some(gathered);
@@ -379,7 +393,8 @@ impl Queue {
         state.estimate.synced(gathered.entries, queued, took);
         self.queued_bytes.fetch_sub(gathered.bytes as u64, Ordering::Relaxed);
         self.completed_rounds.fetch_add(1, Ordering::Relaxed);
-        if state.gatherer_waits {
+        if std::mem::take(&mut state.gatherer_waits) {
+            drop(state);
             self.gathering.notify_one();
         }
     }
@@ -471,7 +486,11 @@ mod tests {
         let mut estimate = LingerEstimate::default();
         estimate.synced(FEW_ENTRIES, 0, MAX_LINGER);
         assert_eq!(estimate.missing(&Gathered { bytes: 100, entries: 1 }), FEW_ENTRIES - 1);
-        assert_eq!(estimate.missing(&Gathered { bytes: EARLY_BYTES, entries: 1 }), 0, "the sync is worth it");
+        assert_eq!(
+            estimate.missing(&Gathered { bytes: LINGER_BYTES, entries: 1 }),
+            0,
+            "the sync is worth it"
+        );
         estimate.synced(FEW_ENTRIES, 1, MAX_LINGER);
         assert_eq!(missing(&estimate, 1), 0, "the next round finds enough");
     }

@@ -1,7 +1,7 @@
 //! Builds a group commit (`Round`): writes the queued batches to their segments and encodes their WAL records.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -19,7 +19,7 @@ use super::{
     segment_sync::{LARGE_BATCH, Synced},
     segment_write::Writes,
 };
-use crate::{Partition, storage::background::Job};
+use crate::storage::{background::Job, write_behind::stop_after};
 
 /// An idle node may keep WAL files up to the total size of its segments divided by this ratio. A node with a lot of
 /// data then need not create WAL files at the next write burst.
@@ -37,6 +37,8 @@ pub(super) struct Round {
     /// the group commit is written, so encoding waits until then.
     deferred: Vec<(WalRecord, Option<Arc<Segment>>)>,
     pub(super) finished: Vec<(usize, Finished)>,
+    /// Buffers for sorting the completions.
+    pub(super) by_lane: Vec<Vec<Finished>>,
     /// For each Raft group, the index of the element of `finished` that reports the group's appends as complete.
     pub(super) completion_index: HashMap<ReplicaId, usize>,
     /// Other actions to run once the group commit is durable, as (flush queue index, replica, action).
@@ -53,6 +55,7 @@ impl Round {
             records: Vec::new(),
             deferred: Vec::new(),
             finished: Vec::new(),
+            by_lane: Vec::new(),
             completion_index: HashMap::new(),
             after: Vec::new(),
             placing: Duration::ZERO,
@@ -70,6 +73,18 @@ impl Round {
         }
     }
 
+    /// Reports a replica's appends as complete after this group commit.
+    fn finish(&mut self, lane: usize, replica: ReplicaId, finished: Finished) {
+        let at = *self.completion_index.entry(replica).or_insert(self.finished.len());
+        match self.finished.get_mut(at) {
+            Some((_, earlier)) => {
+                let replaced = std::mem::replace(earlier, finished);
+                earlier.inherit(replaced);
+            }
+            None => self.finished.push((lane, finished)),
+        }
+    }
+
     pub(super) fn encode(&mut self, record: WalRecord) {
         self.builder.push(&record);
         self.records.push(record);
@@ -77,64 +92,24 @@ impl Round {
 }
 
 impl Flusher {
-    /// Writes batches into their segments, and encodes all work into the group commit (`round`), in the order in which
-    /// it was queued.
-    pub(super) fn encode(&self, work: Vec<Work>, round: &mut Round) {
-        let mut groups: Vec<Writes> = Vec::new();
-        let mut at: HashMap<ReplicaId, usize> = HashMap::new();
-        let mut ranges = Vec::with_capacity(work.len());
-        let mut kinds = Vec::with_capacity(work.len());
+    /// Encodes work into the group commit (`round`), in the order in which it was queued.
+    pub(super) fn encode(&self, mut work: Vec<Work>, round: &mut Round) {
+        let failed = self.write_or_delay(&mut work);
         for Work { lane, kind, .. } in work {
             match kind {
-                Kind::Append { partition, writes, last, next_offset, callback } => {
-                    let group = *at.entry(partition.replica()).or_insert_with(|| {
-                        groups.push(Writes::new(Arc::clone(&partition)));
-                        groups.len() - 1
-                    });
-                    let all = &mut groups[group].writes;
-                    let start = all.len();
-                    all.extend(writes);
-                    ranges.push((group, start..all.len()));
-                    kinds.push((
-                        lane,
-                        Step::Append(Finished::Appended { partition, last, next_offset, callback }),
-                    ));
-                }
-                Kind::Record { record, after } => {
-                    ranges.push((0, 0..0));
-                    kinds.push((lane, Step::Record(record, after)));
-                }
-                Kind::Barrier(sender) => round.after.push((lane, None, AfterDurable::Signal(sender))),
-            }
-        }
-        let mut groups = self.segment_writer.write(groups);
-        let failed = self.segments_written(&mut groups);
-        for ((lane, step), (group, range)) in kinds.into_iter().zip(ranges) {
-            match step {
                 // The Raft group has been stopped, so drop its queued work and completions.
-                Step::Append(_) if failed.contains(&group) => {}
-                Step::Append(finished) => {
-                    let Writes { partition, writes, .. } = &groups[group];
-                    for write in &writes[range] {
-                        let segment = match write {
-                            QueuedWrite::Batch { segment, .. } => Some(segment),
-                            QueuedWrite::Control { .. } => None,
-                        };
-                        round.add(wal_record(partition.replica(), write), segment);
-                    }
-                    match round.completion_index.get(&partition.replica()) {
-                        Some(response) => {
-                            let (_, before) =
-                                std::mem::replace(&mut round.finished[*response], (lane, finished));
-                            round.finished[*response].1.inherit(before);
-                        }
-                        None => {
-                            round.completion_index.insert(partition.replica(), round.finished.len());
-                            round.finished.push((lane, finished));
-                        }
-                    }
+                Kind::Append { partition, .. } if failed.contains(&partition.replica()) => {}
+                Kind::Append { partition, writes, last, next_offset, callback } => {
+                    let replica = partition.replica();
+                    writes.iter().for_each(|write| round.add(write.wal_record(replica), write.segment()));
+                    round.finish(
+                        lane,
+                        replica,
+                        Finished::Appended { partition, last, next_offset, callback },
+                    );
                 }
-                Step::Record(record, after) => {
+                Kind::Record { record, .. } if !self.prepare_files(&record) => {}
+                Kind::Record { record, after } => {
                     let replica = record.replica();
                     round.add(record, None);
                     test_hook! {
@@ -142,58 +117,81 @@ impl Flusher {
                     }
                     round.after.push((lane, Some(replica), after));
                 }
+                Kind::Barrier(replica, sender) => {
+                    if let Err(error) = self.write_behind.save(replica) {
+                        tracing::debug!(%error, %replica, "batches remain in the write-ahead log only");
+                    }
+                    round.after.push((lane, None, AfterDurable::Signal(sender)));
+                }
             }
         }
     }
 
-    /// Handles the results of the segment writes. Returns the indexes in `groups` whose writes failed.
-    fn segments_written(&self, groups: &mut [Writes]) -> Vec<usize> {
-        let mut failed = Vec::new();
-        let mut dirty = Vec::new();
+    /// Passes all batches to their backlogs or their segments. Returns the replicas for which that failed.
+    fn write_or_delay(&self, work: &mut [Work]) -> HashSet<ReplicaId> {
+        let now = (self.monotonic)();
+        let mut urgent: BTreeMap<ReplicaId, Writes> = BTreeMap::new();
         let mut bytes = 0;
-        test_hook! {
-            let has_error = groups.iter().any(|group| matches!(group.result, Some(Err(_))));
-            if has_error && self.faults.mutation == super::Mutation::ErrorSpreads {
-                failed.extend(0..groups.len());
+        for item in work {
+            let size = item.bytes() as u64;
+            let Kind::Append { partition, writes, .. } = &mut item.kind else { continue };
+            bytes += size;
+            // Batches that are about to bypass the WAL are written during the previous group commit's sync.
+            let is_needed =
+                self.segment_syncer.has_placed() && writes.iter().any(|it| it.size() >= LARGE_BATCH.get());
+            if is_needed
+                || urgent.contains_key(&partition.replica())
+                || !self.write_behind.delay(partition, writes, now)
+            {
+                let group =
+                    urgent.entry(partition.replica()).or_insert_with(|| Writes::new(Arc::clone(partition)));
+                group.writes.extend_from_slice(writes);
             }
         }
-        for (number, group) in groups.iter_mut().enumerate() {
-            dirty.append(&mut group.dirty);
-            let Writes { partition, writes, result, .. } = &*group;
-            if !matches!(result, Some(Ok(()))) {
-                result
-                    .iter()
-                    .filter_map(|it| it.as_ref().err())
-                    .for_each(|error| self.stop_group(partition, error));
-                failed.push(number);
-                continue;
-            }
-            if partition.is_internal() {
-                reserve_space(writes);
-            }
-            let log = partition.log();
-            if let Some(last) = writes.last() {
-                log.written(last.last_entry().index);
-            }
-            if log.has_rolled() {
-                self.files.add(Job::FinishRolled(Arc::clone(partition)));
-            }
-            bytes += group.bytes() as u64;
-        }
-        self.files.wrote(dirty, bytes);
+        let failed = match urgent.is_empty() {
+            true => HashSet::new(),
+            false => self.segments_written(&self.segment_writer.write(urgent.into_values().collect())),
+        };
+        self.files.wrote(Vec::new(), bytes);
         self.space.wrote(bytes);
         failed
     }
 
-    /// Stops one Raft group after a segment write failed. Other groups are unaffected.
-    fn stop_group(&self, partition: &Arc<Partition>, error: &LogStoreError) {
-        if error.is_out_of_space() {
-            self.space.mark_full();
+    /// Completes the files that a WAL record will truncate or remove. Returns `false` if the record must be dropped.
+    fn prepare_files(&self, record: &WalRecord) -> bool {
+        match record {
+            WalRecord::Created { .. } | WalRecord::Vote { .. } => true,
+            WalRecord::Dropped { replica } => {
+                self.write_behind.remove(*replica);
+                true
+            }
+            _ => match self.partition(record.replica()) {
+                Some(partition) => self.write_behind.admits_record(&partition),
+                None => self.write_behind.write_replica(record.replica()),
+            },
         }
-        match error {
-            LogStoreError::Corrupt { .. } => partition.corrupt(&error.to_string()),
-            _ => partition.stop_after_write_error(&error.to_string()),
+    }
+
+    /// Handles the results of the segment writes. Returns the replicas whose writes failed.
+    fn segments_written(&self, groups: &[Writes]) -> HashSet<ReplicaId> {
+        let mut failed = HashSet::new();
+        for Writes { partition, writes, result } in groups {
+            match result {
+                Some(Ok(())) if partition.is_internal() => reserve_space(writes),
+                Some(Ok(())) => {}
+                Some(Err(error)) => {
+                    stop_after(partition, error);
+                    failed.insert(partition.replica());
+                    test_hook! {
+                        if self.faults.mutation == super::Mutation::ErrorSpreads {
+                            failed.extend(groups.iter().map(|it| it.partition.replica()));
+                        }
+                    }
+                }
+                None => _ = failed.insert(partition.replica()),
+            }
         }
+        failed
     }
 
     /// Encodes the deferred WAL records of the group commit `round`. First, each segment that received enough bytes is
@@ -202,7 +200,11 @@ impl Flusher {
         if round.deferred.is_empty() {
             return Ok(());
         }
-        let segments = self.segment_syncer.choose(&round.deferred);
+        let mut chosen = self.segment_syncer.choose(&round.deferred);
+        // Another thread's write may have failed, and then the batches are not in their segment.
+        let is_intact = |replica| self.partition(replica).is_some_and(|it| !it.is_broken());
+        chosen.retain(|(replica, _)| self.write_behind.write_replica(*replica) && is_intact(*replica));
+        let segments = Vec::from_iter(chosen.into_iter().map(|(_, segment)| segment));
         let begun = (self.monotonic)();
         let placed = self.sync_placed(&segments)?;
         round.placing = (self.monotonic)().saturating_sub(begun);
@@ -232,6 +234,10 @@ impl Flusher {
             (self.synced)(took);
             if stays? {
                 placed.insert(Arc::as_ptr(&segments[at]));
+                if let Some(range) = segments[at].take_evictable() {
+                    let segment = Arc::clone(&segments[at]);
+                    self.files.add(Job::Run(Box::new(move |_| segment.evict(range))));
+                }
             }
         }
         Ok(placed)
@@ -249,25 +255,5 @@ fn reserve_space(writes: &[QueuedWrite]) {
         {
             tracing::debug!(%error, "failed to preallocate space for an internal topic");
         }
-    }
-}
-
-enum Step {
-    Append(Finished),
-    Record(WalRecord, AfterDurable),
-}
-
-fn wal_record(replica: ReplicaId, write: &QueuedWrite) -> WalRecord {
-    match write {
-        QueuedWrite::Control { log_id, offset, payload } => {
-            WalRecord::Control { replica, log_id: *log_id, offset: *offset, payload: payload.clone() }
-        }
-        QueuedWrite::Batch { log_id, segment, position, batch } => WalRecord::Batch {
-            replica,
-            index: log_id.index,
-            segment: segment.base_offset(),
-            position: *position,
-            batch: batch.clone(),
-        },
     }
 }

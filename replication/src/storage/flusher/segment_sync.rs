@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use log_store::{LogStoreError, Segment, Threshold, WalRecord, coverage};
+use log_store::{LogStoreError, ReplicaId, Segment, Threshold, WalRecord, coverage};
 
 use super::faults::{Fatal, FatalOnPanic};
 use crate::{lock, wait};
@@ -124,6 +124,11 @@ impl SegmentSyncer {
         self.rate.store(averaged, Ordering::Relaxed);
     }
 
+    /// Whether the last group commit with large batches synced their segments.
+    pub(super) fn has_placed(&self) -> bool {
+        self.placed.load(Ordering::Relaxed)
+    }
+
     /// The current threshold for writing pointers to the WAL. If a group commit adds at least this many bytes to a
     /// segment, the WAL stores pointers to those batches instead of copies.
     fn min_placed_bytes(&self) -> usize {
@@ -133,15 +138,19 @@ impl SegmentSyncer {
     /// Chooses the segments to fsync, so that the WAL can store pointers to their batches instead of copies. A segment
     /// qualifies if the next group commit adds enough bytes to it. `records` lists the WAL records that are not yet
     /// encoded, each with the segment that holds its batch.
-    pub(super) fn choose(&self, records: &[(WalRecord, Option<Arc<Segment>>)]) -> Vec<Arc<Segment>> {
-        let mut bytes: HashMap<*const Segment, (usize, &Arc<Segment>)> = HashMap::new();
+    pub(super) fn choose(
+        &self,
+        records: &[(WalRecord, Option<Arc<Segment>>)],
+    ) -> Vec<(ReplicaId, Arc<Segment>)> {
+        let mut bytes: HashMap<*const Segment, (usize, (ReplicaId, &Arc<Segment>))> = HashMap::new();
         for (record, segment) in records {
             // Skip segments that hold many batches from crash recovery. Those batches must be rewritten before the
             // segment is fsynced, and the rewrite would stall the group commit.
             if let (WalRecord::Batch { batch, .. }, Some(segment)) = (record, segment)
                 && !segment.needs_rewrite()
             {
-                bytes.entry(Arc::as_ptr(segment)).or_insert((0, segment)).0 += batch.size();
+                bytes.entry(Arc::as_ptr(segment)).or_insert((0, (record.replica(), segment))).0 +=
+                    batch.size();
             }
         }
         let min_placed_bytes = self.min_placed_bytes();
@@ -153,7 +162,7 @@ impl SegmentSyncer {
             return Vec::new();
         }
         coverage::mark("batches bypass the write-ahead log");
-        bytes.into_values().map(|(_, segment)| Arc::clone(segment)).collect()
+        bytes.into_values().map(|(_, (replica, segment))| (replica, Arc::clone(segment))).collect()
     }
 
     /// Fsyncs the segments that a group commit's WAL records will point into.

@@ -9,19 +9,16 @@ use std::sync::{
     mpsc::{self, Sender},
 };
 
-use log_store::{
-    LogStoreError, Segment, Threshold,
-    log::{QueuedWrite, write_to_segments},
-};
+use log_store::{LogStoreError, Threshold, log::QueuedWrite};
 
 use super::{
     faults::{Fatal, FatalOnPanic},
     queue::write_bytes,
 };
-use crate::Partition;
+use crate::{Partition, storage::write_behind::WriteBehind};
 
 /// A thread is given at least this much work. Less would not be worth waking it.
-const SHARE_BYTES: Threshold<usize> = Threshold::new("share of a segment writer", 4096..=64 << 10);
+const SHARE_BYTES: Threshold<usize> = Threshold::new("share of a segment writer", 4096..=256 << 10);
 /// A write system call costs about as much as copying this many bytes.
 const CALL_BYTES: usize = 4 << 10;
 
@@ -29,23 +26,23 @@ const CALL_BYTES: usize = 4 << 10;
 pub(super) struct Writes {
     pub(super) partition: Arc<Partition>,
     pub(super) writes: Vec<QueuedWrite>,
-    /// The segments that became dirty.
-    pub(super) dirty: Vec<Arc<Segment>>,
     /// `None` if nothing was written because the partition is stopped.
     pub(super) result: Option<Result<(), LogStoreError>>,
 }
 
 impl Writes {
     pub(super) fn new(partition: Arc<Partition>) -> Self {
-        Self { partition, writes: Vec::new(), dirty: Vec::new(), result: None }
+        Self { partition, writes: Vec::new(), result: None }
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.writes.iter().map(write_bytes).sum()
     }
 
-    fn write(&mut self) {
-        self.result = (!self.partition.is_broken()).then(|| write_to_segments(&self.writes, &mut self.dirty));
+    fn write(&mut self, write_behind: &WriteBehind) {
+        if !self.partition.is_broken() {
+            self.result = Some(write_behind.write(&self.partition, &self.writes));
+        }
     }
 }
 
@@ -54,6 +51,7 @@ type Job = (Vec<Writes>, Sender<Vec<Writes>>);
 
 pub(super) struct SegmentWriter {
     threads: usize,
+    write_behind: Arc<WriteBehind>,
     fatal: Fatal,
     /// Started on first use. They exit when `self` is dropped.
     helpers: OnceLock<Vec<Sender<Job>>>,
@@ -61,8 +59,8 @@ pub(super) struct SegmentWriter {
 
 impl SegmentWriter {
     /// `threads` includes the calling thread.
-    pub(super) fn new(threads: usize, fatal: Fatal) -> Self {
-        Self { threads, fatal, helpers: OnceLock::new() }
+    pub(super) fn new(threads: usize, write_behind: Arc<WriteBehind>, fatal: Fatal) -> Self {
+        Self { threads, write_behind, fatal, helpers: OnceLock::new() }
     }
 
     /// Performs all writes. Returns them with their results, in the same order.
@@ -87,7 +85,7 @@ impl SegmentWriter {
                 }
             }
         }
-        all.iter_mut().for_each(Writes::write);
+        all.iter_mut().for_each(|it| it.write(&self.write_behind));
         for result in results.into_iter().rev() {
             all.extend(result.recv().expect("a segment writer panicked"));
         }
@@ -98,10 +96,11 @@ impl SegmentWriter {
         let start = |number| {
             let (sender, jobs) = mpsc::channel::<Job>();
             let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
+            let write_behind = Arc::clone(&self.write_behind);
             let run = move || {
                 let _panic_guard = panic_guard;
                 for (mut share, result) in jobs {
-                    share.iter_mut().for_each(Writes::write);
+                    share.iter_mut().for_each(|it| it.write(&write_behind));
                     _ = result.send(share);
                 }
             };

@@ -28,6 +28,7 @@ impl Flusher {
     /// Spawns the flusher on the current runtime. It runs until the queue is aborted.
     pub(super) fn simulate(self: &Arc<Self>, sync_takes: Arc<dyn Fn() -> Duration + Send + Sync>) {
         self.files.at_once.store(true, Ordering::Relaxed);
+        tasks::spawn(Arc::clone(&self.write_behind).simulate());
         let this = Arc::clone(self);
         tasks::spawn(async move {
             let mut round = Round::new(lock(&this.durable).wal.builder());

@@ -9,8 +9,10 @@ use super::{Cluster, CrashKind, Member, on_virtual_time, sleep_ms};
 use crate::{
     ReplicationError,
     cluster::placement::{Move, Pinning},
+    lock,
     metadata::{Configs, MetadataError},
     storage::flusher::Mutation,
+    tests::disk::Event,
     tests::{batch, sequenced},
 };
 
@@ -103,6 +105,33 @@ fn a_reassignment_that_needs_a_corrupt_replica_has_it_repaired() {
             cluster.end().await;
         });
     }
+}
+
+#[test]
+fn only_followers_give_back_their_page_cache_and_keep_its_end() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        let large = Configs::from([("segment.bytes".to_owned(), (50 << 20).to_string())]);
+        let topic = cluster.topics[0].id;
+        cluster.elected().await.alter_topic(topic, |_| Ok::<_, MetadataError>(large)).await.unwrap();
+        sleep_ms(1000).await;
+        let leader = cluster.wait_for_leader(0).await;
+        for _ in 0..220 {
+            leader.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
+        }
+        sleep_ms(1000).await;
+        for (at, member) in cluster.members.iter().enumerate() {
+            cluster.node(at).context.flusher.checkpoint_now();
+            let mut events = lock(&member.limited).as_ref().unwrap().take_events();
+            events.retain(|it| matches!(it, Event::Evicted(_)));
+            assert_eq!(
+                events,
+                Vec::from_iter((at != cluster.node_of(&leader)).then_some(Event::Evicted(0..4 << 20)))
+            );
+        }
+        cluster.end().await;
+    });
 }
 
 /// Kafka Streams deletes the records of a repartition topic that it has processed, while new ones arrive.

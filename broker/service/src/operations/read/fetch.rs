@@ -120,7 +120,7 @@ impl FetchedPartition {
     /// The size of `records`.
     pub fn bytes(&self) -> usize {
         let len = |slice: &LogSlice| match slice {
-            LogSlice::Bytes(bytes) => bytes.len(),
+            LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes.len(),
             LogSlice::File { len, .. } => *len,
         };
         self.records.iter().map(len).sum()

@@ -1,0 +1,101 @@
+//! What a batch costs, in counts that do not depend on timing. A simulated cluster runs on one thread, so that thread's
+//! counts are those of all nodes. They include the simulated network and disk.
+
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+    future::poll_fn,
+};
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
+
+use super::{Cluster, Mutation, on_virtual_time, sleep_ms};
+use crate::{
+    metadata::{Configs, MetadataError},
+    tests::batch,
+};
+
+const BATCH_BYTES: usize = 16 << 10;
+
+thread_local! {
+    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static POLLS: Cell<usize> = const { Cell::new(0) };
+}
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+#[expect(unsafe_code, reason = "an allocator cannot be written without it")]
+// SAFETY: every call is passed on unchanged, and counting does not allocate.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + layout.size());
+        // SAFETY: see above.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: see above.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: see above.
+        unsafe { System.dealloc(pointer, layout) }
+    }
+}
+
+/// Counts how often a task is woken.
+pub(crate) fn counted<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
+    poll_fn(move |context| {
+        POLLS.set(POLLS.get() + 1);
+        task.poll_unpin(context)
+    })
+}
+
+/// The task wakeups, allocations and allocated bytes per batch, if a producer sends `together` batches at a time.
+fn costs(nodes: i32, together: usize) -> [usize; 3] {
+    const TURNS: usize = 40;
+    let mut costs = [0; 3];
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, nodes, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        let large = Configs::from([("segment.bytes".to_owned(), (50 << 20).to_string())]);
+        let topic = cluster.topics[0].id;
+        cluster.elected().await.alter_topic(topic, |_| Ok::<_, MetadataError>(large)).await.unwrap();
+        sleep_ms(1000).await;
+        let leader = cluster.wait_for_leader(0).await;
+        let batch = batch(&[&"x".repeat(BATCH_BYTES)]);
+        // The first pass warms up.
+        for _ in 0..2 {
+            for _ in 0..TURNS {
+                let results = join_all((0..together).map(|_| leader.append_committed(batch.clone()))).await;
+                assert!(results.iter().all(Result::is_ok), "{results:?}");
+            }
+            costs = [&POLLS, &ALLOCATIONS, &ALLOCATED_BYTES].map(|it| it.take().div_ceil(TURNS * together));
+        }
+        cluster.end().await;
+    });
+    costs
+}
+
+#[test]
+fn a_batch_needs_few_wakeups_and_allocations() {
+    for (nodes, together, max_wakeups, max_allocations) in
+        [(1, 1, 999, 9999), (1, 5, 999, 9999), (3, 1, 999, 9999), (3, 5, 999, 9999)]
+    {
+        let [wakeups, allocations, bytes] = costs(nodes, together);
+        println!(
+            "{nodes} nodes, {together} at a time: {wakeups} wakeups, {allocations} allocations, {bytes} bytes"
+        );
+        assert!(wakeups <= max_wakeups && allocations <= max_allocations);
+    }
+}
