@@ -20,7 +20,7 @@ use replication::metadata::access::Access;
 const USER: &str = "User:";
 
 /// A client's identity, in the form `User:NAME`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Principal(Arc<str>);
 
 impl Principal {

@@ -67,6 +67,7 @@ pub struct Broker {
     pub(crate) mqtt: crate::mqtt::Mqtt,
     /// The appends of AMQP and MQTT that are on their way.
     pub(crate) lanes: crate::lanes::Lanes,
+    pub(crate) shared_batches: crate::operations::append::shared_batches::SharedBatches,
     pub(crate) schemas: Schemas,
     /// The transactions that this node coordinates.
     pub(crate) transactions: Transactions,
@@ -106,6 +107,7 @@ impl Broker {
             keys: Keys::default(),
             amqp: Amqp::default(),
             lanes: Default::default(),
+            shared_batches: Default::default(),
             schemas: Schemas::default(),
             transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),

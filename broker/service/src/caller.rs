@@ -157,12 +157,20 @@ impl Caller {
     }
 
     /// Calls `attempt` with the target's node ID, and again after each retriable error.
-    pub(crate) async fn route<T, F: Future<Output = Result<T, ServiceError>>>(
+    pub(crate) fn route<T, F: Future<Output = Result<T, ServiceError>>>(
         &self,
         target: RouteTarget<'_>,
         attempt: impl Fn(i32) -> F,
+    ) -> impl Future<Output = Result<T, ServiceError>> {
+        self.route_within(RetryBackoff::new(), target, attempt)
+    }
+
+    pub(crate) async fn route_within<T, F: Future<Output = Result<T, ServiceError>>>(
+        &self,
+        retries: RetryBackoff,
+        target: RouteTarget<'_>,
+        attempt: impl Fn(i32) -> F,
     ) -> Result<T, ServiceError> {
-        let retries = RetryBackoff::new();
         loop {
             let error = match target.node(&self.broker).await {
                 Ok(node) => match attempt(node).await {

@@ -3,6 +3,7 @@
 //! ```text
 //! append: validate, partition, pack -> Caller::produce: route, retry -> Submission -> PendingAppend
 //! ```
+//! Small requests first try to share a batch (`shared_batches`).
 //! A front end whose clients build batches and find the leader themselves starts at `Submission`. It is synchronous,
 //! so a batch costs no task.
 
@@ -13,6 +14,7 @@ mod pending;
 pub(crate) mod quota;
 mod records;
 mod remote;
+pub(crate) mod shared_batches;
 mod submission;
 mod transactions;
 mod validation;
@@ -39,7 +41,7 @@ pub(crate) use validation::{validate_delivery_headers, validate_size};
 pub use crate::partitions::TopicKey;
 use crate::{
     access::AccessCheck,
-    caller::{Caller, REQUEST_TIMEOUT, RouteTarget},
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     error::ServiceError,
 };
 
@@ -67,18 +69,35 @@ impl Caller {
         index: i32,
         batch: &RecordBatch,
     ) -> Result<i64, ServiceError> {
+        self.produce_within(RetryBackoff::new(), topic, index, batch).await
+    }
+
+    async fn produce_within(
+        &self,
+        retries: RetryBackoff,
+        topic: &TopicInfo,
+        index: i32,
+        batch: &RecordBatch,
+    ) -> Result<i64, ServiceError> {
         let bytes = &batch.to_bytes();
-        self.route(RouteTarget::Leader(topic, index), |node| async move {
-            match self.is_local(node) {
-                true => {
-                    self.forwarded()
-                        .run(|caller| produce_locally(caller, topic.id, index, bytes.clone()))
-                        .await
-                }
-                false => remote::produce(self, node, topic.id, index, bytes.clone()).await,
-            }
+        self.route_within(retries, RouteTarget::Leader(topic, index), |node| {
+            self.produce_on(node, topic.id, index, bytes.clone())
         })
         .await
+    }
+
+    /// One attempt of `produce`.
+    async fn produce_on(
+        &self,
+        node: i32,
+        topic: Uuid,
+        index: i32,
+        batch: Bytes,
+    ) -> Result<i64, ServiceError> {
+        match self.is_local(node) {
+            true => self.forwarded().run(|caller| produce_locally(caller, topic, index, batch)).await,
+            false => remote::produce(self, node, topic, index, batch).await,
+        }
     }
 }
 

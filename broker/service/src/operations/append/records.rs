@@ -4,7 +4,10 @@
 //! producer ID is a hash of the user, the key and the request body, so a retry gets the same ID. Ordinary producer
 //! deduplication then detects the retry, even if it arrives at another node or after a failover.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
+};
 
 use alluvium_formats::records::{json::ProducedRecord, pack, partition_of_key};
 use alluvium_protocol::ErrorCode;
@@ -14,10 +17,11 @@ use futures_util::{FutureExt, future::join_all};
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
-use super::{WithinQuota, authorize_append, keyed, quota::charge, validation::validate_record};
+use super::{
+    WithinQuota, authorize_append, keyed, quota::charge, shared_batches, validation::validate_record,
+};
 use crate::{
-    caller::Caller,
-    clock::entropy,
+    caller::{Caller, RetryBackoff},
     error::ServiceError,
     keys::checks::Conflict,
     partitions::Topic,
@@ -79,8 +83,10 @@ async fn validate_and_append(
     producer: Option<i64>,
 ) -> Result<AppendedRecords, ServiceError> {
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
-    let (keyless, now_ms) =
-        (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
+    // Unlike `entropy`, this needs no system call.
+    let random = || RandomState::new().hash_one(());
+    let keyless = producer.map_or_else(random, i64::unsigned_abs) as usize % count;
+    let now_ms = caller.broker.clock.now_ms();
     let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
     let mut bytes = 0;
     for (at, record) in records.iter().enumerate() {
@@ -120,9 +126,18 @@ async fn validate_and_append(
     let _memory = caller.budget().charge(bytes);
     let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
+        let may_share = producer.is_none() && batches.len() == 1;
         for batch in batches {
             if first.is_ok() {
-                first = caller.produce(&topic.info, index, &batch).await;
+                let retries = RetryBackoff::new();
+                let shared = match may_share {
+                    true => shared_batches::append(caller, topic, index, records, &positions).await,
+                    false => None,
+                };
+                first = match shared {
+                    Some(offset) => Ok(offset),
+                    None => caller.produce_within(retries, &topic.info, index, &batch).boxed().await,
+                };
             }
             offsets.extend(
                 (0..batch.record_count()).map(|at| (index, first.clone().map(|first| first + i64::from(at)))),
