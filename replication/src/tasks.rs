@@ -4,7 +4,7 @@
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
-pub(crate) fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+pub(crate) fn boxed<T: 'static>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
     test_hook! { let task = crate::tests::cluster::costs::counted(Box::pin(task)); }
     Box::pin(task)
 }

@@ -88,14 +88,15 @@ fn costs(nodes: i32, together: usize) -> [usize; 3] {
 }
 
 #[test]
-fn a_batch_needs_few_wakeups_and_allocations() {
-    for (nodes, together, max_wakeups, max_allocations) in
-        [(1, 1, 999, 9999), (1, 5, 999, 9999), (3, 1, 999, 9999), (3, 5, 999, 9999)]
-    {
-        let [wakeups, allocations, bytes] = costs(nodes, together);
-        println!(
-            "{nodes} nodes, {together} at a time: {wakeups} wakeups, {allocations} allocations, {bytes} bytes"
-        );
-        assert!(wakeups <= max_wakeups && allocations <= max_allocations);
+fn a_batch_needs_few_wakeups_allocations_and_copies() {
+    for (nodes, together, limits) in [
+        (1, 1, [13, 56, 36_000]),
+        (1, 5, [4, 21, 26_000]),
+        (3, 1, [58, 185, 140_000]),
+        (3, 5, [14, 70, 115_000]),
+    ] {
+        let costs = costs(nodes, together);
+        let is_within = costs.iter().zip(limits).all(|(cost, limit)| *cost <= limit);
+        assert!(is_within, "{nodes} nodes, {together} batches at a time: {costs:?} exceeds {limits:?}");
     }
 }
