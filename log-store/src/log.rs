@@ -111,6 +111,8 @@ pub struct Log {
     state: Mutex<State>,
     /// Set while a rolled segment has unwritten batches or still needs its index files written.
     rolled: AtomicBool,
+    /// Held, before `state`, while files are truncated or updated from a copy of the state, which a truncation outdates.
+    files: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -353,6 +355,7 @@ impl Log {
                 cleaned: None,
                 saved: 0,
             }),
+            files: Mutex::default(),
             rolled: AtomicBool::new(false),
         }
     }
@@ -468,6 +471,10 @@ impl Log {
             segment.forget();
             segment.cancel_rewrite();
         }
+    }
+
+    fn lock_files(&self) -> MutexGuard<'_, ()> {
+        self.files.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     /// Whether compaction or a key index reads this log.

@@ -300,6 +300,11 @@ impl Segment {
             if let Err(error) = open.file.set_len(position) {
                 tracing::warn!(%error, path = %self.path().display(), "failed to truncate the segment after a failed write");
             }
+            // That has freed the reserved space, which a retry needs.
+            let reserved = position..self.reserved.load(Ordering::Relaxed);
+            if !reserved.is_empty() {
+                _ = open.file.reserve(reserved);
+            }
             return Err(LogStoreError::io("write", self.path())(error));
         }
         let end = position + pieces.iter().map(|chunk| chunk.len() as u64).sum::<u64>();

@@ -52,6 +52,7 @@ impl Log {
     /// Writes the index files of rolled segments that are fully written. Returns how many rolled segments still have
     /// pending writes.
     fn finish_closed(&self) -> Result<usize, LogStoreError> {
+        let _files = self.lock_files();
         let mut waiting = 0;
         let closed: Vec<_> = {
             let state = self.state();
@@ -81,6 +82,7 @@ impl Log {
                     slot.index = None;
                 }
             }
+            segment.release_reserved(stats.bytes);
             segment.unpin();
         }
         Ok(waiting)
@@ -90,6 +92,7 @@ impl Log {
     /// checkpoints and on shutdown. These files are derived, so they need not be durable.
     pub fn write_indexes(&self) -> Result<(), LogStoreError> {
         self.finish_rolled()?;
+        let _files = self.lock_files();
         let (active, epochs) = {
             let mut state = self.state();
             let rows = leader_epochs::rows(&state.terms, state.log_start, state.next_offset);

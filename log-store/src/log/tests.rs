@@ -139,19 +139,7 @@ impl Node {
         }
         self.queue.drain(..count);
         for write in writes {
-            let replica = self.state.replica;
-            self.record(&match write {
-                QueuedWrite::Control { log_id, offset, payload } => {
-                    WalRecord::Control { replica, log_id, offset, payload }
-                }
-                QueuedWrite::Batch { log_id, segment, position, batch } => WalRecord::Batch {
-                    replica,
-                    index: log_id.index,
-                    segment: segment.base_offset(),
-                    position,
-                    batch,
-                },
-            });
+            self.record(&write.wal_record(self.state.replica));
         }
         self.log.durable(last);
         if self.log.has_rolled() {
@@ -680,6 +668,35 @@ fn a_closed_log_holds_nothing_open() {
     let (dir, config) = (other.path().join("other-0"), node.config.clone());
     node.log = Log::create(&node.pool, &dir, &node.state, config).unwrap();
     assert_eq!(node.pool.open_segments(), 0);
+}
+
+#[test]
+fn a_checkpoint_saves_the_index_up_to_the_pending_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), small_segments());
+    (0..5).for_each(|time| node.append(&[time], 10));
+    node.flush(3, false);
+    node.checkpoint();
+    assert!(std::fs::metadata(node.dir.join("00000000000000000000.index")).unwrap().len() > 0);
+    node.reopen();
+    node.compare();
+}
+
+#[test]
+fn a_rolled_segment_gives_back_its_reserved_space() {
+    use std::os::unix::fs::MetadataExt;
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = stopped(dir.path(), LogConfig::default(), 1);
+    let path = node.dir.join("00000000000000000000.log");
+    let has_reserve = || path.metadata().unwrap().blocks() * 512 >= 64 << 10;
+    node.append(&[1], 10);
+    assert!(node.log.reserve(&node.queue));
+    assert_eq!(has_reserve(), !crate::sys::IS_PORTABLE);
+    node.log.roll();
+    node.flush(1, false);
+    assert!(!has_reserve());
+    node.compare();
 }
 
 #[test]

@@ -103,6 +103,7 @@ impl Log {
     /// Truncates the active segment file to the log end and deletes later segments. Adds segments with unsynced changes
     /// to `dirty`.
     pub fn truncate_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
+        let _files = self.lock_files();
         let (pending_deletion, shortened) = {
             let mut state = self.state();
             let shortened = std::mem::take(&mut state.shortened);

@@ -137,6 +137,16 @@ impl Segment {
         self.reserve(range.start..end).map(|()| self.reserved.store(end, Ordering::Relaxed)).is_ok()
     }
 
+    /// Gives back the reserved space of a segment that is complete at `bytes`. A failure only costs space.
+    pub(crate) fn release_reserved(&self, bytes: u64) {
+        if self.reserved.swap(0, Ordering::Relaxed) > bytes
+            && let Ok(open) = self.handle()
+            && open.file.len().is_ok_and(|len| len == bytes)
+        {
+            _ = open.file.set_len(bytes);
+        }
+    }
+
     /// Number of bytes that a sync would have to write to the disk.
     pub fn unsynced_bytes(&self) -> u64 {
         let unsynced = lock(&self.unsynced);
