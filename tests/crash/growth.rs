@@ -69,16 +69,21 @@ fn unsettled(cluster: &Cluster) -> Vec<String> {
 }
 
 pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
-    let begun = Instant::now();
+    wait_while_copying(cluster, what, || false);
+}
+
+/// Like [`wait_until_in_sync`], but waits again after a timeout at which `is_copying` holds.
+pub(super) fn wait_while_copying(cluster: &Cluster, what: &str, is_copying: impl Fn() -> bool) {
+    let mut begun = Instant::now();
     loop {
         let unsettled = unsettled(cluster);
         if unsettled.is_empty() {
             return;
         }
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "{what}: partitions still unsettled after {TIMEOUT:?}: {unsettled:?}"
-        );
+        if begun.elapsed() >= TIMEOUT {
+            assert!(is_copying(), "{what}: partitions still unsettled after {TIMEOUT:?}: {unsettled:?}");
+            begun = Instant::now();
+        }
         thread::sleep(Duration::from_millis(200));
     }
 }

@@ -19,7 +19,7 @@ use log_store::batch::BatchBuilder;
 use rustix::process::Signal;
 
 use super::{
-    growth::wait_until_in_sync,
+    growth::wait_while_copying,
     minutes,
     progress::Progress,
     random::Random,
@@ -171,7 +171,25 @@ impl Run<'_> {
 
     fn heal(&mut self) {
         self.cluster.start_all(&mut || arguments(&mut self.random));
-        wait_until_in_sync(&self.cluster, "after an event");
+        // With the lowest thresholds, a new replica gets three of many thousand batches per round trip.
+        wait_while_copying(&self.cluster, "after an event", || {
+            let before = self.missing_bytes();
+            sleep(Duration::from_secs(10));
+            let after = self.missing_bytes();
+            println!("a replica of {EVENTS} lacked {before} bytes, and now lacks {after}");
+            after + 1000 < before
+        });
+    }
+
+    /// The difference between the largest and the smallest replica of [`EVENTS`].
+    fn missing_bytes(&self) -> u64 {
+        let sizes = BTreeSet::from_iter((1..=self.cluster.nodes.len()).filter_map(|node| {
+            let files =
+                self.cluster.folder.path().join(format!("{node}/{EVENTS}-0")).read_dir().ok()?.flatten();
+            let segments = files.filter(|it| it.path().extension() == Some("log".as_ref()));
+            Some(segments.filter_map(|it| Some(it.metadata().ok()?.len())).sum::<u64>())
+        }));
+        sizes.last().zip(sizes.first()).map_or(0, |(largest, smallest)| largest - smallest)
     }
 
     /// Waits until no transaction is open in the partition, and reads it from its leader.
