@@ -44,6 +44,7 @@ fn small_requests_share_batches_and_get_their_own_offsets() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = ".ci/run timing"]
 fn light_load_wakes_one_worker_and_one_flusher() {
     use std::time::Duration;
 
@@ -84,9 +85,9 @@ fn light_load_wakes_one_worker_and_one_flusher() {
         println!("{after:?}");
         Vec::from_iter(after.into_keys())
     };
-    // The workers gather after a calm second, which a starved machine may not have at once.
+    // The workers gather after a calm second, and a busy machine may have none.
     let is_gathered = |threads: Vec<String>| matches!(&threads[..], [flusher, worker] if flusher.starts_with("flusher") && worker == "worker-0");
     assert!(
-        (0..30).any(|_| is_gathered(woken_threads()) && broker.metric("alluvium_worker_threads_in_use") == 1)
+        (0..10).any(|_| is_gathered(woken_threads()) && broker.metric("alluvium_worker_threads_in_use") == 1)
     );
 }

@@ -673,8 +673,8 @@ fn a_closed_log_holds_nothing_open() {
 #[test]
 fn a_checkpoint_saves_the_index_up_to_the_pending_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), small_segments());
-    (0..5).for_each(|time| node.append(&[time], 10));
+    let mut node = Node::new(dir.path(), LogConfig::default());
+    (0..5).for_each(|time| node.append(&[time], 70_000));
     node.flush(3, false);
     node.checkpoint();
     assert!(std::fs::metadata(node.dir.join("00000000000000000000.index")).unwrap().len() > 0);
