@@ -10,10 +10,10 @@ pub mod ephemeral {
 pub mod fuzz;
 pub mod server;
 
+pub use alluvium_config as config;
 pub use alluvium_kafka::api;
 pub use alluvium_protocol as protocol;
 pub use alluvium_security as security;
-pub use alluvium_service::config;
 
 /// Runs the command line.
 pub fn main() -> std::process::ExitCode {

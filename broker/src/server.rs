@@ -31,6 +31,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_config::{Config, Origin, Peers, log_filter};
 use alluvium_http::{
     Port, admin,
     admin::{Admin, pages::OriginPolicy},
@@ -45,11 +46,9 @@ use alluvium_service::{
     },
     broker::{Broker, Endpoint, node_options},
     clock::{CORRECTION_INTERVAL, Clock},
-    config::{Config, Origin, Peers, log_filter},
     launch::{Ephemeral, Sockets},
     limits::Limits,
-    metrics,
-    metrics::Metrics,
+    metrics::{self, Metrics},
     operations::cluster::operator::Operator,
     stopping::Stopping,
 };

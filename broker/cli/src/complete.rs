@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_client::{Client, failure::Failure};
-use alluvium_service::config::config_files;
+use alluvium_config::config_files;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 
-use super::{
+use crate::{
     output::process_env,
     settings::{GlobalArgs, Settings},
 };

@@ -11,10 +11,8 @@ use std::{
 };
 
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_service::{
-    clock::entropy,
-    config::{Config, Sources},
-};
+use alluvium_config::{Config, Sources};
+use alluvium_service::clock::entropy;
 use clap::Args;
 use log_store::{
     GroupState, LogStoreError,
@@ -27,13 +25,13 @@ use replication::doctor::{
 };
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     Context,
     confirmation::confirm,
+    error::CommandError,
     notice::note,
     output::{Column, OutputMode, Report, count_of},
 };
-use crate::error::CommandError;
 
 /// Options of `alluvium doctor`.
 #[derive(Args)]
@@ -174,8 +172,7 @@ pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
 
 /// Loads the configuration the same way as `alluvium server`.
 pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
-    let reject =
-        |error: alluvium_service::config::ConfigError| Failure::usage("configuration", error.to_string());
+    let reject = |error: alluvium_config::ConfigError| Failure::usage("configuration", error.to_string());
     let mut sources = Sources::from_environment().map_err(reject)?;
     sources.file.clone_from(&arguments.config);
     if let Some(dir) = &arguments.data_dir {

@@ -48,10 +48,8 @@ mod work;
 use std::{ffi::OsString, future::Future, process::ExitCode};
 
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_service::{
-    clock::Clock,
-    config::{Sources, config_files, unknown_variables},
-};
+use alluvium_config::{Sources, config_files, unknown_variables};
+use alluvium_service::clock::Clock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use self::server::Server;
@@ -415,8 +413,7 @@ mod tests {
         let globals = command_line();
         for arg in globals.get_arguments().filter(|arg| arg.is_global_set()) {
             if let Some(long) = arg.get_long() {
-                let known =
-                    alluvium_service::config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
+                let known = alluvium_config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
                 let own = arg.get_env().and_then(|name| name.to_str());
                 assert_eq!(known.map(|setting| setting.variable).or(own), Some(&*variable(long)));
             }
@@ -427,16 +424,13 @@ mod tests {
     fn options_of_different_meaning_share_no_variable() {
         let setting_of = || Some("a setting".to_owned());
         let mut taken: std::collections::BTreeMap<String, (String, Option<String>)> =
-            alluvium_service::config::SETTINGS
+            alluvium_config::SETTINGS
                 .iter()
                 .map(|setting| {
-                    (
-                        alluvium_service::config::environment_name(setting.name),
-                        (setting.name.to_owned(), setting_of()),
-                    )
+                    (alluvium_config::environment_name(setting.name), (setting.name.to_owned(), setting_of()))
                 })
                 .chain(
-                    alluvium_service::config::CLIENT_SETTINGS.iter().map(|setting| {
+                    alluvium_config::CLIENT_SETTINGS.iter().map(|setting| {
                         (setting.variable.to_owned(), (setting.name.to_owned(), setting_of()))
                     }),
                 )

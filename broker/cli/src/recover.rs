@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_config::{Config, check_cluster_id};
 use alluvium_security::tls::{Tls, nodes::NodeTls};
 use alluvium_service::{
     broker::node_options,
     clock::{Clock, entropy},
-    config::{Config, check_cluster_id},
     limits::Limits,
     metrics,
 };
@@ -25,14 +25,14 @@ use replication::{
 };
 use serde_json::json;
 
-use super::{
+use crate::{
     Context,
     confirmation::Consent,
     doctor::{DirectoryArgs, load, restore_ownership},
+    error::CommandError,
     notice::{note, warn},
     output::{Column, Report, count_of},
 };
-use crate::error::CommandError;
 
 #[derive(Args)]
 #[command(

@@ -7,9 +7,9 @@ use std::{
 };
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_config::{Config, ConfigError, Sources, environment_name};
 use alluvium_service::{
     clock::SYSTEM_OFFSET_MS,
-    config::{Config, ConfigError, Sources, environment_name},
     launch::{Addresses, ServerOptions, Sockets},
 };
 use log_store::disk::{
@@ -20,7 +20,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use super::{
+use crate::{
     error::CommandError,
     output::{Column, OutputMode, Report, Terminal},
     variable,

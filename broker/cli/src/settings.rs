@@ -8,16 +8,16 @@
 use std::path::{Path, PathBuf};
 
 use alluvium_client::{failure::Failure, sasl::Credentials};
-use alluvium_formats::time::parse_duration;
-use alluvium_security::{sasl::Mechanism, tls::ClientTls};
-use alluvium_service::config::{
+use alluvium_config::{
     BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
     SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
 };
+use alluvium_formats::time::parse_duration;
+use alluvium_security::{sasl::Mechanism, tls::ClientTls};
 use log_store::config::closest;
 use replication::metadata::access::{Scram, Secret};
 
-use super::{
+use crate::{
     notice::warn,
     output::{ColorChoice, OutputMode},
 };

@@ -2,6 +2,7 @@
 
 use std::{ops::Deref, sync::Arc};
 
+use alluvium_config::Config;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::sasl::Mechanism;
 use alluvium_service::{
@@ -9,7 +10,6 @@ use alluvium_service::{
     broker::Broker,
     budget::Budget,
     caller::Caller,
-    config::Config,
     error::ServiceError,
     operations::{append, groups, monitoring, schemas},
     traces::RequestTrace,
@@ -22,19 +22,17 @@ use axum::{
     response::{IntoResponse, Response},
 };
 
-use super::{
-    Port,
-    body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
-    console, failure,
-    guests::{Guests, OfGuest},
-    mqtt, registry,
-};
 use crate::{
+    Port,
     admin::{
         connection::Buffered,
         pages::{OriginPolicy, is_browser_request, text},
     },
-    failure::HttpError,
+    body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
+    console,
+    failure::{self, HttpError},
+    guests::{Guests, OfGuest},
+    mqtt, registry,
 };
 
 /// The client that sent a request.

@@ -45,6 +45,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use alluvium_config::{Config, Origin};
 use alluvium_security::socket::Socket;
 use alluvium_service::{
     access::{
@@ -55,7 +56,6 @@ use alluvium_service::{
     },
     broker::{Broker, Context},
     caller::Caller,
-    config::{Config, Origin},
 };
 use anyhow::Context as _;
 use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
@@ -65,13 +65,10 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 
 use self::{
+    admin::connection::{self, Stream, Timed, WRITE_TIMEOUT},
     failure::Failure,
     guard::{Guard, User},
     guests::Guests,
-};
-use crate::admin::{
-    connection,
-    connection::{Stream, Timed, WRITE_TIMEOUT},
 };
 
 /// The return type of JSON handlers.

@@ -19,11 +19,11 @@ pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
 use crate::{
-    access::quotas::Quotas, amqp::Amqp, budget::Budget, clock::Clock, config::Config,
-    coordinators::memory::StateMemory, groups::Groups, keys::Keys, limits::Limits, metrics::Metrics,
-    monitoring::Monitor, partitions::Partitions, queues::Queues, schemas::Schemas, stopping::Stopping,
-    transactions::Transactions,
+    access::quotas::Quotas, amqp::Amqp, budget::Budget, clock::Clock, coordinators::memory::StateMemory,
+    groups::Groups, keys::Keys, limits::Limits, metrics::Metrics, monitoring::Monitor,
+    partitions::Partitions, queues::Queues, schemas::Schemas, stopping::Stopping, transactions::Transactions,
 };
+use alluvium_config::Config;
 
 /// State shared by all request handlers. There is one per server.
 pub struct Broker {

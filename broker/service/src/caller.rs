@@ -15,8 +15,8 @@ use crate::{
     error::{HasErrorCode, ServiceError},
     routing::{client_id_for, decode},
     tasks,
-    topics::CONSUMER_OFFSETS,
 };
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 
 /// The special ListOffsets timestamps for the latest and the earliest offset.
 pub const END: i64 = -1;

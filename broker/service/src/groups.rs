@@ -30,12 +30,11 @@ use uuid::Uuid;
 use crate::{
     broker::{Broker, Context},
     clock::entropy,
-    config::Config,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
     error::HasErrorCode,
     lag::{EndOffsetHistory, GroupLag},
-    topics::CONSUMER_OFFSETS,
 };
+use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 
 /// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS. This time is shorter than any client's request timeout.

@@ -8,7 +8,7 @@ use std::{path::PathBuf, sync::Arc};
 use log_store::disk::Disk;
 
 pub use self::{ephemeral::Ephemeral, sockets::Sockets};
-use crate::config::Config;
+use alluvium_config::Config;
 
 /// Options for starting a server.
 #[derive(Clone, Debug)]

@@ -15,7 +15,6 @@ pub mod broker;
 pub mod budget;
 pub mod caller;
 pub mod clock;
-pub mod config;
 mod coordinators;
 pub mod error;
 mod features;

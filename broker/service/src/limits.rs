@@ -7,7 +7,7 @@ use std::path::Path;
 use log_store::{segment::MAP_WINDOWS, sys};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::{Config, Origin};
+use alluvium_config::{Config, Origin};
 
 /// The minimum memory budget in bytes. With less, an HTTP body of the maximum allowed size would be rejected.
 const MIN_BUDGET: usize = 64 << 20;

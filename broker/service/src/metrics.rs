@@ -23,11 +23,11 @@ use tokio::time::Instant;
 
 use crate::{
     broker::Broker,
-    config::{Config, PartitionLevel},
     health,
     lag::{GroupLag, lags},
     partitions::Lookup,
 };
+use alluvium_config::{Config, PartitionLevel};
 
 /// How long requests spend in each phase.
 #[derive(Clone, Debug)]

@@ -18,10 +18,8 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{
-    error::ServiceError,
-    topics::{self, MAX_NAME},
-};
+use crate::error::ServiceError;
+use alluvium_config::topic_names::{self, MAX_NAME};
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -82,7 +80,7 @@ impl Topic {
 
     /// Whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
-        topics::is_internal(&self.info.name)
+        topic_names::is_internal(&self.info.name)
     }
 
     pub(crate) fn required_in_sync(&self, index: i32) -> RequiredInSync {

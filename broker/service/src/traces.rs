@@ -7,7 +7,8 @@ use alluvium_formats::records::json::ProducedRecord;
 use alluvium_tracing::{CONTEXT_HEADERS, Collector, Exporter, Kind, Parent, Span, TRACEPARENT};
 use bytes::Bytes;
 
-use crate::{broker::Broker, clock::entropy, config::Config, error::ServiceError, metrics::Metrics};
+use crate::{broker::Broker, clock::entropy, error::ServiceError, metrics::Metrics};
+use alluvium_config::Config;
 
 /// A longer header is not copied to records. It is the limit of W3C Baggage.
 const MAX_HEADER_BYTES: usize = 8192;

@@ -35,11 +35,10 @@ pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
 use crate::{
     broker::{Broker, Context},
-    config::Config,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
     features, lock, tasks, topics,
-    topics::TRANSACTION_STATE,
 };
+use alluvium_config::{Config, topic_names::TRANSACTION_STATE};
 
 type Machine = consumer_groups::transactions::Transactions;
 

@@ -2,15 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use alluvium_config::{Config, Listener, Security};
 use alluvium_security::{
     sasl::Sasl,
     tls::{Tls, TlsSettings, nodes::NodeTls},
 };
-use alluvium_service::{
-    access::listener::Authenticator,
-    config::{Config, Listener, Security},
-    metrics::Metrics,
-};
+use alluvium_service::{access::listener::Authenticator, metrics::Metrics};
 use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 

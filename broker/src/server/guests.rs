@@ -2,13 +2,11 @@
 
 use std::{net::TcpListener, sync::Arc};
 
+use alluvium_config::Config;
 use alluvium_http::guests::{Guests, RequestGuest};
-use alluvium_service::{
-    access::{
-        listener::Authenticator,
-        port::{Port, Protocol},
-    },
-    config::Config,
+use alluvium_service::access::{
+    listener::Authenticator,
+    port::{Port, Protocol},
 };
 use anyhow::Context;
 

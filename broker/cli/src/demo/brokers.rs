@@ -15,10 +15,8 @@ use std::{
 };
 
 use alluvium_client::failure::Exit;
-use alluvium_service::{
-    config::Config,
-    launch::{Addresses, Ephemeral, ServerOptions, Sockets},
-};
+use alluvium_config::Config;
+use alluvium_service::launch::{Addresses, Ephemeral, ServerOptions, Sockets};
 use serde_json::Value;
 use tokio::{sync::oneshot, task::JoinSet};
 

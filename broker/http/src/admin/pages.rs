@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use alluvium_service::config::Config;
+use alluvium_config::Config;
 use axum::http::{
     HeaderMap,
     header::{self, AsHeaderName},

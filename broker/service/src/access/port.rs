@@ -17,8 +17,8 @@ use super::{
 use crate::{
     broker::{Broker, Context},
     caller::Caller,
-    config::Config,
 };
+use alluvium_config::Config;
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}

@@ -115,8 +115,10 @@ fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<I
     let legal = qualified.replace(|it: char| !it.is_ascii_alphanumeric() && !".-".contains(it), "-");
     let hash = SipHasher13::new().hash(format!("{}\0{}", name.vhost, name.name).as_bytes());
     let hashed = format!("{legal:.200}-{hash:016x}");
-    let is_usable =
-        |it: &String| crate::topics::creation_error(it).is_none() && !crate::topics::is_internal(it);
+    let is_usable = |it: &String| {
+        alluvium_config::topic_names::creation_error(it).is_none()
+            && !alluvium_config::topic_names::is_internal(it)
+    };
     [qualified, hashed].into_iter().filter(is_usable)
 }
 

@@ -10,10 +10,9 @@ use tokio::runtime;
 use super::Endpoint;
 use crate::{
     clock::{Clock, entropy, system_ms},
-    config::Config,
     limits::Limits,
-    topics,
 };
+use alluvium_config::{Config, topic_names::INTERNAL};
 
 /// The options for a node that runs entirely on the current runtime.
 pub fn node_options(
@@ -54,7 +53,7 @@ pub fn node_options(
             peer: None,
         },
         log_defaults: config.log_defaults.clone(),
-        internal_topics: &topics::INTERNAL,
+        internal_topics: &INTERNAL,
         open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
         written_segments: usize::try_from(limits.written_segments()).unwrap_or(usize::MAX),
         replica_limit: limits.partitions(),

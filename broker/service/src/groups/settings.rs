@@ -16,7 +16,8 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{config::Config, error::ServiceError};
+use crate::error::ServiceError;
+use alluvium_config::Config;
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";

@@ -10,7 +10,6 @@ use super::*;
 use crate::{
     broker::{Context, node_options},
     clock::Clock,
-    config::Sources,
     error::HasErrorCode,
     limits::Limits,
     metrics::{self, Metrics},
@@ -21,6 +20,7 @@ use crate::{
     stopping::Stopping,
     topics,
 };
+use alluvium_config::Sources;
 
 /// Runs a test against a fresh broker on a single thread, so spawned tasks run only when the test awaits. The first
 /// argument is how long requests wait for a coordinator to load.

@@ -36,18 +36,16 @@ pub use self::{
     },
     topic_ids::{commit_offsets_by_id, fetch_offsets_by_id},
 };
+pub use crate::queues::{
+    counts::Counted,
+    offsets::{SharePartition, ShareTopic},
+};
 use crate::{
     broker::{Broker, Context},
     error::HasErrorCode,
-    topics::CONSUMER_OFFSETS,
 };
-pub use crate::{
-    queues::{
-        counts::Counted,
-        offsets::{SharePartition, ShareTopic},
-    },
-    topics::name_error,
-};
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
+pub use alluvium_config::topic_names::name_error;
 
 /// Per-partition items, grouped by topic name or ID. A topic may occur more than once.
 pub type ByTopic<T, Topic = Str> = Vec<(Topic, Vec<T>)>;

@@ -22,10 +22,8 @@ pub use positions::{Positions, format_cursor, locate};
 use replication::Isolation;
 
 use crate::broker::{Broker, BrokerAddress};
-pub use crate::{
-    partitions::{Topic, TopicKey},
-    topics::MAX_NAME,
-};
+pub use crate::partitions::{Topic, TopicKey};
+pub use alluvium_config::topic_names::MAX_NAME;
 
 /// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
 /// responses, any client may see it.

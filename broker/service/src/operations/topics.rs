@@ -36,7 +36,8 @@ pub use pagination::{PageCursor, TopicPage, describe_topic_partitions};
 use uuid::Uuid;
 
 use crate::{access::AccessCheck, caller::Caller, error::ServiceError};
-pub use crate::{health::Check, partitions::Topic, topics::name_error};
+pub use crate::{health::Check, partitions::Topic};
+pub use alluvium_config::topic_names::name_error;
 
 /// Identifies a topic by name or by ID. An absent ID is nil.
 #[derive(Clone, PartialEq, Eq, Hash)]

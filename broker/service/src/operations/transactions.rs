@@ -11,13 +11,11 @@ pub use lifecycle::{EndOptions, end, init_producer, write_markers};
 pub use offsets::{TransactionalCommit, add_offsets, commit_offsets};
 pub use partitions::{LeaderCheck, add_or_verify_partitions, add_partitions};
 
-pub use crate::{
-    topics::TRANSACTION_STATE,
-    transactions::{
-        VerificationMode,
-        markers::{End, Targets},
-    },
+pub use crate::transactions::{
+    VerificationMode,
+    markers::{End, Targets},
 };
+pub use alluvium_config::topic_names::TRANSACTION_STATE;
 
 /// Results by topic name and partition index.
 pub type TopicResults<T = ()> = Vec<(Str, Vec<(i32, Result<T, ErrorCode>)>)>;

@@ -44,8 +44,8 @@ use crate::{
     schemas::calls::SchemaCall,
     sqs::SqsCall,
     tasks,
-    topics::CONSUMER_OFFSETS,
 };
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
 /// The default start position of a queue created over HTTP. It is the earliest offset, because a script that sends and

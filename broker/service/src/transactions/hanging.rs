@@ -20,7 +20,8 @@ use replication::{Partition, ProducerPosition};
 use tokio::time::Instant;
 
 use super::markers::End;
-use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node, topics::TRANSACTION_STATE};
+use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node};
+use alluvium_config::topic_names::TRANSACTION_STATE;
 
 /// How long to wait for coordinators that are loading or being elected.
 const TIMEOUT: Duration = Duration::from_secs(5);

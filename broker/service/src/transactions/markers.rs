@@ -13,10 +13,8 @@ use replication::{Completion, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use super::hanging;
-use crate::{
-    broker::Broker, error::HasErrorCode, partitions::Lookup, routing::forward_to_node,
-    topics::CONSUMER_OFFSETS,
-};
+use crate::{broker::Broker, error::HasErrorCode, partitions::Lookup, routing::forward_to_node};
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 
 /// The initial and maximum backoff between attempts to write markers.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));

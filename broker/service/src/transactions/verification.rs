@@ -17,7 +17,8 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
-use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node, topics::TRANSACTION_STATE};
+use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node};
+use alluvium_config::topic_names::TRANSACTION_STATE;
 
 /// How long a partition leader keeps retrying after CONCURRENT_TRANSACTIONS. That error means that the producer's
 /// previous transaction is still completing.

@@ -1,10 +1,7 @@
 //! The defaults of broker settings that depend on the cluster or the machine.
 
-use crate::{
-    broker::Broker,
-    limits,
-    topics::{self, CONSUMER_OFFSETS, TRANSACTION_STATE},
-};
+use crate::{broker::Broker, limits, topics};
+use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 
 /// The value in effect for a setting that is not set. `None` if that is the default in the settings table.
 pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {

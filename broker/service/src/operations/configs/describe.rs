@@ -15,8 +15,8 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     operations::topics::batch::{Results, single, split_denied, truncated, with_api},
-    topics,
 };
+use alluvium_config::topic_names;
 
 #[derive(Clone, Copy)]
 pub struct DescribeOptions {
@@ -101,7 +101,7 @@ fn entries_of(
     let name = &resource.name;
     match resource.kind {
         TOPIC => {
-            if let Some(reason) = topics::name_error(name) {
+            if let Some(reason) = topic_names::name_error(name) {
                 return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
             }
             let image = broker.node.metadata();

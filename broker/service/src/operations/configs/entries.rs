@@ -9,9 +9,9 @@ use replication::cluster::placement::NODE_SETTINGS;
 use super::defaults;
 use crate::{
     broker::Broker,
-    config::{self, Kind, Origin},
     groups::settings::{GROUP_SETTINGS, GroupSettings},
 };
+use alluvium_config::{self as config, Kind, Origin};
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
 /// synonyms in a DescribeConfigs response therefore list no default value for these settings.

@@ -10,7 +10,8 @@ use replication::{
 };
 
 use super::{BROKER, GROUP, ResourceKind, TOPIC};
-use crate::{broker::Broker, config, error::ServiceError, groups, topics};
+use crate::{broker::Broker, error::ServiceError, groups, topics};
+use alluvium_config::{self as config, topic_names};
 
 /// Looks up a setting by name. Each resource type has its own set of names.
 pub(super) type Find = fn(&str) -> Result<&'static TopicSetting, ServiceError>;
@@ -34,7 +35,7 @@ pub(super) async fn update(
             ))
         }
         TOPIC => {
-            if let Some(reason) = topics::name_error(name) {
+            if let Some(reason) = topic_names::name_error(name) {
                 return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
             }
             let image = broker.node.metadata();

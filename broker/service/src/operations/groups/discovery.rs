@@ -15,8 +15,8 @@ use crate::{
     broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
     groups::create_offsets_topic,
-    topics::{CONSUMER_OFFSETS, TRANSACTION_STATE},
 };
+use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 
 #[derive(Clone, Copy)]
 pub enum CoordinatorType {

@@ -111,7 +111,7 @@ pub async fn groups(caller: &Caller) -> Result<Groups, ServiceError> {
         });
     let is_served = |it: &Arc<TopicStatus>| {
         let is_reported = |node| snapshot.reports.get(&node).is_some_and(|it| !it.omits_groups);
-        &**it.topic.name() != crate::topics::CONSUMER_OFFSETS
+        &**it.topic.name() != alluvium_config::topic_names::CONSUMER_OFFSETS
             || it.partitions.iter().all(|it| it.leader.is_some_and(is_reported))
     };
     Ok(Groups { groups: groups.collect(), is_complete: snapshot.topics.iter().all(is_served) })
@@ -155,8 +155,9 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     let mut urls = BTreeMap::from_iter(peer_urls(broker));
     urls.extend(broker.monitor.http_url.get().map(|url| (broker.config.node_id, url.clone())));
     let down_since = lock(&broker.monitor.history).events.down_since.clone();
-    let is_user_topic =
-        |id| image.topics_by_id.get(id).is_some_and(|it| !crate::topics::is_internal(&it.name));
+    let is_user_topic = |id| {
+        image.topics_by_id.get(id).is_some_and(|it| !alluvium_config::topic_names::is_internal(&it.name))
+    };
     let brokers = image.brokers.values().map(|info| {
         let (report, is_alive) = (reports.get(&info.id), !assessment.down_nodes.contains(&info.id));
         let details = report.filter(|_| sees_cluster);

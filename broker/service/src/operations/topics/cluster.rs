@@ -15,8 +15,8 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     health::{self, Check},
-    topics::TRANSACTION_STATE,
 };
+use alluvium_config::topic_names::TRANSACTION_STATE;
 
 /// Bit set of all cluster operations: CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS,
 /// IDEMPOTENT_WRITE.

@@ -29,6 +29,7 @@ use crate::{
     tasks,
     topics::{self, MAX_PARTITIONS},
 };
+use alluvium_config::topic_names;
 
 pub struct TopicSpec {
     pub name: Str,
@@ -150,7 +151,7 @@ fn requested_partitions(broker: &Broker, topic: &TopicSpec) -> i64 {
 
 /// Runs the checks that do not depend on the other topics in the request.
 fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
-    if let Some(reason) = topics::creation_error(&topic.name) {
+    if let Some(reason) = topic_names::creation_error(&topic.name) {
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
     }
     let image = broker.node.metadata();
@@ -172,7 +173,7 @@ fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
     topics::check_settings(None, &configs)?;
-    if topics::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
+    if topic_names::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
         return Err(ServiceError::new(
             ErrorCode::InvalidConfig,
             "an internal topic cannot have a key index or a queue",

@@ -23,6 +23,7 @@ use crate::{
     tasks,
     topics::{self, MAX_PARTITIONS},
 };
+use alluvium_config::topic_names;
 
 pub struct NewPartitions {
     pub name: Str,
@@ -129,7 +130,7 @@ fn assign_replicas(
     info: &TopicInfo,
     topic: &NewPartitions,
 ) -> Result<Vec<Vec<i32>>, ServiceError> {
-    if topics::is_internal(&info.name) {
+    if topic_names::is_internal(&info.name) {
         let reason = format!(
             "the partition count of '{}' is fixed, because coordinator lookup depends on it",
             info.name

@@ -23,6 +23,7 @@ use crate::{
     error::{HasErrorCode, ServiceError},
     tasks, topics,
 };
+use alluvium_config::topic_names;
 
 /// Total time a request waits for auto-created topics. Any remaining topics are created when the client retries.
 const CREATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -136,7 +137,7 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<TopicMetadata, Serv
 
 /// Creates a missing topic, and retries during a failover. `auto.create.topics.enable` must be set.
 pub(super) async fn auto_create(caller: &Caller, name: &str) -> Result<(), ServiceError> {
-    if topics::creation_error(name).is_some() {
+    if topic_names::creation_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException.into());
     }
     let (context, retries) = (with_api(caller, "Metadata", 12).context, RetryBackoff::new());
@@ -264,13 +265,13 @@ async fn by_name(
     if let Some(info) = broker.node.metadata().topics.get(name.as_str()) {
         return TopicMetadata::of(access, info, include);
     }
-    if topics::name_error(&name).is_some() {
+    if topic_names::name_error(&name).is_some() {
         return failed(ErrorCode::InvalidTopicException, name);
     }
     if !(query.auto_create && broker.config.auto_create_topics) {
         return failed(ErrorCode::UnknownTopicOrPartition, name);
     }
-    if topics::creation_error(&name).is_some() {
+    if topic_names::creation_error(&name).is_some() {
         return failed(ErrorCode::InvalidTopicException, name);
     }
     if Instant::now() >= deadline {
@@ -351,7 +352,7 @@ impl TopicMetadata {
             operations
         });
         Self {
-            is_internal: topics::is_internal(&name),
+            is_internal: topic_names::is_internal(&name),
             name: Some(name),
             authorized_operations,
             ..Self::default()

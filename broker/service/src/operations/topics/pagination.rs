@@ -8,8 +8,8 @@ use super::TopicMetadata;
 use crate::{
     access::AccessCheck,
     broker::{Broker, Context},
-    topics,
 };
+use alluvium_config::topic_names;
 
 /// Kafka's `max.request.partition.size.limit`.
 const MAX_PARTITIONS: i32 = 2_000;
@@ -68,7 +68,7 @@ pub fn describe_topic_partitions(
             continue;
         }
         let Some(info) = image.topics.get(name.as_str()) else {
-            let error = match topics::name_error(&name) {
+            let error = match topic_names::name_error(&name) {
                 Some(_) => ErrorCode::InvalidTopicException,
                 None => ErrorCode::UnknownTopicOrPartition,
             };

@@ -17,9 +17,9 @@ use crate::{
     broker::{Broker, Context},
     error::HasErrorCode,
     partitions::Topic,
-    topics,
     workers::Workers,
 };
+use alluvium_config::topic_names;
 
 /// Describes each transaction once, omitting topics that the client may not see. Requires DESCRIBE on each
 /// transactional ID. Denied IDs come last in the results.
@@ -154,7 +154,7 @@ fn producers(
     topic: Option<&Topic>,
     index: i32,
 ) -> Result<Vec<(i64, Producer)>, ErrorCode> {
-    if topics::name_error(name).is_some() {
+    if topic_names::name_error(name).is_some() {
         return Err(ErrorCode::InvalidTopicException);
     }
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;

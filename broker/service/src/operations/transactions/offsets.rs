@@ -19,9 +19,9 @@ use crate::{
         ByTopic, PartitionErrors, PartitionOffset,
         commit::{complete, resolve_commits},
     },
-    topics::CONSUMER_OFFSETS,
     transactions::{VerificationMode, add, verify_or_add},
 };
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 
 /// Adds a group's `__consumer_offsets` partition to a transaction. Requires WRITE on the transactional ID and READ on
 /// the group.

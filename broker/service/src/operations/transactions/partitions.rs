@@ -16,9 +16,10 @@ use crate::{
     coordinators::memory,
     error::HasErrorCode,
     partitions::Lookup,
-    producer_memory, topics,
+    producer_memory,
     transactions::{VerificationMode, add, verify_or_add_locally},
 };
+use alluvium_config::topic_names;
 
 /// Coordinator memory used per topic and per partition of an open transaction.
 const TOPIC_BYTES: usize = 128;
@@ -38,7 +39,9 @@ pub async fn add_partitions(
     let denied: BTreeSet<&Str> =
         topics.iter().map(|(name, _)| *name).filter(|name| access.writes(name).is_err()).collect();
     let check = |name: &Str, index: i32| match broker.partitions.topic(name) {
-        _ if topics::is_internal(name) || denied.contains(name) => Err(ErrorCode::TopicAuthorizationFailed),
+        _ if topic_names::is_internal(name) || denied.contains(name) => {
+            Err(ErrorCode::TopicAuthorizationFailed)
+        }
         Some(known) if known.config.has_key_index => Err(ErrorCode::InvalidTopicException),
         Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => Ok(()),
         _ => Err(ErrorCode::UnknownTopicOrPartition),

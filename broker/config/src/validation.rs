@@ -84,8 +84,9 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
         }
     }
     let store = text("kafkastore.topic");
-    let reserved = crate::topics::is_internal(store).then(|| format!("'{store}' is an internal topic"));
-    problems.extend(crate::topics::creation_error(store).or(reserved).map(|it| ("kafkastore.topic", it)));
+    let reserved = super::topic_names::is_internal(store).then(|| format!("'{store}' is an internal topic"));
+    problems
+        .extend(super::topic_names::creation_error(store).or(reserved).map(|it| ("kafkastore.topic", it)));
     let url = text("http.advertised.url").trim_end_matches('/');
     let is_authority =
         |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || "-._:[]".contains(it));
@@ -98,8 +99,9 @@ pub(super) fn check_constraints(values: &Values) -> Vec<ConfigError> {
         ));
     }
     let names = [text("mqtt.topic").to_owned(), super::mqtt::retained_topic(text("mqtt.topic"))];
-    problems
-        .extend(names.iter().find_map(|it| crate::topics::creation_error(it)).map(|it| ("mqtt.topic", it)));
+    problems.extend(
+        names.iter().find_map(|it| super::topic_names::creation_error(it)).map(|it| ("mqtt.topic", it)),
+    );
     if text("sqs.account.id").len() != 12 || !text("sqs.account.id").bytes().all(|it| it.is_ascii_digit()) {
         problems.push(("sqs.account.id", "expected 12 digits".to_owned()));
     }

@@ -28,6 +28,7 @@ mod template;
 mod tests;
 mod toml_error;
 mod toml_file;
+pub mod topic_names;
 mod validation;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};

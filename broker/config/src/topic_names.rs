@@ -1,0 +1,62 @@
+//! The rules for topic names, and the names of the internal topics.
+
+/// The topic that holds committed offsets and group metadata.
+pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
+/// The topic that holds the state of transactions.
+pub const TRANSACTION_STATE: &str = "__transaction_state";
+/// The topic in which Apache Kafka stores share group state. Its name is reserved here.
+const SHARE_GROUP_STATE: &str = "__share_group_state";
+/// Topics that clients may not produce to.
+pub const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
+/// Reserved, because the metadata log's directory is named like a partition of this topic.
+const CLUSTER_METADATA: &str = "__cluster_metadata";
+/// Maximum topic name length. It leaves room for the rest of a partition's directory name: `-`, the partition number,
+/// and an ID that is added on deletion.
+pub const MAX_NAME: usize = 249;
+
+/// Whether this is an internal topic, which clients may not produce to.
+pub fn is_internal(name: &str) -> bool {
+    INTERNAL.contains(&name)
+}
+
+/// Returns an error message if the topic name is invalid.
+pub fn name_error(name: &str) -> Option<String> {
+    if name.is_empty() {
+        return Some("a topic's name must not be empty".to_owned());
+    }
+    if name == "." || name == ".." {
+        return Some(format!("a topic cannot be named '{name}'"));
+    }
+    if name.len() > MAX_NAME {
+        return Some(format!(
+            "a topic's name has at most {MAX_NAME} characters, this one has {}",
+            name.len()
+        ));
+    }
+    let illegal = name.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))?;
+    Some(format!("'{name}' contains {illegal:?}: letters, digits, '.', '_' and '-' are allowed"))
+}
+
+/// Like `name_error`, but also rejects reserved names.
+pub fn creation_error(name: &str) -> Option<String> {
+    if name == CLUSTER_METADATA {
+        return Some(format!("'{name}' is reserved"));
+    }
+    name_error(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_checked() {
+        for legal in ["a", "A.b_c-9", "__consumer_offsets", &"x".repeat(249)] {
+            assert_eq!(name_error(legal), None, "{legal}");
+        }
+        for illegal in ["", ".", "..", "a b", "a/b", "\u{e9}", "a\0", &"x".repeat(250)] {
+            assert!(name_error(illegal).is_some(), "{illegal}");
+        }
+        assert!(creation_error("__cluster_metadata").is_some());
+    }
+}
