@@ -49,7 +49,7 @@ use alluvium_service::{
     launch::{Ephemeral, Sockets},
     limits::Limits,
     metrics::{self, Metrics},
-    operations::cluster::operator::Operator,
+    operations::monitoring::operator::Operator,
     stopping::Stopping,
 };
 use anyhow::Context as _;

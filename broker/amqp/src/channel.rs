@@ -7,7 +7,7 @@ mod requests;
 use std::sync::Arc;
 
 use alluvium_service::{
-    budget::Share,
+    memory::Share,
     operations::amqp::{AmqpError, REPLY_QUEUE, ReplyCode::*, Verdict},
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

@@ -13,9 +13,9 @@ use std::{
 
 use alluvium_service::{
     access::{listener::Authenticator, port::Stream},
-    budget::Budget,
     caller::Caller,
     lock,
+    memory::Budget,
     operations::{
         amqp::{AmqpError, ReplyCode::*},
         append::wait_for_quota,

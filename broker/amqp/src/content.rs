@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use alluvium_formats::amqp::message::Message;
 use alluvium_service::{
-    budget::{Budget, Share},
+    memory::{Budget, Share},
     operations::amqp::{AmqpError, ReplyCode::*},
 };
 use tokio::time::timeout;

@@ -6,8 +6,8 @@
 use std::{sync::Mutex, time::Duration};
 
 use alluvium_service::{
-    budget::{Budget, Share},
     lock,
+    memory::{Budget, Share},
 };
 use bytes::BufMut;
 use tokio::{

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use alluvium_service::budget::{Budget, Share};
+use alluvium_service::memory::{Budget, Share};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use h2::RecvStream;

@@ -11,8 +11,8 @@ use std::{
 };
 
 use alluvium_service::{
-    budget::{Budget, Share},
     lock,
+    memory::{Budget, Share},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},

@@ -2,7 +2,7 @@
 
 use std::{future::poll_fn, time::Duration};
 
-use alluvium_service::{budget::Budget, caller::Caller};
+use alluvium_service::{caller::Caller, memory::Budget};
 use bytes::{BufMut, Bytes};
 use h2::{Reason, SendStream, server::SendResponse};
 use http::{HeaderMap, HeaderValue, Response, header};

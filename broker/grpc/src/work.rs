@@ -17,10 +17,10 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    budget::Share,
     caller::Caller,
     error::ServiceError,
     lock,
+    memory::Share,
     operations::queues::{
         NOTE_INTERVAL, Receipt, find_resumed, give_back, note_resumed, release_unless_resumed,
     },

@@ -24,7 +24,7 @@ use std::{
 };
 
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::{clock::Clock, operations::cluster::operator::Operator};
+use alluvium_service::{clock::Clock, operations::monitoring::operator::Operator};
 use axum::{
     Router,
     extract::{RawQuery, State},

@@ -5,8 +5,8 @@ use std::{io, sync::Arc, time::Duration};
 use alluvium_formats::{records::json_errors::explain, text_input::decode_text};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    budget::{Budget, Share, exhausted},
     error::ServiceError,
+    memory::{Budget, Share, exhausted},
 };
 use axum::{
     body::{Body, BodyDataStream, HttpBody},

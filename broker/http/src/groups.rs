@@ -7,10 +7,8 @@ use alluvium_service::{
     caller::Caller,
     error::ServiceError,
     operations::{
-        groups::{
-            Counted, dead_letter_topic,
-            routed::{self, Commits, GroupSummary},
-        },
+        groups::routed::{self, Commits, GroupSummary},
+        queues::{self, Counted, dead_letter_topic},
         read::{Positions, format_cursor, locate},
         topics::find,
     },
@@ -19,9 +17,9 @@ use axum::{Json, http::StatusCode};
 use consumer_groups::assigned::Kind;
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, User, body::Sent};
-use crate::{failure::HttpError, openapi::routes};
-use crate::{parameters::Path, topics::previewed};
+use crate::{
+    Reply, User, body::Sent, failure::HttpError, openapi::routes, parameters::Path, topics::previewed,
+};
 
 routes! {
     get "/v1/groups" => list_groups,
@@ -133,7 +131,7 @@ pub(super) fn without_metadata(positions: &Positions) -> Commits {
 
 /// Returns the start offset, lag and record counts of each partition of a share group.
 pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standing>, ServiceError> {
-    let topics = routed::share_offsets(caller, group).await?;
+    let topics = queues::routed::share_offsets(caller, group).await?;
     let partitions = topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| Standing {
             topic: topic.name.to_string(),
@@ -264,7 +262,7 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
     }
     let positions = seek.positions(&user).await?;
     if kind == Some(Kind::Share) {
-        routed::alter_share_offsets(&user, &group, &seek.topic, &positions).await?;
+        queues::routed::alter_share_offsets(&user, &group, &seek.topic, &positions).await?;
     } else {
         routed::commit(&user, &group, None, &seek.topic, without_metadata(&positions)).await?;
     }

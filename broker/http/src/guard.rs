@@ -8,9 +8,9 @@ use alluvium_security::sasl::Mechanism;
 use alluvium_service::{
     access::{authorization::ConnectionUser, connections::ConnectionSlot, listener::Authenticator},
     broker::Broker,
-    budget::Budget,
     caller::Caller,
     error::ServiceError,
+    memory::Budget,
     operations::{append, groups, monitoring, schemas},
     traces::RequestTrace,
 };

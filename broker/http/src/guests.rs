@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use alluvium_service::{
     access::{authorization::ConnectionUser, listener::Authenticator, port::Server},
-    budget::Share,
     caller::Caller,
     error::ServiceError,
+    memory::Share,
 };
 use axum::http::{Response, request::Parts};
 use bytes::Bytes;

@@ -37,7 +37,7 @@ use alluvium_security::{log_limit::LineLimit, sasl::Sasl, socket::Socket};
 use alluvium_service::{
     access::{listener::Authenticator, quotas},
     broker::Context as RequestContext,
-    budget::{Budget, Share},
+    memory::{Budget, Share},
     operations::{cluster::status, queues},
 };
 use bytes::{Buf, Bytes, BytesMut};

@@ -19,7 +19,7 @@ use std::{
 
 use alluvium_protocol::Piece;
 use alluvium_security::socket::Socket;
-use alluvium_service::budget::Share;
+use alluvium_service::memory::Share;
 use bytes::{Buf, Bytes};
 use log_store::{
     LogSlice,

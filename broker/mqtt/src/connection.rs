@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_service::{
     access::{listener::Authenticator, port::Stream},
-    budget::{Budget, Share},
     caller::Caller,
+    memory::{Budget, Share},
     operations::mqtt::Eviction,
 };
 use tokio::{

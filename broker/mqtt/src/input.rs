@@ -2,7 +2,7 @@
 
 use std::{future::ready, ops::Range, time::Duration};
 
-use alluvium_service::budget::{Budget, Share, Transfer};
+use alluvium_service::memory::{Budget, Share, Transfer};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},

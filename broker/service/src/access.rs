@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod authorization;
+pub(crate) mod byte_rate;
 pub mod connections;
 pub mod keys;
 pub mod listener;
@@ -24,10 +25,7 @@ use replication::metadata::access::{
     acl::{Operation, ResourceType},
 };
 
-use crate::{
-    broker::{Broker, Context},
-    error::HasErrorCode,
-};
+use crate::{broker::Broker, context::Context, error::HasErrorCode};
 
 pub type Resource<'a> = (ResourceType, &'a str);
 pub const CLUSTER: Resource<'static> = (ResourceType::Cluster, authorizer::CLUSTER);

@@ -52,12 +52,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::{
-    broker::{Broker, Context},
-    clock::Clock,
-    partitions::Lookup,
-    tasks,
-};
+use crate::{broker::Broker, clock::Clock, context::Context, partitions::Lookup, tasks};
 
 /// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);

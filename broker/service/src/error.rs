@@ -1,8 +1,10 @@
 //! A Kafka error code with a human-readable message.
 
+mod append;
 mod codes;
 
 use alluvium_protocol::{ErrorCode, Str};
+pub use append::AppendError;
 pub use codes::HasErrorCode;
 use consumer_groups::GroupError;
 use replication::{ReplicationError, metadata::MetadataError};

@@ -4,7 +4,8 @@
 //! The state machine in `consumer-groups` knows nothing of the broker's topics or settings. This module adds the logic
 //! that needs them: removing the offsets of deleted topics, and rejecting commits that race with a topic deletion.
 
-pub(crate) mod settings;
+pub mod api;
+pub(crate) mod lag;
 
 use std::{
     collections::BTreeSet,
@@ -15,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, Token,
@@ -27,14 +29,15 @@ use replication::{
 };
 use uuid::Uuid;
 
+use self::lag::{EndOffsetHistory, GroupLag};
 use crate::{
-    broker::{Broker, Context},
+    broker::Broker,
     clock::entropy,
+    configs::group_settings::NodeCatalog,
+    context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
     error::HasErrorCode,
-    lag::{EndOffsetHistory, GroupLag},
 };
-use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 
 /// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
 /// COORDINATOR_LOAD_IN_PROGRESS. This time is shorter than any client's request timeout.
@@ -60,7 +63,7 @@ impl Groups {
     pub(crate) fn new(config: &Config, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
-        let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
+        let catalog = Arc::new(NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
         let config = group_config(config);
         let coordinator_config = config.clone();
         let node = Arc::downgrade(node);
@@ -179,7 +182,7 @@ impl Groups {
         let admitted =
             self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
         admitted.map_err(|error| code(error.into()))?;
-        if !crate::producer_memory::admits(broker, context, &host.partition, producer.0) {
+        if !crate::admission::producer_memory::admits(broker, context, &host.partition, producer.0) {
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
         let verification = host.start_verification(producer);

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use replication::{Assessment, PartitionName, cluster::placement::NodeState, metadata::MetadataImage};
 
-use crate::broker::Broker;
-use crate::workers::run_cancellable;
+use crate::{broker::Broker, tasks::blocking::run_cancellable};
 
 /// Maximum number of failures that a check lists by name.
 pub const MAX_LISTED: usize = 5;

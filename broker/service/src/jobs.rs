@@ -12,6 +12,8 @@
 //! Invariant: an event is appended only if the key's last record is still the one that the event was derived from. A
 //! job therefore has exactly one final event, whatever runs concurrently and whichever node leads.
 
+pub mod api;
+pub(crate) mod attempts;
 pub(crate) mod calls;
 pub(crate) mod event;
 pub(crate) mod listing;

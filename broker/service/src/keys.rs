@@ -11,6 +11,7 @@
 //! committed records, and only while no other append that could affect it is in flight. It appends only in the leader
 //! epoch in which the index was loaded. A rejection or a read is returned only after a majority has confirmed that epoch.
 
+pub mod api;
 pub(crate) mod calls;
 pub(crate) mod checks;
 pub(crate) mod entry;

@@ -10,30 +10,34 @@
 //! ```
 
 pub mod access;
+mod admin;
+mod admission;
 mod amqp;
+mod append;
 pub mod broker;
-pub mod budget;
 pub mod caller;
 pub mod clock;
+mod configs;
+mod context;
 mod coordinators;
 pub mod error;
-mod features;
+mod feature_levels;
 mod groups;
 mod health;
+mod items;
 mod jobs;
 mod keys;
-mod lag;
-mod lanes;
 pub mod launch;
 pub mod limits;
+pub mod memory;
 pub mod metrics;
 mod monitoring;
 mod mqtt;
 pub mod operations;
 mod partitions;
-mod producer_memory;
 mod queues;
-mod routing;
+mod read;
+mod rpc;
 mod schemas;
 mod sqs;
 pub mod stopping;
@@ -41,7 +45,6 @@ mod tasks;
 mod topics;
 pub mod traces;
 mod transactions;
-mod workers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

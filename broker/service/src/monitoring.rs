@@ -7,11 +7,13 @@
 //! Every node keeps the history of the whole cluster, and a node that starts copies it from a peer. The history of a
 //! failed node therefore outlives it. Nothing is stored on disk.
 
+pub mod api;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod report;
 pub(crate) mod sampler;
+pub(crate) mod scrape;
 pub(crate) mod snapshot;
 
 use std::{

@@ -10,6 +10,7 @@
 //!    retained messages to their end, so it misses no update.
 //! 3. A will is published only after the session's record says that it is due, and with an ID that makes repetitions harmless.
 
+pub mod api;
 pub(crate) mod calls;
 pub(crate) mod connections;
 pub(crate) mod coordinator;
@@ -18,7 +19,7 @@ pub(crate) mod logs;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 
-use crate::{broker::Broker, budget::Budget};
+use crate::{broker::Broker, memory::Budget};
 
 pub(crate) struct Mqtt {
     pub(crate) connections: connections::Connections,

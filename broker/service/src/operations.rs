@@ -11,19 +11,18 @@
 //!
 //! Between nodes, operations travel as Kafka requests. The `remote` modules convert them.
 
-pub mod amqp;
-pub mod append;
-pub mod cluster;
-pub mod configs;
-pub mod groups;
-pub mod jobs;
-pub mod keys;
-pub mod monitoring;
-pub mod mqtt;
-pub mod queues;
-pub mod read;
-pub mod schemas;
-pub mod security;
-pub mod sqs;
-pub mod topics;
-pub mod transactions;
+pub use crate::admin::api::{cluster, security};
+pub use crate::amqp::api as amqp;
+pub use crate::append::api as append;
+pub use crate::configs::api as configs;
+pub use crate::groups::api as groups;
+pub use crate::jobs::api as jobs;
+pub use crate::keys::api as keys;
+pub use crate::monitoring::api as monitoring;
+pub use crate::mqtt::api as mqtt;
+pub use crate::queues::api as queues;
+pub use crate::read::api as read;
+pub use crate::schemas::api as schemas;
+pub use crate::sqs::api as sqs;
+pub use crate::topics::api as topics;
+pub use crate::transactions::api as transactions;

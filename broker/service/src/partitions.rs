@@ -3,11 +3,14 @@
 //! When the image changes, only the changed topics are updated, so the cost of adding a topic does not depend on how
 //! many exist. Each topic's entry also holds its metric counters, which avoids a second lookup.
 
+pub(crate) mod local_log;
+
 use std::sync::{
     Arc, Mutex, OnceLock,
     atomic::{AtomicU64, Ordering},
 };
 
+use alluvium_config::topic_names::{self, MAX_NAME};
 use alluvium_protocol::{ErrorCode, Str};
 use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
@@ -19,7 +22,6 @@ use replication::{
 use uuid::Uuid;
 
 use crate::error::ServiceError;
-use alluvium_config::topic_names::{self, MAX_NAME};
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -13,11 +13,12 @@
 //! dead-letter record is committed; records are delivered only after a majority of replicas has confirmed that this
 //! node is still the leader.
 
-pub(crate) mod attempts;
+pub mod api;
 pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
-mod hosted;
+pub(crate) mod driver;
+pub(crate) mod hosted;
 pub(crate) mod length;
 mod memory;
 pub(crate) mod named;
@@ -51,19 +52,19 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
-    attempts::Rejection,
+    driver::{Rejection, Report},
     hosted::{Availability, HostedQueue},
     memory::Memory,
     sessions::Sessions,
 };
 use crate::{
-    broker::{Broker, Context},
-    budget::Budget,
+    broker::Broker,
     clock::entropy,
+    configs::group_settings::Reset,
+    context::Context,
     error::ServiceError,
-    groups::settings::Reset,
-    jobs::transitions::Report,
     lock,
+    memory::Budget,
     partitions::{Lookup, TopicCounters},
 };
 
@@ -113,7 +114,7 @@ enum Absent<'a> {
 /// The queues that are loaded on this node, and their share sessions.
 #[derive(Default)]
 pub(crate) struct Queues {
-    by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
+    pub(crate) by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
     memory: Memory,
     /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
     counting: Arc<tokio::sync::Mutex<()>>,

@@ -8,6 +8,7 @@
 //! ```
 //! Only a topic with `schema.registry.owner=true` is written. Any other belongs to an outside registry, and is only read.
 
+pub mod api;
 pub(crate) mod calls;
 pub(crate) mod decoding;
 mod follower;

@@ -1,6 +1,8 @@
 //! Type erasure for spawned tasks. Tokio's task machinery, about 150 functions, is compiled once for each type of future
 //! and of result.
 
+pub(crate) mod blocking;
+
 use std::{
     pin::Pin,
     task::{Context, Poll},

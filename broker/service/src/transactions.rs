@@ -8,6 +8,7 @@
 //! The EndTxn response does not wait for the markers. The decision is already durable, and whichever node is the
 //! coordinator retries until every partition has its marker.
 
+pub mod api;
 mod fence;
 mod hanging;
 pub(crate) mod markers;
@@ -22,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_config::{Config, topic_names::TRANSACTION_STATE};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     Outcome, Record, Token,
@@ -34,11 +36,11 @@ pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
 use crate::{
-    broker::{Broker, Context},
+    broker::Broker,
+    context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine},
-    features, lock, tasks, topics,
+    feature_levels, lock, tasks, topics,
 };
-use alluvium_config::{Config, topic_names::TRANSACTION_STATE};
 
 type Machine = consumer_groups::transactions::Transactions;
 
@@ -211,7 +213,7 @@ impl Transactions {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
-        let begun = match features::raise(broker, FEATURE).await.map_err(|error| error.reason) {
+        let begun = match feature_levels::raise(broker, FEATURE).await.map_err(|error| error.reason) {
             Ok(()) => {
                 topics::create_with_defaults(broker, TRANSACTION_STATE).await.map_err(|it| it.to_string())
             }

@@ -5,9 +5,9 @@ use std::{ops::Deref, sync::Arc};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::{authorization::ConnectionUser, listener::Authenticator},
-    budget::Share,
     caller::Caller,
     error::ServiceError,
+    memory::Share,
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use alluvium_service::{
-    budget::Share,
+    memory::Share,
     operations::amqp::{AmqpError, Publication, ReplyCode::ConnectionForced},
 };
 use futures_util::FutureExt;

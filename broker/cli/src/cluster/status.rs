@@ -15,18 +15,16 @@ use alluvium_protocol::{
         metadata::{MetadataPartition, MetadataResponse},
     },
 };
-use alluvium_service::operations::cluster::operator::{CONTROLLER_CHECK, MAX_LISTED};
+use alluvium_service::operations::monitoring::operator::{CONTROLLER_CHECK, MAX_LISTED};
 use clap::Args;
 use serde_json::json;
 
-use super::{
-    super::{
-        Context,
-        output::{Column, Report},
-    },
-    POLL_INTERVAL, partitions,
+use super::{POLL_INTERVAL, partitions};
+use crate::{
+    Context,
+    error::CommandError,
+    output::{Column, Report},
 };
-use crate::error::CommandError;
 
 #[derive(Args)]
 pub(crate) struct HealthArgs {

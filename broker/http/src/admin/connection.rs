@@ -13,7 +13,7 @@ use std::{
 };
 
 pub use alluvium_service::access::port::Stream;
-use alluvium_service::budget::Share;
+use alluvium_service::memory::Share;
 use axum::response::Response;
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};

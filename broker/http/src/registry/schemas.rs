@@ -7,7 +7,7 @@ use alluvium_schemas::{
     registry::{Code, Version, subject_name},
     wire::SchemaKey,
 };
-use alluvium_service::{budget::exhausted, operations::schemas::Registry};
+use alluvium_service::{memory::exhausted, operations::schemas::Registry};
 use axum::{
     Json, Router,
     http::header,

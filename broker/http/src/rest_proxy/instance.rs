@@ -10,9 +10,9 @@ use alluvium_formats::records::json::ConsumedRecord;
 use alluvium_protocol::Str;
 use alluvium_schemas::JsonStyle;
 use alluvium_service::{
-    budget::Share,
     caller::Caller,
     error::ServiceError,
+    memory::Share,
     operations::{
         groups::{
             MemberUpdate, assigned_topic,

@@ -13,7 +13,7 @@ use alluvium_protocol::messages::find_coordinator::{
 use alluvium_service::{
     broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
-    operations::groups::{CoordinatorType, find_coordinators},
+    operations::cluster::{CoordinatorType, find_coordinators},
 };
 
 /// The key type for group IDs.

@@ -29,7 +29,7 @@ use alluvium_protocol::{
 use alluvium_service::{
     access::quotas::throttle_time_ms,
     broker::{Broker, BrokerAddress, Context},
-    budget::Share,
+    memory::Share,
     operations::{
         append::{AppendError, AppendOptions, PendingAppend, Submission, TopicKey, Transaction},
         read::node_address,

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use super::error_response::error_fields;
 use alluvium_protocol::messages::{
     alter_share_group_offsets as alter,
     alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse},
@@ -19,10 +18,10 @@ use alluvium_protocol::messages::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::groups::{self, ShareTopic},
+    operations::queues::{self, ShareTopic},
 };
 
-use super::error_response::ErrorResponse;
+use super::error_response::{ErrorResponse, error_fields};
 
 pub(super) async fn describe(
     broker: &Arc<Broker>,
@@ -33,7 +32,7 @@ pub(super) async fn describe(
         (group_id, topics.map(|topics| topics.into_iter().map(|it| (it.topic_name, it.partitions)).collect()))
     });
     let results =
-        groups::describe_share_offsets(broker, context, groups.collect(), request.with_counts).await;
+        queues::describe_share_offsets(broker, context, groups.collect(), request.with_counts).await;
     let groups = results.into_iter().map(|(group_id, result)| {
         let (topics, (error_code, error_message)) = match result {
             Ok(topics) => (topics.into_iter().map(described).collect(), (0, None)),
@@ -53,7 +52,7 @@ pub(super) async fn alter(
         let offsets = topic.partitions.iter().map(|it| (it.partition_index, it.start_offset));
         (topic.topic_name.clone(), offsets.collect())
     }));
-    let changes = match groups::alter_share_offsets(broker, context, &request.group_id, topics).await {
+    let changes = match queues::alter_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
         Err(code) => return request.error_response(code.number()),
     };
@@ -74,7 +73,7 @@ pub(super) async fn delete(
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let topics = request.topics.iter().map(|it| it.topic_name.clone()).collect();
-    let changes = match groups::delete_share_offsets(broker, context, &request.group_id, topics).await {
+    let changes = match queues::delete_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
         Err(code) => return request.error_response(code.number()),
     };

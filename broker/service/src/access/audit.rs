@@ -10,7 +10,7 @@ use std::fmt::Display;
 use alluvium_security::{authorizer::Decision, log_limit::LineLimit};
 use replication::metadata::access::acl::{Operation, ResourceType};
 
-use crate::broker::{Broker, Context};
+use crate::{broker::Broker, context::Context};
 
 /// Maximum lines per second for each rate-limited kind of event.
 const LINES: u64 = 100;

@@ -13,11 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{AccessCheck, CLUSTER, audit, authorization::ConnectionUser, listener::Authenticator};
 use crate::{
-    broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT},
-    error::ServiceError,
-    features,
-    queues::calls::Call,
+    broker::Broker, caller::Caller, error::ServiceError, feature_levels, queues::calls::Call,
+    rpc::routing::REQUEST_TIMEOUT,
 };
 
 const MECHANISM: &str = "AWS4-HMAC-SHA256";
@@ -62,7 +59,7 @@ pub async fn set(
     let change = if secret.is_some() { "create an access key" } else { "delete an access key" };
     audit::change_requested(&caller.context, change, format_args!("{id} of {user}"));
     if secret.is_some() {
-        features::raise(&caller.broker, (SQS, 1)).await?;
+        feature_levels::raise(&caller.broker, (SQS, 1)).await?;
     }
     Call::AccessKey { user, id, secret }.send_to_controller(&caller.broker).await
 }

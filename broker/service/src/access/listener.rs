@@ -17,13 +17,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{
-    access::audit,
-    broker::{Broker, Context},
-    caller::Caller,
-    error::ServiceError,
-    tasks,
-};
+use super::audit;
+use crate::{broker::Broker, caller::Caller, context::Context, error::ServiceError, tasks};
 
 /// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
 pub struct Authenticator {

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use alluvium_config::Config;
 use alluvium_security::socket::Socket;
 use futures_util::future::BoxFuture;
 use tokio::{
@@ -14,11 +15,7 @@ use super::{
     listener::Authenticator,
     quotas,
 };
-use crate::{
-    broker::{Broker, Context},
-    caller::Caller,
-};
-use alluvium_config::Config;
+use crate::{broker::Broker, caller::Caller, context::Context};
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}

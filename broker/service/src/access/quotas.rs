@@ -15,7 +15,7 @@ use std::{
 use replication::metadata::access::{Access, Entity, Part, Quota};
 use tokio::time::Instant;
 
-use crate::broker::{Broker, Context};
+use crate::{broker::Broker, context::Context};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The largest value that fits in `throttle_time_ms`.

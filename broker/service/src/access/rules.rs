@@ -10,11 +10,11 @@ use replication::metadata::access::{
 };
 use uuid::Uuid;
 
-use super::{AccessCheck, CLUSTER, Resource};
-use crate::{
-    access::quotas::{TokenBucket, throttle_time_ms},
-    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
+use super::{
+    AccessCheck, CLUSTER, Resource,
+    quotas::{TokenBucket, throttle_time_ms},
 };
+use crate::configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings};
 
 impl AccessCheck<'_> {
     /// Requires WRITE on the topic.

@@ -14,8 +14,8 @@ use super::{
     topology::Owner,
 };
 use crate::{
-    broker::Broker, caller::Caller, error::ServiceError, keys::calls::WireRecord, operations::groups,
-    queues::calls::done, tasks,
+    broker::Broker, caller::Caller, error::ServiceError, groups::api as groups, queues::calls::done,
+    rpc::record::WireRecord, tasks,
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -23,14 +23,15 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    caller::{Caller, RouteTarget},
+    caller::Caller,
     error::ServiceError,
-    features,
-    operations::{
-        queues::{AWAITED_GROUPS, QUEUE_TOPIC},
-        topics::{self, TopicSpec},
+    queues::{
+        api::{AWAITED_GROUPS, QUEUE_TOPIC},
+        calls::Call,
+        named,
     },
-    queues::{calls::Call, named},
+    rpc::routing::RouteTarget,
+    topics::api::{self as topics, TopicSpec},
 };
 
 const MAX_DEFINITIONS: usize = 100_000;
@@ -71,7 +72,7 @@ pub(super) async fn commit<T: Send + 'static>(
             Err(error) => (Vec::new(), Err(error)),
         }
     });
-    let result = planned.await.map_err(features::error_for_broker);
+    let result = planned.await.map_err(feature_levels::error_for_broker);
     broker.amqp.controller.changed.notify_one();
     result
 }

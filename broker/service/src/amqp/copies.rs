@@ -15,12 +15,14 @@ use super::{
     topology::{Queue, Topology},
 };
 use crate::{
+    append::{
+        api::validate_record,
+        batcher::{self, Ticket},
+        delivery_headers::{DELAY, PRIORITY, TIME_TO_LIVE},
+    },
     broker::Broker,
     error::ServiceError,
-    lanes::{self, Ticket},
-    operations::append::validate_record,
     partitions::Topic,
-    queues::reading::{DELAY, PRIORITY, TIME_TO_LIVE},
 };
 
 /// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
@@ -64,7 +66,7 @@ pub(crate) fn append(
         let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
         copies.push((topic, index, copy));
     }
-    Ok(lanes::append(broker, "AMQP", copies))
+    Ok(batcher::append(broker, "AMQP", copies))
 }
 
 /// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.

@@ -9,12 +9,12 @@ use futures_util::future::try_join_all;
 use super::topology::Queue;
 use crate::{
     broker::Broker,
-    caller::{RetryBackoff, RouteTarget},
     error::ServiceError,
     queues::{
         calls::Call,
         counts::{Counted, Depth},
     },
+    rpc::routing::{RetryBackoff, RouteTarget},
 };
 
 pub(crate) async fn depth(broker: &Arc<Broker>, queue: &Queue) -> Result<Depth, ServiceError> {

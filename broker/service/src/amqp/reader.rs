@@ -24,12 +24,14 @@ use uuid::Uuid;
 
 use super::topology::Queue;
 use crate::{
-    budget::Share,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, by_leader},
+    access::byte_rate,
+    caller::Caller,
     error::ServiceError,
     lock,
-    operations::{append::quota, queues::deliveries, read::rotate_randomly},
-    queues::{ShareConsumer, calls::Call},
+    memory::Share,
+    queues::{ShareConsumer, api::deliveries, calls::Call},
+    read::api::rotate_randomly,
+    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget, by_leader},
     tasks,
 };
 
@@ -123,7 +125,7 @@ impl Member {
     /// Waits for a few seconds, or until the queue may have a message for this reader. Cancel-safe.
     pub(crate) async fn wait(&self) {
         let Caller { broker, context } = &self.caller;
-        quota::throttle(&self.caller, Quota::Fetch).await;
+        byte_rate::throttle(&self.caller, Quota::Fetch).await;
         let waits = self.leaders().await.unwrap_or_default().into_iter().map(|(node, partitions)| {
             let wait =
                 Call::Wait { group: self.consumer.group.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };

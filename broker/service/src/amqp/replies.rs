@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::calls::AmqpCall;
-use crate::{broker::Broker, budget::Share, keys::calls::WireRecord, lock, queues::calls::Call};
+use crate::{broker::Broker, lock, memory::Share, queues::calls::Call, rpc::record::WireRecord};
 
 /// The pseudo-queue that a client consumes. An address is this name, the node and a random number, separated by dots.
 pub const REPLY_QUEUE: &str = "amq.rabbitmq.reply-to";

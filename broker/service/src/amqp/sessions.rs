@@ -25,8 +25,8 @@ use super::{
     topology::{Owner, Topology},
 };
 use crate::{
-    broker::Broker, caller::RetryBackoff, clock::entropy, error::ServiceError, features, lock,
-    queues::calls::Call,
+    broker::Broker, clock::entropy, error::ServiceError, feature_levels, lock, queues::calls::Call,
+    rpc::routing::RetryBackoff,
 };
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -126,7 +126,7 @@ pub(crate) async fn change(broker: &Arc<Broker>, change: Change) -> Result<(), A
 
 /// Sends a change to the controller, and waits until all nodes use it.
 pub(crate) async fn request(broker: &Arc<Broker>, call: AmqpCall) -> Result<(), AmqpError> {
-    features::raise(broker, (AMQP, 1)).await?;
+    feature_levels::raise(broker, (AMQP, 1)).await?;
     let (changed, offset): (Result<(), AmqpError>, i64) = Call::Amqp(call).send_to_controller(broker).await?;
     let (image, deadline) = (broker.node.metadata(), Instant::now() + LEASE);
     let others = image.brokers.keys().filter(|node| **node != broker.config.node_id).map(async |node| {

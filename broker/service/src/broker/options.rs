@@ -1,7 +1,9 @@
-//! Derives the options of the replication layer from the broker's settings.
+//! Derives the options of the replication layer, and the exporter of spans, from the broker's settings.
 
 use std::sync::Arc;
 
+use alluvium_config::{Config, topic_names::INTERNAL};
+use alluvium_tracing::{Collector, Exporter};
 use log_store::disk::Disk;
 use prometheus::Histogram;
 use replication::{NodeOptions, metadata::BrokerInfo};
@@ -11,8 +13,8 @@ use super::Endpoint;
 use crate::{
     clock::{Clock, entropy, system_ms},
     limits::Limits,
+    metrics::Metrics,
 };
-use alluvium_config::{Config, topic_names::INTERNAL};
 
 /// The options for a node that runs entirely on the current runtime.
 pub fn node_options(
@@ -62,4 +64,19 @@ pub fn node_options(
         cluster_id: config.cluster_id(),
         cluster: None,
     }
+}
+
+/// Returns `None` without `otlp.endpoint`.
+pub(crate) fn exporter(config: &Config, metrics: &Metrics) -> Option<Exporter> {
+    let text = |name| config.values[name].0.as_str();
+    let collector = Collector::parse(text("otlp.endpoint"), text("otlp.headers")).ok()?;
+    let resource = vec![
+        ("service.name", text("otlp.service.name").into()),
+        ("service.instance.id", config.node_id.to_string().as_str().into()),
+        ("service.version", env!("CARGO_PKG_VERSION").into()),
+    ];
+    let rate = text("otlp.max.spans.per.second").parse().ok()?;
+    Exporter::start(collector, alluvium_security::tls::web_client, resource, rate, metrics.spans.clone())
+        .inspect_err(|error| tracing::warn!("failed to start the export of spans: {error}"))
+        .ok()
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use replication::supervise;
 
 use super::Broker;
-use crate::{amqp, groups, jobs, keys, producer_memory, queues, tasks, transactions};
+use crate::{admission::producer_memory, amqp, groups, jobs, keys, queues, tasks, transactions};
 
 impl Broker {
     /// Loads the coordinators and starts the background tasks, which end when the broker is dropped.

@@ -1,81 +1,13 @@
 //! Limits the memory used by group and transaction coordinator state. This state outlives the requests that create it,
 //! so it is not part of the request memory budget.
 //!
-//! Once usage reaches 3/4 of the limit, each user may add only 1/32 of the limit. A request that adds no state is
+//! A request that adds no state is
 //! always allowed. The limit also never prevents a coordinator from loading after a failover.
 
-use std::{collections::HashMap, sync::Mutex, time::Duration};
-
 use alluvium_security::log_limit::LineLimit;
-use tokio::time::Instant;
 
 use super::Rejection;
-use crate::{
-    broker::{Broker, Context},
-    lock,
-};
-
-/// How often the size of the coordinator state is measured. Between measurements, each admitted request adds its
-/// estimated size to the last result.
-const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
-
-pub(crate) struct StateMemory {
-    limit: usize,
-    usage: Mutex<Usage>,
-}
-
-#[derive(Default)]
-struct Usage {
-    bytes: usize,
-    /// The time and result of the last measurement.
-    counted: Option<(Instant, usize)>,
-    /// The bytes that each user has added since usage passed 3/4 of the limit. The pair is (bytes added before the last
-    /// measurement, bytes added after it).
-    added: HashMap<String, (usize, usize)>,
-}
-
-impl Usage {
-    /// Records a new measurement of the state size. Rebalances and transactions are charged repeatedly but leave no
-    /// lasting state, so the charges can be too high. Each user's charges since the previous measurement are therefore
-    /// capped at the state's actual growth.
-    fn recount(&mut self, bytes: usize) {
-        let grown = bytes.saturating_sub(self.counted.map_or(0, |(_, before)| before));
-        for (earlier, recent) in self.added.values_mut() {
-            *earlier += std::mem::take(recent).min(grown);
-        }
-        (self.bytes, self.counted) = (bytes, Some((Instant::now(), bytes)));
-    }
-}
-
-impl StateMemory {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, usage: Mutex::default() }
-    }
-
-    pub(crate) fn limit(&self) -> usize {
-        self.limit
-    }
-
-    /// Accounts for `bytes` of new state if the limits allow it, and returns whether they do. `count` is called
-    /// periodically to measure the current total in bytes.
-    pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
-        let usage = &mut *lock(&self.usage);
-        if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT_INTERVAL) {
-            usage.recount(count());
-        }
-        if usage.bytes + bytes <= self.limit / 4 * 3 {
-            usage.added.clear();
-        } else {
-            let (earlier, recent) = usage.added.get(user).copied().unwrap_or_default();
-            if usage.bytes + bytes > self.limit || earlier + recent + bytes > self.limit / 32 {
-                return false;
-            }
-            usage.added.insert(user.to_owned(), (earlier, recent + bytes));
-        }
-        usage.bytes += bytes;
-        true
-    }
-}
+use crate::{broker::Broker, context::Context};
 
 /// Checks whether a client may add `bytes` of coordinator state.
 pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Rejection> {
@@ -94,27 +26,4 @@ pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<
         );
     }
     Err(Rejection::Unavailable)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn one_user_leaves_room_for_others_and_freed_memory_is_used_again() {
-        let memory = StateMemory::new(320);
-        let fill = |user: usize| (0..).take_while(|_| memory.try_add(&user.to_string(), 1, || 0)).count();
-        assert_eq!(Vec::from_iter((0..9).map(fill)), [250, 10, 10, 10, 10, 10, 10, 10, 0]);
-        tokio::time::advance(RECOUNT_INTERVAL).await;
-        assert_eq!(fill(0), 250);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_retained_state_counts_against_a_user() {
-        let memory = StateMemory::new(320);
-        for (state, is_admitted) in [(250, true), (250, true), (250, true), (258, false)] {
-            assert_eq!(memory.try_add("ann", 8, || state), is_admitted);
-            tokio::time::advance(RECOUNT_INTERVAL).await;
-        }
-    }
 }

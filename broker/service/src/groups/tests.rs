@@ -1,26 +1,29 @@
 use std::{net::SocketAddr, time::Instant};
 
+use alluvium_config::Sources;
 use consumer_groups::request::{
     Heartbeat, JoinGroup, LeaveGroup, LeavingMember, ListGroups, OffsetCommit, PartitionCommit, SyncGroup,
 };
 use log_store::disk::RealDisk;
 use replication::metadata::Configs;
 
-use super::*;
+use super::{
+    api::{self as operations, Commit, FetchOptions, OffsetQuery, OperationError, PartitionOffset},
+    *,
+};
 use crate::{
-    broker::{Context, node_options},
+    broker::node_options,
     clock::Clock,
+    context::Context,
     error::HasErrorCode,
     limits::Limits,
     metrics::{self, Metrics},
-    operations::{
-        groups::{self as operations, Commit, FetchOptions, OffsetQuery, OperationError, PartitionOffset},
-        topics::{MutationOptions, TopicRef, delete_topics},
-    },
     stopping::Stopping,
-    topics,
+    topics::{
+        self,
+        api::{MutationOptions, TopicRef, delete_topics},
+    },
 };
-use alluvium_config::Sources;
 
 /// Runs a test against a fresh broker on a single thread, so spawned tasks run only when the test awaits. The first
 /// argument is how long requests wait for a coordinator to load.

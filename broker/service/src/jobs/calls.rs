@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
+    attempts,
     event::State,
     listing,
     store::{self, Job, Tracked},
@@ -15,10 +16,10 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    caller::REQUEST_TIMEOUT,
     error::ServiceError,
     keys::{entry::Term, index::IndexedPartition},
-    queues::{attempts, calls::done},
+    queues::calls::done,
+    rpc::routing::REQUEST_TIMEOUT,
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::event::{JobCounts, State, Status};
 use crate::{
     error::ServiceError,
     keys::{entry::Term, index::IndexedPartition},
-    queues::reading::{self, READ_BYTES, corrupt, run_blocking},
+    partitions::local_log::{self, READ_BYTES, corrupt, run_blocking},
 };
 
 /// A request stops reading after this long, and returns a cursor.
@@ -76,7 +76,7 @@ fn scan(
 ) -> Result<Vec<(Bytes, Status)>, ServiceError> {
     let (mut found, mut offset) = (Vec::new(), range.start);
     while offset < range.end {
-        let (batches, next) = reading::read(partition, offset, READ_BYTES / 4, Isolation::ReadUncommitted)?;
+        let (batches, next) = local_log::read(partition, offset, READ_BYTES / 4, Isolation::ReadUncommitted)?;
         for batch in batches.iter().take_while(|it| it.base_offset() < range.end) {
             let visited = bounded::for_each(batch, |record| {
                 let record = record.ok().filter(|it| {

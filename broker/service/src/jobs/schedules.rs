@@ -29,13 +29,15 @@ use tokio::task::JoinHandle;
 use uuid::Uuid;
 
 use crate::{
+    append::{
+        api::{append, wait_for_quota},
+        delivery_headers::PRIORITY,
+    },
     broker::Broker,
     caller::Caller,
     error::ServiceError,
-    operations::append::{append, wait_for_quota},
     partitions::Topic,
-    queues::reading::PRIORITY,
-    routing::context_of,
+    rpc::kafka::context_of,
     tasks,
 };
 
@@ -204,12 +206,13 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         }
         if is_set_back || image.catalog != catalog {
             catalog = image.catalog.clone();
-            let entries = catalog.iter().filter(|(_, name, _)| *name != crate::sqs::ENTRY).filter_map(
-                |(topic, name, value)| {
+            let entries = catalog
+                .iter()
+                .filter(|(_, name, _)| *name != crate::sqs::definition::ENTRY)
+                .filter_map(|(topic, name, value)| {
                     let known = followed.remove(&(topic, name.to_owned())).filter(|it| it.value == value);
                     Some(((topic, name.to_owned()), known.or_else(|| Followed::new(value))?))
-                },
-            );
+                });
             followed = entries.collect();
         }
         // With a clock that is not trusted, the node would submit ticks of the future.

@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 use super::event::{Event, Status, Totals};
 use crate::{
     broker::Broker,
-    budget::Share,
     error::ServiceError,
     keys::{
-        calls::WireRecord,
         checks::Check,
         entry::{Term, visit},
         inbox::{Content, Decision},
         index::IndexedPartition,
     },
-    queues::reading::{corrupt, run_blocking},
+    memory::Share,
+    partitions::local_log::{corrupt, run_blocking},
+    rpc::record::WireRecord,
 };
 
 /// A job's history lists at most this many changes of state, the latest ones.

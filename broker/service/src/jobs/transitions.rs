@@ -5,23 +5,15 @@ use consumer_groups::share::{
     Cause,
     queue::{AckType, Policy, receipts::Settlement},
 };
-use serde::{Deserialize, Serialize};
 
 use super::event::{Event, State, Status};
+use crate::queues::driver::Report;
 
 /// Progress is stored at most this often.
 const PROGRESS_INTERVAL_MS: i64 = 1000;
 /// A renewal is stored only if the last event is older than this and than the lock's duration. A new leader can derive
 /// an upper bound on the lock's end from that.
 pub(crate) const RENEWAL_INTERVAL_MS: i64 = 60_000;
-
-/// What a worker sends with its acknowledgement.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// For `Accept`.
-    pub result: Option<Bytes>,
-    pub progress: Option<String>,
-}
 
 /// The event for a worker's acknowledgement of its running attempt. `None` for a renewal that need not be stored.
 pub(crate) fn acknowledged(

@@ -16,7 +16,7 @@ use super::checks::ID;
 use crate::{
     error::ServiceError,
     jobs::event::{State, TOTALS},
-    queues::reading::{self, READ_BYTES, corrupt},
+    partitions::local_log::{self, READ_BYTES, corrupt},
 };
 
 /// What an entry finds. Hashes have 128 bits, so a match is not confirmed by reading the record.
@@ -105,7 +105,7 @@ pub(crate) fn visit(
 ) -> Result<(), ServiceError> {
     let mut flow = ControlFlow::Continue(());
     while let Some(first) = offsets.first().filter(|_| flow.is_continue()) {
-        let (batches, next) = reading::read(partition, *first, 1, Isolation::ReadUncommitted)?;
+        let (batches, next) = local_log::read(partition, *first, 1, Isolation::ReadUncommitted)?;
         for batch in &batches {
             let visited = bounded::for_each(batch, |record| {
                 if let Some(record) = record.ok().filter(|it| offsets.binary_search(&it.offset).is_ok()) {

@@ -15,7 +15,7 @@ use super::{
     checks::{Check, Conflict},
     index::IndexedPartition,
 };
-use crate::{broker::Broker, budget::Share, error::ServiceError, jobs::event::State, lock};
+use crate::{broker::Broker, error::ServiceError, jobs::event::State, lock, memory::Share};
 
 /// Above this size of the waiting requests, new ones get a retriable error.
 const MAX_WAITING_BYTES: usize = 64 << 20;

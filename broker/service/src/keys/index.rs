@@ -20,11 +20,11 @@ use super::{
     tail::Tail,
 };
 use crate::{
-    caller::REQUEST_TIMEOUT,
     error::ServiceError,
     jobs::event::JobCounts,
     lock,
-    queues::reading::{corrupt, run_blocking},
+    partitions::local_log::{corrupt, run_blocking},
+    rpc::routing::REQUEST_TIMEOUT,
 };
 
 type Files = Arc<[Arc<KeyFile>]>;

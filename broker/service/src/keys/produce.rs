@@ -19,8 +19,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    error::ServiceError,
-    operations::append::AppendError,
+    error::{AppendError, ServiceError},
     partitions::{Topic, TopicCounters},
     queues::length,
 };

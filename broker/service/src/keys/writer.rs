@@ -30,15 +30,14 @@ use super::{
     window::Window,
 };
 use crate::{
+    admission::{queue_length, replicas::check_writable},
     broker::Broker,
     error::ServiceError,
     jobs::{
         event::{State, TOTALS, Totals},
         store,
     },
-    operations::append::check_writable,
-    partitions::{Topic, TopicCounters},
-    queues::{length, reading::run_blocking},
+    partitions::{Topic, TopicCounters, local_log::run_blocking},
     tasks,
 };
 
@@ -179,7 +178,7 @@ impl Writer {
         let (mut round, mut written, mut event_bytes) = (Round::default(), HashSet::new(), 0);
         let counts = self.totals.counts(end);
         let mut unfinished = counts.pending + counts.running;
-        let limit = topic.config.has_jobs.then(|| length::limit(&self.broker, topic.name())).flatten();
+        let limit = topic.config.has_jobs.then(|| queue_length::limit(&self.broker, topic.name())).flatten();
         while let Some(request) = requests.pop_front_if(|next| {
             let is_first = round.batches.is_empty() && round.events.is_empty();
             let depends = |it: &Check| it.expect_end.is_some() || it.reads().any(|it| written.contains(&it));
@@ -190,7 +189,7 @@ impl Writer {
                 Content::Batch(batch) if self.indexed.partition.is_duplicate(&batch.header()) => None,
                 Content::Batch(_) => self.reject(topic, end, last, &request.checks).map(Ok).or_else(|| {
                     let added = request.checks.len() as u64;
-                    let room = length::check(topic.name(), limit, unfinished, added);
+                    let room = queue_length::check(topic.name(), limit, unfinished, added);
                     room.inspect(|()| unfinished += added).err().map(Err)
                 }),
                 Content::Event(..) => self.reject(topic, end, last, &request.checks).map(Ok),

@@ -14,7 +14,7 @@ use super::{
     history::{History, STEP_MS, Sample, SampleId},
     report,
 };
-use crate::{broker::Broker, lock, workers::run_cancellable};
+use crate::{broker::Broker, lock, tasks::blocking::run_cancellable};
 
 const KEY: [u8; 2] = (-2_i16).to_be_bytes();
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::history::Traffic;
-use crate::{broker::Broker, lock, workers::run_cancellable};
+use crate::{broker::Broker, lock, tasks::blocking::run_cancellable};
 
 /// The approximate size up to which a report lists groups, those with the largest lag first.
 const MAX_GROUP_BYTES: usize = 2 << 20;

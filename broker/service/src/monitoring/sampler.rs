@@ -16,7 +16,7 @@ use super::{
     history::{GroupLoad, MAX_SERIES, Point, STEP_MS, Sample, SampleId, Traffic},
     report::TopicLag,
 };
-use crate::{broker::Broker, clock::entropy, lag, lock};
+use crate::{broker::Broker, clock::entropy, groups::lag, lock};
 
 /// A peer that is unreachable for longer than this many intervals misses samples.
 pub(super) const OUTBOX_SAMPLES: usize = 30;

@@ -18,7 +18,7 @@ use super::{
     history::Traffic,
     report::{self, Report},
 };
-use crate::{broker::Broker, error::ServiceError, partitions::Topic, workers::run_cancellable};
+use crate::{broker::Broker, error::ServiceError, partitions::Topic, tasks::blocking::run_cancellable};
 
 /// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
 const MAX_AGE: Duration = Duration::from_secs(1);

@@ -25,7 +25,7 @@ use super::{
     sessions::{Owner, Record, Stored},
 };
 use crate::{
-    broker::Broker, caller::Caller, error::ServiceError, operations::groups::routed, partitions::Topic,
+    broker::Broker, caller::Caller, error::ServiceError, groups::api::routed, partitions::Topic,
     queues::calls::Call, tasks,
 };
 

@@ -22,10 +22,11 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    budget::{Budget, Share},
     caller::Caller,
     error::ServiceError,
-    lock, tasks,
+    lock,
+    memory::{Budget, Share},
+    tasks,
 };
 
 /// An inbox takes no further message once it has this much.

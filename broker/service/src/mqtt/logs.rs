@@ -15,16 +15,21 @@ use uuid::Uuid;
 
 use super::calls::MqttCall;
 use crate::{
+    append::api::{append, wait_for_quota},
     broker::Broker,
-    caller::{Caller, RetryBackoff, RouteTarget},
+    caller::Caller,
+    configs::topic_settings,
     error::ServiceError,
-    features,
-    keys::{calls::WireRecord, checks::ID},
-    operations::append::{append, wait_for_quota},
-    partitions::Topic,
-    queues::{
-        calls::Call,
-        reading::{self, READ_BYTES, corrupt},
+    feature_levels,
+    keys::checks::ID,
+    partitions::{
+        Topic,
+        local_log::{self, READ_BYTES, corrupt},
+    },
+    queues::calls::Call,
+    rpc::{
+        record::WireRecord,
+        routing::{RetryBackoff, RouteTarget},
     },
     topics,
 };
@@ -86,7 +91,7 @@ impl Log {
     }
 
     async fn create(self, broker: &Broker, name: &str) -> Result<(), ServiceError> {
-        features::raise(broker, (MQTT, 1)).await?;
+        feature_levels::raise(broker, (MQTT, 1)).await?;
         let configs: &[_] = match self {
             Self::Messages => {
                 &[INDEXED, LARGE, ("retention.ms", "86400000"), ("segment.ms", "3600000"), DEDUPLICATED]
@@ -94,7 +99,7 @@ impl Log {
             Self::Retained => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS, DEDUPLICATED],
             Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
         };
-        topics::create_for_broker(broker, name, 1, topics::default_factor(broker), configs).await?;
+        topics::create_for_broker(broker, name, 1, topic_settings::default_factor(broker), configs).await?;
         Ok(())
     }
 }
@@ -161,7 +166,7 @@ impl Query {
         if self.max_bytes == 0 || chunk.next == end {
             return Ok(chunk);
         }
-        reading::run_blocking(&partition, move |partition| self.scan(partition, chunk)).await
+        local_log::run_blocking(&partition, move |partition| self.scan(partition, chunk)).await
     }
 
     fn scan(self, partition: &Arc<Partition>, mut chunk: Chunk) -> Result<Chunk, ServiceError> {
@@ -175,8 +180,12 @@ impl Query {
         let mut scannable = MAX_SCANNED_BYTES / self.filters.as_ref().map_or(1, |it| it.len() / 8 + 1);
         let mut room = self.max_bytes;
         while chunk.next < chunk.end && scannable > 0 {
-            let (batches, next) =
-                reading::read(partition, chunk.next, READ_BYTES.min(scannable), Isolation::ReadUncommitted)?;
+            let (batches, next) = local_log::read(
+                partition,
+                chunk.next,
+                READ_BYTES.min(scannable),
+                Isolation::ReadUncommitted,
+            )?;
             for batch in &batches {
                 scannable = scannable.saturating_sub(batch.size());
                 let visited = bounded::for_each(batch, |record| {

@@ -11,16 +11,17 @@ use uuid::Uuid;
 
 use super::logs;
 use crate::{
+    append::api::{append, wait_for_quota},
     broker::Broker,
-    caller::{Caller, RouteTarget, only},
+    caller::{Caller, only},
     error::ServiceError,
     keys::{
         calls::{KeyCall, Page},
         checks::EXPECT,
     },
-    operations::append::{append, wait_for_quota},
     partitions::Topic,
     queues::calls::Call,
+    rpc::routing::RouteTarget,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

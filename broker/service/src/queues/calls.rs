@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use bytes::Bytes;
@@ -28,24 +29,21 @@ use replication::{Partition, metadata::features::QUEUES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{AckRanges, Consumer, ShareConsumer, counts};
+use super::{AckRanges, Consumer, ShareConsumer, counts, driver::Report};
 use crate::{
     amqp::calls::AmqpCall,
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    caller::Caller,
+    configs::group_settings::Reset,
     error::ServiceError,
-    groups::settings::Reset,
-    jobs::{
-        calls::{Action, JobCall},
-        transitions::Report,
-    },
+    jobs::calls::{Action, JobCall},
     keys::calls::KeyCall,
     mqtt::calls::MqttCall,
+    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     schemas::calls::SchemaCall,
-    sqs::SqsCall,
+    sqs::calls::SqsCall,
     tasks,
 };
-use alluvium_config::topic_names::CONSUMER_OFFSETS;
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
 /// The default start position of a queue created over HTTP. It is the earliest offset, because a script that sends and

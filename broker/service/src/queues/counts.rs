@@ -19,7 +19,7 @@ use super::{
     hosted::{HostedQueue, will_scan},
     reading,
 };
-use crate::{broker::Broker, caller::by_leader, error::ServiceError};
+use crate::{broker::Broker, error::ServiceError, rpc::routing::by_leader};
 
 /// How long a request for record counts waits for queues to load and scan their new records.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);

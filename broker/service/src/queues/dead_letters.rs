@@ -1,41 +1,28 @@
 //! Writes the records that a share group failed to process to the group's dead-letter topic, adding the KIP-1191
 //! headers. Also converts dead-letter records back for a redrive, which resends them to their source topic.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
-use alluvium_formats::{
-    records,
-    records::{
-        bounded,
-        json::{ConsumedRecord, ProducedRecord},
-    },
-    sqs,
+use alluvium_formats::records::{
+    self, bounded,
+    json::{ConsumedRecord, ProducedRecord},
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
 use consumer_groups::share::Cause;
 use replication::Isolation;
 
-use super::{
-    hosted::HostedQueue,
-    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, TIME_TO_LIVE, corrupt},
-    settings::Settings,
-};
+use super::{hosted::HostedQueue, settings::Settings};
 use crate::{
     amqp,
+    append::delivery_headers::{self, DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE},
     broker::Broker,
     caller::Caller,
+    configs::group_settings::takes_dead_letters,
     error::ServiceError,
-    groups::settings::takes_dead_letters,
-    jobs::{
-        event::State,
-        store::{self, Tracked},
-    },
-    keys::checks::{ID, INDEX_HEADERS, REUSE},
-    operations::append::{append, validate_record, wait_for_quota},
-    schemas::validation::check_records,
-    sqs::Definition,
+    jobs::attempts::reuse_headers,
+    keys::checks::{INDEX_HEADERS, REUSE},
+    partitions::local_log::{self, READ_BYTES, corrupt},
 };
 
 /// The name prefix of the headers added to a dead-letter record.
@@ -47,8 +34,8 @@ const OMITTED: &str = "record.omitted";
 const MAX_WRITE_BYTES: usize = 4 << 20;
 
 /// A record that has permanently failed.
-pub(super) struct Dead {
-    pub(super) offset: i64,
+pub(crate) struct Dead {
+    pub(crate) offset: i64,
     /// The delivery count.
     pub(super) count: i16,
     pub(super) cause: Cause,
@@ -108,63 +95,14 @@ pub(super) async fn write(
     Ok(Some(written))
 }
 
-/// Moves the first records of `dead` to the dead-letter queue of an SQS queue. Returns the number of entries handled, and the
-/// offsets of those that were moved. The others have to stay in their queue, because the target is missing or rejects them.
-pub(super) async fn write_to_queue(
-    broker: &Arc<Broker>,
-    queue: &HostedQueue,
-    target: &str,
-    dead: &[Dead],
-) -> Result<(usize, Vec<i64>), ServiceError> {
-    static LINES: LineLimit = LineLimit::new(1);
-    let target = broker
-        .partitions
-        .topic(target)
-        .filter(|it| Definition::of(&broker.node.metadata(), it.id()).is_some());
-    let Some(target) = target else { return Ok((dead.len(), Vec::new())) };
-    let ((found, next), (topic, index)) = (read(queue, dead).await?, queue.id());
-    let (mut offsets, mut letters) = (Vec::new(), Vec::new());
-    for mut record in found {
-        let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];
-        sqs::keep_identity(&mut record, topic);
-        let mut letter = [dead_letter(queue, dead, Some(record), None)];
-        // A FIFO queue then stores the letter once, even if this write is repeated.
-        let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
-        letter[0].headers.extend(target.config.has_key_index.then(id));
-        let mut checked = validate_record(&target, &letter[0], broker.clock.now_ms());
-        if checked.is_ok() && target.config.schemas.validates_any() {
-            checked = check_records(broker, &target, &letter).await;
-        }
-        match checked {
-            Ok(()) => {
-                offsets.push(dead.offset);
-                letters.extend(letter);
-            }
-            Err(error) if error.error.is_retriable() => return Err(error),
-            Err(ServiceError { reason, .. }) => {
-                if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
-                    tracing::warn!(
-                        queue = queue.group,
-                        offset = dead.offset,
-                        suppressed,
-                        "a message stays in its queue, because the dead-letter queue rejects it: {reason}"
-                    );
-                }
-            }
-        }
-    }
-    let caller = Caller::of(broker);
-    let appended = append(&caller, wait_for_quota(&caller).await, &target, &letters, None).await?;
-    appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
-    broker.metrics.dead_letters.inc_by(letters.len() as u64);
-    Ok((dead.partition_point(|it| it.offset < next), offsets))
-}
-
 /// Reads the first records of `dead`. Also returns the offset below which all that still exist were found.
-async fn read(queue: &HostedQueue, dead: &[Dead]) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
+pub(crate) async fn read(
+    queue: &HostedQueue,
+    dead: &[Dead],
+) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
     let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
-    reading::run_blocking(&queue.partition, move |partition| {
-        let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
+    local_log::run_blocking(&queue.partition, move |partition| {
+        let (batches, next) = local_log::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
         let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
         let picked = bounded::pick(bytes, position, &mut limit, |it| offsets.binary_search(&it).is_ok())
@@ -174,32 +112,7 @@ async fn read(queue: &HostedQueue, dead: &[Dead]) -> Result<(Vec<ConsumedRecord>
     .await
 }
 
-/// For each failed job, by offset, the `alluvium-reuse` header with which a redrive submits it again under its ID, unless
-/// the ID has been used for another run since.
-async fn reuse_headers(
-    broker: &Arc<Broker>,
-    queue: &HostedQueue,
-    records: &[ConsumedRecord],
-) -> Result<HashMap<i64, String>, ServiceError> {
-    if !queue.policy().runs_jobs {
-        return Ok(HashMap::new());
-    }
-    let mut jobs =
-        Vec::from_iter(records.iter().map(|it| Tracked::new(it.key.clone().unwrap_or_default(), None)));
-    store::refresh(&queue.indexed(broker)?, &mut Vec::from_iter(&mut jobs)).await?;
-    let header = |(record, job): (&ConsumedRecord, Tracked)| {
-        let value = match job.status.filter(|it| it.event.job == record.offset) {
-            Some(status) if status.event.state == State::Failed => format!("failed@{}", status.offset),
-            // The index has not reached the failure yet.
-            Some(_) => "failed".to_owned(),
-            None => "false".to_owned(),
-        };
-        (record.offset, value)
-    };
-    Ok(records.iter().zip(jobs).map(header).collect())
-}
-
-fn dead_letter(
+pub(crate) fn dead_letter(
     queue: &HostedQueue,
     Dead { offset, count, cause, reason }: &Dead,
     record: Option<ConsumedRecord>,
@@ -238,7 +151,7 @@ fn dead_letter(
 fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
     headers.retain(|(name, value)| {
         !name.starts_with(PREFIX.as_bytes())
-            && reading::parse_delivery_header(name, value.as_deref().unwrap_or_default()).is_ok()
+            && delivery_headers::parse_delivery_header(name, value.as_deref().unwrap_or_default()).is_ok()
             && ![DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE].contains(&&name[..])
             && !INDEX_HEADERS.contains(&&name[..])
     });

@@ -29,7 +29,6 @@ use tokio::{
 
 use super::{
     AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, ShareConsumer,
-    attempts::Attempts,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
@@ -44,11 +43,14 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    budget::{Budget, Share},
-    caller::{REQUEST_TIMEOUT, RouteTarget},
     clock::entropy,
+    configs::group_settings::{DEAD_LETTERS, Reset},
     error::ServiceError,
-    groups::settings::{DEAD_LETTERS, Reset},
+    jobs::attempts::Attempts,
+    memory::{Budget, Share},
+    partitions::local_log::{self, MAX_INLINE_BYTES},
+    rpc::routing::{REQUEST_TIMEOUT, RouteTarget},
+    sqs::dead_letters::write_to_queue,
     tasks,
 };
 
@@ -89,14 +91,14 @@ struct State {
     oldest: (i64, i64),
 }
 
-pub(super) struct HostedQueue {
-    pub(super) group: String,
-    pub(super) partition: Arc<Partition>,
-    pub(super) epoch: i32,
+pub(crate) struct HostedQueue {
+    pub(crate) group: String,
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) epoch: i32,
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
-    pub(super) attempts: Mutex<Attempts>,
+    pub(crate) attempts: Mutex<Attempts>,
     pub(super) turns: Mutex<Turns>,
     /// Lock this after `state`.
     pub(super) traces: Mutex<Traces>,
@@ -169,11 +171,11 @@ impl HostedQueue {
         hosted
     }
 
-    pub(super) fn id(&self) -> PartitionId {
+    pub(crate) fn id(&self) -> PartitionId {
         (self.partition.topic_id(), self.partition.index())
     }
 
-    pub(super) fn policy(&self) -> Policy {
+    pub(crate) fn policy(&self) -> Policy {
         lock(&self.state).settings.policy
     }
 
@@ -248,8 +250,8 @@ impl HostedQueue {
         if known.0 == offset {
             return Some(known.1);
         }
-        let read = reading::run_blocking(&self.partition, move |partition| {
-            let (batches, _) = reading::read(partition, offset, 1, Isolation::ReadUncommitted)?;
+        let read = local_log::run_blocking(&self.partition, move |partition| {
+            let (batches, _) = local_log::read(partition, offset, 1, Isolation::ReadUncommitted)?;
             Ok(batches.first().map(|batch| batch.max_timestamp()))
         });
         let timestamp = read.await.ok()?.filter(|ms| *ms >= 0)?;
@@ -293,8 +295,8 @@ impl HostedQueue {
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
         let bytes: usize =
             wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum();
-        let first = (bytes <= reading::MAX_INLINE_BYTES).then_some(wanted[0].offset);
-        let read = reading::run(&self.partition, first, move |it, waiting| {
+        let first = (bytes <= MAX_INLINE_BYTES).then_some(wanted[0].offset);
+        let read = local_log::run(&self.partition, first, move |it, waiting| {
             reading::batches_of(it, &wanted, waiting)
         });
         let waits = lock(&self.state).settings.waits_for_store(terms);
@@ -384,7 +386,7 @@ impl HostedQueue {
     }
 
     /// Modifies the queue and wakes its task. Returns `None` while the queue is loading.
-    pub(super) fn change<T>(
+    pub(crate) fn change<T>(
         &self,
         broker: &Broker,
         change: impl FnOnce(&mut Queue, &Settings, i64) -> T,
@@ -414,7 +416,7 @@ impl HostedQueue {
     }
 
     /// Refreshes the queue's settings, advances its clock, and calls `act`.
-    pub(super) fn with<T>(
+    pub(crate) fn with<T>(
         &self,
         broker: &Broker,
         act: impl FnOnce(&mut Queue, &Settings, i64) -> T,
@@ -435,7 +437,7 @@ impl HostedQueue {
         Ok(Some(result))
     }
 
-    pub(super) fn offsets(&self) -> Result<Offsets, ServiceError> {
+    pub(crate) fn offsets(&self) -> Result<Offsets, ServiceError> {
         Some(self.partition.offsets()?)
             .filter(|offsets| offsets.epoch == self.epoch)
             .ok_or_else(stopped_error)
@@ -573,7 +575,7 @@ impl HostedQueue {
         }
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
         let new = page.is_none().then_some(scan.range.start);
-        let read = reading::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
+        let read = local_log::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
             (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {
@@ -662,8 +664,7 @@ impl HostedQueue {
                     || !settings.policy.has_dead_letters && dead[0].cause != Cause::TimeToLive =>
             {
                 let (count, moved) =
-                    Box::pin(dead_letters::write_to_queue(broker, self, &settings.dead_letters, dead))
-                        .await?;
+                    Box::pin(write_to_queue(broker, self, &settings.dead_letters, dead)).await?;
                 let changed = self.change(broker, |queue, _, now_ms| {
                     dead[..count].iter().for_each(|it| match moved.binary_search(&it.offset) {
                         Ok(_) => queue.archive_failed(it.offset, true),

@@ -12,15 +12,17 @@ use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
 use replication::metadata::features::{JOBS, QUEUES};
 
-use super::{Absent, Consumer, calls::Call, hosted::HostedQueue, length};
+use super::{Absent, Consumer, calls::Call, hosted::HostedQueue};
 use crate::{
+    admission::queue_length,
     broker::Broker,
-    caller::{Caller, RouteTarget, START},
+    caller::{Caller, START},
+    configs::group_settings::{GroupSettings, Reset},
     error::ServiceError,
-    features,
-    groups::settings::{GroupSettings, Reset},
+    feature_levels,
     partitions::Topic,
-    sqs,
+    rpc::routing::RouteTarget,
+    sqs::definition::{self, ENTRY},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,7 +64,7 @@ pub(crate) async fn change<T>(
 
 /// Creates the share group of a named queue, so that no consumer group can take its ID.
 pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
-    features::raise(broker, (QUEUES, 1)).await?;
+    feature_levels::raise(broker, (QUEUES, 1)).await?;
     let (group, indexes) = (topic.name(), Vec::from_iter(0..topic.partition_count() as i32));
     // A partition that is missing from `starts` begins at its first record too.
     let mut starts = Caller::of(broker).list_offsets(&topic.info, indexes, START, false).await;
@@ -107,10 +109,10 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             };
             let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
             topic.config.has_jobs
-                || sqs::dead_letter_queue(&image, topic.name()).is_some()
-                || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), sqs::ENTRY).is_some()
+                || definition::dead_letter_queue(&image, topic.name()).is_some()
+                || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), ENTRY).is_some()
                 || options.is_some_and(|it| it.works_alone())
-                || has_queue(topic) && (ttl_ms() > 0 || length::limit(&broker, topic.name()).is_some())
+                || has_queue(topic) && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {
             // A queue that cannot be loaded now is tried again in the next round.

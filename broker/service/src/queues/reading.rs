@@ -6,113 +6,26 @@ use std::{
 };
 
 use alluvium_formats::{
-    mqtt, records,
-    records::{bounded, bounded::Bounded},
-    time::{Instant, parse_duration},
+    mqtt,
+    records::bounded::{self, Bounded},
 };
-use alluvium_protocol::ErrorCode;
 use alluvium_tracing::{Parent, TRACEPARENT};
 use consumer_groups::share::queue::RecordMeta;
-use log_store::{LogSlice, RecordBatch, batch::compression::Codec, log::Waiting};
-use replication::{Isolation, Partition, ReplicationError};
+use log_store::{RecordBatch, batch::compression::Codec, log::Waiting};
+use replication::{Isolation, Partition};
 use siphasher::sip::SipHasher13;
 
 use super::settings::Settings;
 use crate::{
+    append::delivery_headers::{DeliveryOption, ONLY_GROUP, parse_delivery_header},
     error::ServiceError,
     jobs::event::{STATE, State, Status},
     keys::entry::Term,
-    workers::run_cancellable,
+    partitions::local_log::{READ_BYTES, corrupt, read_as, would_block},
 };
 
-/// The record headers that control queue delivery.
-pub(crate) const DELAY: &[u8] = b"alluvium-delay";
-pub(crate) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
-pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
-pub(crate) const PRIORITY: &[u8] = b"alluvium-priority";
-pub(crate) const TIME_TO_LIVE: &[u8] = b"alluvium-ttl";
-
-/// The size of one log read.
-pub(crate) const READ_BYTES: usize = 256 << 10;
-/// A read that is larger, or starts further from the end of the log, runs on the blocking thread pool.
-pub(super) const MAX_INLINE_BYTES: usize = 1 << 20;
-const RECENT_OFFSETS: i64 = 4096;
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
-
-/// Runs `read` on the blocking thread pool, unless the future is dropped before a thread is free.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    partition: &Arc<Partition>,
-    read: impl FnOnce(&Arc<Partition>) -> Result<T, ServiceError> + Send + 'static,
-) -> Result<T, ServiceError> {
-    let partition = Arc::clone(partition);
-    run_cancellable(move || read(&partition)).await.ok_or(ReplicationError::Stopping)?
-}
-
-/// Runs `read` on this thread if it starts at `offset` near the end of the log and need not wait, which saves two thread
-/// switches. Otherwise, or with `None`, runs it on the blocking thread pool.
-pub(super) async fn run<T: Send + 'static>(
-    partition: &Arc<Partition>,
-    offset: Option<i64>,
-    read: impl Fn(&Arc<Partition>, Waiting) -> Result<T, ServiceError> + Send + 'static,
-) -> Result<T, ServiceError> {
-    let log_end = partition.offsets()?.log_end;
-    if offset.is_some_and(|it| log_end - it <= RECENT_OFFSETS)
-        && let Ok(found) = read(partition, Waiting::Never)
-    {
-        return Ok(found);
-    }
-    run_blocking(partition, move |partition| read(partition, Waiting::ForDisk)).await
-}
-
-/// The error for records that cannot be decoded.
-pub(crate) fn corrupt(reason: impl ToString) -> ServiceError {
-    ServiceError::new(ErrorCode::KafkaStorageError, reason.to_string())
-}
-
-/// Reads the consumer-visible batches starting at `offset`. Also returns the next offset to read, which is the log
-/// start offset if `offset` has been deleted.
-pub(crate) fn read(
-    partition: &Arc<Partition>,
-    offset: i64,
-    bytes: usize,
-    isolation: Isolation,
-) -> Result<(Vec<RecordBatch>, i64), ServiceError> {
-    read_as(partition, offset, bytes, (isolation, Waiting::ForDisk))
-}
-
-/// With `Waiting::Never`, fails unless the batches are small and in memory.
-fn read_as(
-    partition: &Arc<Partition>,
-    offset: i64,
-    bytes: usize,
-    (isolation, waiting): (Isolation, Waiting),
-) -> Result<(Vec<RecordBatch>, i64), ServiceError> {
-    let read = match partition.read(offset, bytes, true, isolation, waiting) {
-        Err(ReplicationError::OffsetOutOfRange { start, .. }) if offset < start => {
-            return Ok((Vec::new(), start));
-        }
-        read => read?,
-    };
-    let is_in_memory = !read.would_wait
-        && read.slices.iter().all(|it| matches!(it, LogSlice::Bytes(_) | LogSlice::Mapped(_)));
-    if waiting == Waiting::Never && (!is_in_memory || read.bytes > MAX_INLINE_BYTES) {
-        return Err(would_block());
-    }
-    let corrupt = |reason: String| {
-        partition.check_read(offset, read.bytes);
-        self::corrupt(reason)
-    };
-    let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
-    let batches = records::batches(joined, read.aborted.unwrap_or_default()).map_err(corrupt)?;
-    let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
-    let next = next.ok_or_else(|| corrupt(format!("nothing can be read at offset {offset}")))?;
-    Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
-}
-
-fn would_block() -> ServiceError {
-    ErrorCode::RequestTimedOut.into()
-}
 
 /// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
@@ -234,49 +147,9 @@ impl Scan {
     }
 }
 
-/// A delivery option set by a record header.
-pub(crate) enum DeliveryOption {
-    Delay(i64),
-    At(i64),
-    Priority(u8),
-    TimeToLive(i64),
-}
-
-/// Parses a queue header. Returns `None` for other headers. The error describes the expected format.
-pub(crate) fn parse_delivery_header(
-    name: &[u8],
-    value: &[u8],
-) -> Result<Option<DeliveryOption>, &'static str> {
-    let text = || str::from_utf8(value).unwrap_or_default().trim();
-    match name {
-        DELAY => text()
-            .parse()
-            .ok()
-            .or_else(|| parse_duration(text()))
-            .map(DeliveryOption::Delay)
-            .ok_or("the header alluvium-delay takes milliseconds, or a duration such as 1h30m"),
-        DELIVER_AT => Instant::parse(text())
-            .map(|time| DeliveryOption::At(time.ms))
-            .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z"),
-        TIME_TO_LIVE => text()
-            .parse()
-            .ok()
-            .or_else(|| parse_duration(text()))
-            .filter(|ms| *ms > 0)
-            .map(DeliveryOption::TimeToLive)
-            .ok_or("the header alluvium-ttl takes milliseconds above 0, or a duration such as 1h30m"),
-        PRIORITY => text()
-            .parse()
-            .map(DeliveryOption::Priority)
-            .map_err(|_| "the header alluvium-priority takes 0 to 255"),
-        _ => return Ok(None),
-    }
-    .map(Some)
-}
-
 /// Reads the batches that contain the `wanted` records, which must be in offset order. Also returns the wanted offsets
 /// whose batches were removed by retention or compaction.
-pub(super) fn batches_of(
+pub(crate) fn batches_of(
     partition: &Arc<Partition>,
     mut wanted: &[RecordMeta],
     waiting: Waiting,

@@ -11,9 +11,10 @@ use tokio::time::timeout;
 use super::{calls::Call, named::led};
 use crate::{
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RouteTarget},
-    operations::groups::routed,
+    caller::Caller,
+    groups::api::routed,
     partitions::Topic,
+    rpc::routing::{REQUEST_TIMEOUT, RouteTarget},
 };
 
 /// The number of topics whose groups are asked for their progress at once.

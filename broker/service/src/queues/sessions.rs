@@ -12,9 +12,8 @@ use consumer_groups::assigned::PartitionId;
 
 use super::{ShareConsumer, lock};
 use crate::{
-    access::connections::per_user_limit,
-    broker::{Broker, Context},
-    groups::settings::GroupSettings,
+    access::connections::per_user_limit, broker::Broker, configs::group_settings::GroupSettings,
+    context::Context,
 };
 
 /// The session epochs that open and close a session.

@@ -11,8 +11,8 @@ use replication::{Isolation, metadata::MetadataImage};
 use crate::{
     amqp,
     broker::Broker,
-    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
-    sqs::Definition,
+    configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
+    sqs::definition::Definition,
 };
 
 /// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
@@ -26,7 +26,7 @@ const AMQP_LENGTH_LOOKAHEAD: u64 = 20_000;
 
 /// A queue's effective settings, derived from the group and topic configuration.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     pub(super) policy: Policy,
     pub(super) isolation: Isolation,
     pub(super) may_renew: bool,

@@ -10,9 +10,10 @@ use replication::Partition;
 use super::calls::Call;
 use crate::{
     broker::Broker,
-    caller::{Caller, END, RetryBackoff, RouteTarget, START},
+    caller::{Caller, END, START},
+    configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
     error::ServiceError,
-    groups::settings::{GroupSettings, QueueKind, RESET, Reset},
+    rpc::routing::{RetryBackoff, RouteTarget},
 };
 
 /// The reason why a queue that has no stored state was not loaded. The error is retriable, because a consumer that finds

@@ -88,7 +88,7 @@ impl HostedQueue {
         });
     }
 
-    pub(super) fn end_deliveries(&self, broker: &Broker, endings: impl IntoIterator<Item = (i64, Ending)>) {
+    pub(crate) fn end_deliveries(&self, broker: &Broker, endings: impl IntoIterator<Item = (i64, Ending)>) {
         let Some(exporter) = &broker.exporter else { return };
         for (offset, ending) in endings {
             let (outcome, has_failed) = match ending {

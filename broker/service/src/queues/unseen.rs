@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use consumer_groups::{assigned::PartitionId, share::queue::receipts::Settlement};
 
-use super::{Queues, ShareConsumer, calls::Call};
-use crate::{broker::Broker, caller::RouteTarget, error::ServiceError, jobs::transitions::Report, tasks};
+use super::{Queues, ShareConsumer, calls::Call, driver::Report};
+use crate::{broker::Broker, error::ServiceError, rpc::routing::RouteTarget, tasks};
 
 /// Asks the partition's current leader, in the background, to end the consumer's stored locks on these records. If that
 /// fails, the locks expire.

@@ -11,7 +11,8 @@ use alluvium_schemas::{Decoder, JsonStyle, Notes, wire::SchemaKey};
 use bytes::Bytes;
 use log_store::{RecordBatch, batch::record::Record};
 
-use crate::{caller::Caller, error::ServiceError, operations::schemas::Registry, queues::reading::corrupt};
+use super::api::Registry;
+use crate::{caller::Caller, error::ServiceError, partitions::local_log::corrupt};
 
 /// The different schemas that one batch can use.
 const MAX_SCHEMAS: usize = 1000;

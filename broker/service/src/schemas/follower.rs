@@ -22,12 +22,11 @@ use uuid::Uuid;
 use super::{calls::SchemaCall, writer::OWN_RECORD};
 use crate::{
     broker::Broker,
-    caller::{RetryBackoff, RouteTarget},
     error::ServiceError,
-    partitions::Topic,
-    queues::{calls::Call, reading::corrupt},
-    tasks,
-    workers::run_cancellable,
+    partitions::{Topic, local_log::corrupt},
+    queues::calls::Call,
+    rpc::routing::{RetryBackoff, RouteTarget},
+    tasks::{self, blocking::run_cancellable},
 };
 
 const CHUNK_BYTES: usize = 1 << 20;

@@ -19,7 +19,11 @@ use log_store::{
     config::{SchemaRules, SubjectStrategy},
 };
 
-use crate::{broker::Broker, error::ServiceError, operations::append::AppendError, partitions::Topic};
+use crate::{
+    broker::Broker,
+    error::{AppendError, ServiceError},
+    partitions::Topic,
+};
 
 /// A response lists at most this many invalid records.
 const MAX_INVALID: usize = 100;

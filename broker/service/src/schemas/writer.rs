@@ -12,13 +12,15 @@ use uuid::Uuid;
 
 use super::{calls::SchemaCall, follower, topic_name};
 use crate::{
+    admission::replicas::check_writable,
     broker::Broker,
-    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    caller::Caller,
+    configs::{api as configs, topic_settings},
     error::ServiceError,
-    features,
-    operations::{append::check_writable, configs},
+    feature_levels,
     partitions::Topic,
     queues::calls::Call,
+    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
     tasks, topics,
 };
 
@@ -95,11 +97,12 @@ async fn owned_topic(
         broker.node.confirmed_metadata().await?;
         match broker.partitions.topic(name) {
             None => {
-                features::raise(broker, (SCHEMAS, 1)).await?;
-                topics::create_for_broker(broker, name, 1, topics::internal_factor(broker), &CONFIGS).await?;
+                feature_levels::raise(broker, (SCHEMAS, 1)).await?;
+                topics::create_for_broker(broker, name, 1, topic_settings::internal_factor(broker), &CONFIGS)
+                    .await?;
             }
             Some(topic) if adopts && topic.partition_count() == 1 => {
-                features::raise(broker, (SCHEMAS, 1)).await?;
+                feature_levels::raise(broker, (SCHEMAS, 1)).await?;
                 let values = CONFIGS.map(|(name, value)| (name.into(), Some(value.into())));
                 configs::alter(&Caller::of(broker), configs::TOPIC, name, values.into()).await?;
             }

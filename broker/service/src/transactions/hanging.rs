@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
@@ -20,8 +21,7 @@ use replication::{Partition, ProducerPosition};
 use tokio::time::Instant;
 
 use super::markers::End;
-use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node};
-use alluvium_config::topic_names::TRANSACTION_STATE;
+use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 
 /// How long to wait for coordinators that are loading or being elected.
 const TIMEOUT: Duration = Duration::from_secs(5);

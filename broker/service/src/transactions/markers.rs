@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_config::topic_names::CONSUMER_OFFSETS;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
@@ -13,8 +14,7 @@ use replication::{Completion, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use super::hanging;
-use crate::{broker::Broker, error::HasErrorCode, partitions::Lookup, routing::forward_to_node};
-use alluvium_config::topic_names::CONSUMER_OFFSETS;
+use crate::{broker::Broker, error::HasErrorCode, partitions::Lookup, rpc::kafka::forward_to_node};
 
 /// The initial and maximum backoff between attempts to write markers.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));

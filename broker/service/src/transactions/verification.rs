@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_protocol::{
     ErrorCode, Str,
     messages::add_partitions_to_txn::{
@@ -17,8 +18,7 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
-use crate::{broker::Broker, error::HasErrorCode, routing::forward_to_node};
-use alluvium_config::topic_names::TRANSACTION_STATE;
+use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 
 /// How long a partition leader keeps retrying after CONCURRENT_TRANSACTIONS. That error means that the producer's
 /// previous transaction is still completing.

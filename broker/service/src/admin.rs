@@ -1,0 +1,3 @@
+//! The administration of the cluster.
+
+pub(crate) mod api;

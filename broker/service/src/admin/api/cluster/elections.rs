@@ -1,0 +1,127 @@
+//! Preferred (KIP-183) and unclean (KIP-460) leader elections.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_protocol::{ErrorCode, Str};
+use futures_util::{StreamExt, stream};
+use replication::{
+    Loss, NotElected, NotMoved, UncleanElection,
+    metadata::{TopicInfo, access::acl::Operation},
+};
+
+use super::{ByTopic, remote};
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::Broker,
+    context::Context,
+    error::ServiceError,
+};
+
+/// Maximum number of concurrent preferred leader elections.
+const MAX_CONCURRENT: usize = 32;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ElectionType {
+    Preferred,
+    Unclean,
+    /// A dry run: reports what an unclean election would do.
+    UncleanPreview,
+}
+
+/// A successful preferred election is `Ok(None)`.
+pub type ElectionResult = Result<Option<UncleanElection>, ServiceError>;
+
+/// Returns each partition's index and result. Requires ALTER on the cluster.
+///
+/// If `topics` is `None`, all partitions are selected, and the results omit partitions that need no election.
+/// `election_type` is `None` if the requested type is unknown; the call then fails with INVALID_REQUEST. `timeout`
+/// applies when the request is forwarded to the controller.
+pub async fn elect_leaders(
+    broker: &Broker,
+    context: &Context,
+    election_type: Option<ElectionType>,
+    topics: Option<ByTopic<i32>>,
+    timeout: Duration,
+) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    let kind = election_type.ok_or(ErrorCode::InvalidRequest)?;
+    let is_preview = kind == ElectionType::UncleanPreview;
+    if kind != ElectionType::Preferred
+        && !context.is_forwarded
+        && broker.node.controller_guard().await.is_none()
+        && let Some(results) = remote::elect_unclean(broker, topics.clone(), is_preview, timeout).await
+    {
+        return results;
+    }
+    let image = broker.node.metadata();
+    let all = topics.is_none();
+    let topics = topics.unwrap_or_else(|| {
+        let topics = image.topics.values();
+        topics.map(|it| (Str::from(&*it.name), (0..it.partitions.len() as i32).collect())).collect()
+    });
+    let partitions = topics.iter().flat_map(|(name, indexes)| {
+        let topic = image.topics.get(name.as_str());
+        indexes.iter().map(move |index| (topic.cloned(), *index))
+    });
+    let partitions: Vec<_> = partitions.collect();
+    let results: Vec<_> = if kind == ElectionType::Preferred {
+        stream::iter(partitions)
+            .map(|(topic, index)| elect_preferred(broker, topic, index))
+            .buffered(MAX_CONCURRENT)
+            .collect()
+            .await
+    } else {
+        let ids =
+            partitions.into_iter().map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
+        let elections = broker.node.elect_unclean(ids.collect(), is_preview).await;
+        elections.into_iter().map(unclean_result).collect()
+    };
+    let mut results = results.into_iter();
+    let is_needed =
+        |result: &ElectionResult| !result.as_ref().is_err_and(|it| it.error == ErrorCode::ElectionNotNeeded);
+    let topics = topics.into_iter().filter_map(|(name, indexes)| {
+        let partitions = indexes.into_iter().zip(results.by_ref());
+        let partitions: Vec<_> = partitions.filter(|(_, result)| !all || is_needed(result)).collect();
+        (!all || !partitions.is_empty()).then_some((name, partitions))
+    });
+    Ok(topics.collect())
+}
+
+/// Returns the name that tells clients and other brokers how much data an unclean election loses.
+pub fn loss_name(loss: Loss) -> &'static str {
+    match loss {
+        Loss::None => "none",
+        Loss::Possible => "possible",
+        Loss::All => "all",
+    }
+}
+
+async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partition: i32) -> ElectionResult {
+    let preferred =
+        topic.as_ref().and_then(|it| it.partitions.get(usize::try_from(partition).ok()?)?.first());
+    let Some((topic, preferred)) = topic.as_ref().zip(preferred) else {
+        return failed(ErrorCode::UnknownTopicOrPartition, "there is no such partition");
+    };
+    match broker.node.move_leader(topic, partition, *preferred).await {
+        Ok(()) => Ok(None),
+        Err(NotMoved::AlreadyLeader) => {
+            failed(ErrorCode::ElectionNotNeeded, "the preferred replica is already the leader")
+        }
+        Err(NotMoved::CannotLead) => {
+            failed(ErrorCode::PreferredLeaderNotAvailable, "the preferred replica is down or not in sync")
+        }
+    }
+}
+
+fn unclean_result(election: Result<UncleanElection, NotElected>) -> ElectionResult {
+    match election {
+        Ok(election) => Ok(Some(election)),
+        Err(error @ NotElected::NotNeeded) => failed(ErrorCode::ElectionNotNeeded, &error.to_string()),
+        Err(NotElected::Unavailable(reason)) => failed(ErrorCode::EligibleLeadersNotAvailable, &reason),
+        Err(NotElected::Metadata(error)) => Err(error.into()),
+    }
+}
+
+fn failed(code: ErrorCode, message: &str) -> ElectionResult {
+    Err(ServiceError::new(code, message))
+}

@@ -1,0 +1,72 @@
+//! Updates feature levels (KIP-584, KIP-1022).
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    apis::{METADATA_LEVEL, METADATA_VERSION},
+};
+use replication::metadata::{access::acl::Operation, features::FeatureChange};
+
+use super::remote;
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::Broker,
+    context::Context,
+    error::ServiceError,
+    feature_levels::error_for_broker,
+};
+
+/// Applies all updates or none. Requires ALTER on the cluster.
+pub async fn update_features(
+    broker: &Broker,
+    context: &Context,
+    updates: &[FeatureUpdate],
+    validate_only: bool,
+) -> Result<Result<(), ServiceError>, ErrorCode> {
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    let local = async { Ok(commit(broker, context, updates, validate_only).await) };
+    remote::update_features(broker, context, updates, validate_only, local).await
+}
+
+/// An unvalidated `FeatureChange`.
+pub struct FeatureUpdate {
+    pub name: Str,
+    pub level: i16,
+    pub upgrade_type: i8,
+}
+
+impl FeatureUpdate {
+    pub const UPGRADE: i8 = 1;
+    pub const SAFE_DOWNGRADE: i8 = 2;
+    pub const UNSAFE_DOWNGRADE: i8 = 3;
+
+    fn parse(&self) -> Result<FeatureChange, ServiceError> {
+        let lowers = match self.upgrade_type {
+            Self::UPGRADE => false,
+            Self::SAFE_DOWNGRADE | Self::UNSAFE_DOWNGRADE => true,
+            other => {
+                let reason = format!("feature '{}': unknown upgrade type {other}", self.name);
+                return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
+            }
+        };
+        if &*self.name == METADATA_VERSION && self.level != METADATA_LEVEL {
+            let reason = format!("feature '{METADATA_VERSION}' always has level {METADATA_LEVEL}");
+            return Err(ServiceError::new(ErrorCode::InvalidUpdateVersion, reason));
+        }
+        Ok(FeatureChange { name: self.name.to_string(), level: self.level, lowers })
+    }
+}
+
+async fn commit(
+    broker: &Broker,
+    context: &Context,
+    updates: &[FeatureUpdate],
+    validate_only: bool,
+) -> Result<(), ServiceError> {
+    if updates.is_empty() {
+        return Err(ServiceError::invalid("the request contains no feature updates"));
+    }
+    let mut changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<Vec<_>, _>>()?;
+    changes.retain(|it| it.name != METADATA_VERSION);
+    let convert = if context.is_broker_request { error_for_broker } else { ServiceError::from };
+    broker.node.change_features(changes, validate_only).await.map_err(convert)
+}

@@ -1,0 +1,111 @@
+//! Moves replicas between brokers (KIP-455).
+
+use alluvium_protocol::{ErrorCode, Str};
+use replication::{
+    cluster::placement::{Move, Pinning},
+    metadata::{MetadataError, TopicInfo, access::acl::Operation},
+};
+
+use super::{ByTopic, remote};
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::Broker,
+    configs::topic_settings::replicas,
+    context::Context,
+    error::ServiceError,
+};
+
+pub struct Reassignment {
+    pub partition: i32,
+    /// `None` cancels the reassignment in progress.
+    pub replicas: Option<Vec<i32>>,
+}
+
+/// A partition index, and whether its reassignment was committed.
+pub type ReassignmentResult = (i32, Result<(), ServiceError>);
+
+pub struct OngoingReassignment {
+    pub partition: i32,
+    pub replicas: Vec<i32>,
+    pub adding: Vec<i32>,
+    pub removing: Vec<i32>,
+}
+
+/// Returns once the reassignments are committed to the metadata. Requires ALTER on the cluster.
+pub async fn alter_reassignments(
+    broker: &Broker,
+    context: &Context,
+    topics: &ByTopic<Reassignment>,
+    pinning: Pinning,
+    allow_replication_factor_change: bool,
+) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
+    AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    let local = async { Ok(commit(broker, topics, pinning, allow_replication_factor_change).await) };
+    remote::alter_reassignments(broker, context, topics, pinning, allow_replication_factor_change, local)
+        .await
+}
+
+/// Lists the ongoing reassignments of `topics`, or of all topics if `None`. Unknown partitions are omitted. Requires
+/// DESCRIBE on the cluster.
+pub fn list_reassignments(
+    broker: &Broker,
+    context: &Context,
+    topics: Option<ByTopic<i32>>,
+) -> Result<ByTopic<OngoingReassignment>, ErrorCode> {
+    AccessCheck::new(broker, context).require(Operation::Describe, CLUSTER)?;
+    let image = broker.node.metadata();
+    Ok(match topics {
+        None => image.topics.values().filter_map(|topic| ongoing(topic, None)).collect(),
+        Some(topics) => topics
+            .iter()
+            .filter_map(|(name, indexes)| ongoing(image.topics.get(name.as_str())?, Some(indexes)))
+            .collect(),
+    })
+}
+
+async fn commit(
+    broker: &Broker,
+    topics: &ByTopic<Reassignment>,
+    pinning: Pinning,
+    allow_replication_factor_change: bool,
+) -> ByTopic<ReassignmentResult> {
+    let image = broker.node.metadata();
+    let mut moves = Vec::new();
+    let mut plan = |name: &str, Reassignment { partition, replicas: target }: &Reassignment| {
+        let topic = image.topics.get(name).ok_or(MetadataError::UnknownTopic)?;
+        let current = replicas(topic, *partition);
+        let factor = target.as_ref().map_or(current, Vec::len);
+        if factor != current && !allow_replication_factor_change {
+            return Err(MetadataError::ReplicationFactor { factor, brokers: current }.into());
+        }
+        moves.push(Move { topic: topic.id, partition: *partition, to: target.clone(), pinning });
+        Ok(())
+    };
+    let mut results: ByTopic<ReassignmentResult> = Vec::new();
+    for (name, partitions) in topics {
+        results.push((name.clone(), partitions.iter().map(|it| (it.partition, plan(name, it))).collect()));
+    }
+    let committed = broker.node.reassign(moves).await;
+    let planned =
+        results.iter_mut().flat_map(|(_, partitions)| partitions).filter(|(_, result)| result.is_ok());
+    for ((_, result), committed) in planned.zip(committed) {
+        *result = committed.map_err(ServiceError::from);
+    }
+    results
+}
+
+fn ongoing(topic: &TopicInfo, indexes: Option<&[i32]>) -> Option<(Str, Vec<OngoingReassignment>)> {
+    let partitions = (0..)
+        .zip(&topic.partitions)
+        .filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
+    let moving = partitions.filter_map(|(partition, replicas)| {
+        let (mut adding, removing) = topic.moving(partition);
+        // If the addition of a replica was cancelled, the replica is in both `adding` and `removing`. Report it only as
+        // being removed.
+        adding.retain(|node| !removing.contains(node));
+        let moves = !adding.is_empty() || !removing.is_empty();
+        moves.then(|| OngoingReassignment { partition, replicas: replicas.clone(), adding, removing })
+    });
+    let partitions: Vec<_> = moving.collect();
+    (!partitions.is_empty()).then(|| (Str::from(&*topic.name), partitions))
+}

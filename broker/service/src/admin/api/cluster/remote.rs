@@ -1,0 +1,198 @@
+//! Forwards operations to the controller as Kafka requests. Each forwarding function takes a future, `local`, that
+//! performs the operation on this node. If this node is the controller, the function awaits `local` and sends no
+//! request.
+
+use std::time::Duration;
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        alter_partition_reassignments::{
+            AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, KEEP_PINNING, PIN,
+            RELEASE, ReassignablePartition, ReassignableTopic,
+        },
+        describe_quorum::{
+            DescribeQuorumRequest, DescribeQuorumResponse, PartitionRequest, ReplicaState, TopicRequest,
+        },
+        elect_leaders::{ElectLeadersRequest, TopicPartitions, UNCLEAN, UNCLEAN_PREVIEW},
+        unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse},
+        update_features::{self, UpdateFeaturesRequest, UpdateFeaturesResponse},
+    },
+};
+use replication::{Loss, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
+
+use super::{
+    ByTopic, ElectionResult, FeatureUpdate, QuorumDescription, QuorumMember, Reassignment,
+    ReassignmentResult, loss_name,
+};
+use crate::{
+    broker::{Broker, Endpoint},
+    context::Context,
+    error::ServiceError,
+    rpc::kafka::{on_controller, send_to_controller},
+};
+
+/// The results of unclean elections are returned in tagged fields, which require ElectLeaders v2.
+const ELECT_LEADERS_VERSION: i16 = 2;
+
+pub(super) async fn alter_reassignments(
+    broker: &Broker,
+    context: &Context,
+    topics: &ByTopic<Reassignment>,
+    pinning: Pinning,
+    allow_replication_factor_change: bool,
+    local: impl Future<Output = Result<ByTopic<ReassignmentResult>, ErrorCode>>,
+) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
+    let request = || {
+        let topics = topics.iter().map(|(name, partitions)| {
+            let partitions = partitions.iter().map(|it| ReassignablePartition {
+                partition_index: it.partition,
+                replicas: it.replicas.clone(),
+            });
+            ReassignableTopic { name: name.clone(), partitions: partitions.collect() }
+        });
+        AlterPartitionReassignmentsRequest {
+            topics: topics.collect(),
+            pinning: match pinning {
+                Pinning::Pin => PIN,
+                Pinning::Keep => KEEP_PINNING,
+                Pinning::Release => RELEASE,
+            },
+            allow_replication_factor_change,
+            ..Default::default()
+        }
+    };
+    let read = |response: AlterPartitionReassignmentsResponse| {
+        check(response.error_code)?;
+        let topics = response.responses.into_iter().map(|topic| {
+            let partitions = topic.partitions.into_iter().map(|it| {
+                (it.partition_index, ServiceError::check(it.error_code, it.error_message.as_deref()))
+            });
+            (topic.name, partitions.collect())
+        });
+        Ok(topics.collect())
+    };
+    on_controller(broker, context, request, read, local).await
+}
+
+/// Sends the request under the broker's own identity. Returns `None` if no controller responds.
+pub(super) async fn elect_unclean(
+    broker: &Broker,
+    topics: Option<ByTopic<i32>>,
+    is_preview: bool,
+    timeout: Duration,
+) -> Option<Result<ByTopic<(i32, ElectionResult)>, ErrorCode>> {
+    let request = ElectLeadersRequest {
+        election_type: if is_preview { UNCLEAN_PREVIEW } else { UNCLEAN },
+        topic_partitions: topics.map(|topics| {
+            topics.into_iter().map(|(topic, partitions)| TopicPartitions { topic, partitions }).collect()
+        }),
+        timeout_ms: timeout.as_millis().try_into().unwrap_or(i32::MAX),
+    };
+    let response = send_to_controller(broker, &request, ELECT_LEADERS_VERSION, timeout).await.ok()?;
+    let topics = response.replica_election_results.into_iter().map(|topic| {
+        let partitions = topic.partition_result.into_iter().map(|it| {
+            let loss = [Loss::None, Loss::Possible, Loss::All]
+                .into_iter()
+                .find(|loss| loss_name(*loss) == &*it.loss);
+            let election =
+                loss.map(|loss| UncleanElection { node: it.new_leader, end_offset: it.end_offset, loss });
+            (
+                it.partition_id,
+                ServiceError::check(it.error_code, it.error_message.as_deref()).map(|()| election),
+            )
+        });
+        (topic.topic, partitions.collect())
+    });
+    Some(check(response.error_code).map(|()| topics.collect()))
+}
+
+pub(super) async fn describe_quorum(
+    broker: &Broker,
+    context: &Context,
+    local: impl Future<Output = Result<QuorumDescription, ErrorCode>>,
+) -> Result<QuorumDescription, ErrorCode> {
+    let request = || DescribeQuorumRequest {
+        topics: vec![TopicRequest {
+            topic_name: Str::from_static(METADATA_TOPIC),
+            partitions: vec![PartitionRequest { partition_index: 0 }],
+        }],
+    };
+    let read = |response: DescribeQuorumResponse| {
+        check(response.error_code)?;
+        let mut partitions = response.topics.into_iter().flat_map(|topic| topic.partitions);
+        let quorum = partitions.next().ok_or(ErrorCode::UnknownServerError)?;
+        check(quorum.error_code)?;
+        let member = |it: ReplicaState| QuorumMember {
+            node: it.replica_id,
+            directory: it.replica_directory_id,
+            log_end_offset: it.log_end_offset,
+            last_fetch_ms: it.last_fetch_timestamp,
+            last_caught_up_ms: it.last_caught_up_timestamp,
+        };
+        let endpoints = response.nodes.into_iter().map(|node| {
+            let endpoints = node.listeners.into_iter().map(|it| Endpoint {
+                listener: it.name.to_string(),
+                host: it.host.to_string(),
+                port: it.port,
+            });
+            (node.node_id, endpoints.collect())
+        });
+        Ok(QuorumDescription {
+            leader: quorum.leader_id,
+            leader_epoch: quorum.leader_epoch,
+            high_watermark: quorum.high_watermark,
+            voters: quorum.current_voters.into_iter().map(member).collect(),
+            observers: quorum.observers.into_iter().map(member).collect(),
+            endpoints: endpoints.collect(),
+        })
+    };
+    on_controller(broker, context, request, read, local).await
+}
+
+pub(super) async fn unregister_broker(
+    broker: &Broker,
+    context: &Context,
+    broker_id: i32,
+    local: impl Future<Output = Result<Result<(), ServiceError>, ErrorCode>>,
+) -> Result<Result<(), ServiceError>, ErrorCode> {
+    let request = || UnregisterBrokerRequest { broker_id };
+    let read = |it: UnregisterBrokerResponse| controller_result(it.error_code, it.error_message);
+    on_controller(broker, context, request, read, local).await
+}
+
+pub(super) async fn update_features(
+    broker: &Broker,
+    context: &Context,
+    updates: &[FeatureUpdate],
+    validate_only: bool,
+    local: impl Future<Output = Result<Result<(), ServiceError>, ErrorCode>>,
+) -> Result<Result<(), ServiceError>, ErrorCode> {
+    let request = || {
+        let updates = updates.iter().map(|it| update_features::FeatureUpdate {
+            feature: it.name.clone(),
+            max_version_level: it.level,
+            allow_downgrade: it.upgrade_type != FeatureUpdate::UPGRADE,
+            upgrade_type: it.upgrade_type,
+        });
+        UpdateFeaturesRequest { feature_updates: updates.collect(), validate_only, ..Default::default() }
+    };
+    let read = |it: UpdateFeaturesResponse| controller_result(it.error_code, it.error_message);
+    on_controller(broker, context, request, read, local).await
+}
+
+/// Converts the error fields of the controller's response. An error without a message means that the controller
+/// rejected the whole request, and becomes the outer `Err`. An error with a message becomes the inner `Err`.
+pub(in crate::admin) fn controller_result(
+    code: i16,
+    message: Option<Str>,
+) -> Result<Result<(), ServiceError>, ErrorCode> {
+    match message {
+        None => check(code).map(Ok),
+        Some(message) => Ok(ServiceError::check(code, Some(&message))),
+    }
+}
+
+fn check(code: i16) -> Result<(), ErrorCode> {
+    ServiceError::check(code, None).map_err(|it| it.error)
+}

@@ -1,0 +1,115 @@
+//! Security administration for a `Caller`, one change at a time.
+
+use std::net::IpAddr;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::{
+    authorizer::Requester,
+    sasl::scram::{self, ITERATIONS},
+};
+use replication::metadata::access::{
+    Scram,
+    acl::{Acl, Operation},
+};
+
+use super::{AclBinding, AclFilter, CredentialDeletion, CredentialUpsertion, QuotaAlteration};
+use crate::{
+    access::{AccessCheck, CLUSTER, Resource},
+    caller::{Caller, only},
+    error::ServiceError,
+    items::with_api,
+    tasks::blocking::run_cancellable,
+};
+
+/// Creates a user or replaces its password, for all SCRAM mechanisms. Requires ALTER on the cluster.
+pub async fn set_password(caller: &Caller, user: &str, password: &str) -> Result<(), ServiceError> {
+    let caller = with_api(caller, "AlterUserScramCredentials", 0);
+    // Authorize before the slow key derivation.
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::Alter, CLUSTER)?;
+    for &mechanism in Scram::VALUES {
+        let (name, password) = (user.into(), password.to_owned());
+        let derive = move || {
+            let (salt, iterations) = (scram::random_text(), *ITERATIONS.start());
+            CredentialUpsertion {
+                name,
+                mechanism: mechanism as i8,
+                iterations: iterations.cast_signed(),
+                salted_password: scram::salted(mechanism, password.as_bytes(), salt.as_bytes(), iterations)
+                    .into(),
+                salt: salt.into(),
+            }
+        };
+        let upsertion = run_cancellable(derive).await.ok_or(ErrorCode::BrokerNotAvailable)?;
+        let operation = |Caller { broker, context }| async move {
+            only(super::alter_credentials(&broker, &context, &[], &[upsertion]).await?)?.1
+        };
+        caller.run(operation).await?;
+    }
+    Ok(())
+}
+
+/// Deletes all credentials of a user. Its ACLs and quotas stay. Requires ALTER on the cluster.
+pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError> {
+    let name = alluvium_protocol::Str::from(user);
+    let operation = |Caller { broker, context }| async move {
+        for (mechanism, _) in only(super::describe_credentials(&broker, &context, [name.clone()])?)?.1? {
+            let deletion = CredentialDeletion { name: name.clone(), mechanism: mechanism as i8 };
+            only(super::alter_credentials(&broker, &context, &[deletion], &[]).await?)?.1?;
+        }
+        Ok(())
+    };
+    with_api(caller, "AlterUserScramCredentials", 0).run(operation).await
+}
+
+/// Creates all of the ACLs, or none if one is invalid.
+pub async fn create_acls(caller: &Caller, acls: &[Acl]) -> Result<(), ServiceError> {
+    let bindings = Vec::from_iter(acls.iter().map(AclBinding::from));
+    bindings.iter().try_for_each(|it| it.parse().map(drop))?;
+    let operation = |Caller { broker, context }| async move {
+        super::create_acls(&broker, &context, &bindings).await?.into_iter().collect()
+    };
+    with_api(caller, "CreateAcls", 3).run(operation).await
+}
+
+/// Deletes exactly this ACL. Returns whether it existed.
+pub async fn delete_acl(caller: &Caller, acl: &Acl) -> Result<bool, ServiceError> {
+    let it = AclBinding::from(acl);
+    let filter = AclFilter {
+        resource_type: it.resource_type,
+        resource_name: Some(it.resource_name),
+        pattern_type: it.pattern_type,
+        principal: Some(it.principal),
+        host: Some(it.host),
+        operation: it.operation,
+        permission_type: it.permission_type,
+    };
+    let operation = |Caller { broker, context }| async move {
+        Ok(!only(super::delete_acls(&broker, &context, &[filter]).await?)??.is_empty())
+    };
+    with_api(caller, "DeleteAcls", 3).run(operation).await
+}
+
+/// Returns whether this broker would allow an operation to `principal`, and the rule that decides. Requires DESCRIBE on
+/// the cluster.
+pub fn check(
+    caller: &Caller,
+    principal: &str,
+    host: Option<IpAddr>,
+    operation: Operation,
+    resource: Resource<'_>,
+) -> Result<(bool, String), ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::Describe, CLUSTER)?;
+    let Some(authorizer) = &caller.broker.config.security.authorizer else {
+        return Ok((true, "ACLs are not enabled".to_owned()));
+    };
+    let image = caller.broker.node.metadata();
+    let decision = authorizer.decide(&image.access.acls, Requester { principal, host }, operation, resource);
+    Ok((decision.allows(), decision.to_string()))
+}
+
+pub async fn alter_quotas(caller: &Caller, alteration: QuotaAlteration) -> Result<(), ServiceError> {
+    let operation = |Caller { broker, context }| async move {
+        only(super::alter_quotas(&broker, &context, &[alteration], false).await?)?
+    };
+    with_api(caller, "AlterClientQuotas", 1).run(operation).await
+}

@@ -1,0 +1,205 @@
+//! Declares, binds, purges and deletes exchanges and queues.
+
+use alluvium_formats::amqp::table::Table;
+use replication::metadata::{access::Quota, features::AMQP};
+use uuid::Uuid;
+
+use super::{
+    AmqpError, Binding, Destination, Exchange, Name, ReplyCode, Session,
+    access::{self, Operation, require_exchange, require_queue},
+};
+use crate::{
+    access::byte_rate,
+    amqp::{
+        arguments::QueueOptions,
+        calls::AmqpCall,
+        changes::{Change, check_not_reserved, invalid_argument, not_found},
+        controller::NewQueue,
+        depth::depth,
+        replies::{self, REPLY_QUEUE},
+        sessions,
+        topology::{Declaration, Queue},
+    },
+    caller::Caller,
+    feature_levels,
+    queues::{api as queues, calls::Call},
+};
+
+#[derive(Clone, Copy, Debug)]
+pub struct QueueFlags {
+    pub is_durable: bool,
+    pub is_exclusive: bool,
+    pub is_auto_delete: bool,
+}
+
+#[derive(Debug)]
+pub struct QueueState {
+    pub name: String,
+    /// The number of messages that are ready for delivery.
+    pub messages: u64,
+    pub consumers: usize,
+}
+
+impl Session {
+    async fn change(&self, change: Change) -> Result<(), AmqpError> {
+        sessions::change(&self.caller.broker, change).await
+    }
+
+    /// With `None`, only checks that the exchange exists.
+    pub async fn declare_exchange(&self, name: &str, exchange: Option<Exchange>) -> Result<(), AmqpError> {
+        let name = self.name(name);
+        let exists = self.topology().await?.exchange(&name).is_some();
+        let creates = exchange.as_ref().filter(|_| !exists);
+        require_exchange(
+            &self.caller,
+            if creates.is_some() { Operation::Create } else { Operation::Describe },
+            &name,
+        )?;
+        if let Some(alternate) = creates.and_then(Exchange::alternate) {
+            require_exchange(&self.caller, Operation::Write, &name.sibling(alternate))?;
+        }
+        match exchange {
+            Some(exchange) => self.change(Change::DeclareExchange(name, exchange)).await,
+            None if exists => Ok(()),
+            None => Err(not_found("exchange", &name)),
+        }
+    }
+
+    pub async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<(), AmqpError> {
+        let name = self.name(name);
+        require_exchange(&self.caller, Operation::Delete, &name)?;
+        self.change(Change::DeleteExchange { name, if_unused }).await
+    }
+
+    /// Adds the binding, or removes it if `exists` is false.
+    pub async fn set_binding(&self, mut binding: Binding, exists: bool) -> Result<(), AmqpError> {
+        match &binding.destination {
+            Destination::Exchange(name) => require_exchange(&self.caller, Operation::Write, name)?,
+            Destination::Queue(name) => match self.queue(&name.name, Operation::Write).await {
+                Err(error) if exists || error.code != ReplyCode::NotFound => return Err(error),
+                _ => {}
+            },
+        }
+        require_exchange(&self.caller, Operation::Read, &binding.source)?;
+        binding.arguments.0.sort();
+        self.change(if exists { Change::Bind(binding) } else { Change::Unbind(binding) }).await
+    }
+
+    /// Declares a queue. An empty name asks the server to choose one.
+    pub async fn declare_queue(
+        &self,
+        name: &str,
+        flags: QueueFlags,
+        arguments: Table,
+    ) -> Result<QueueState, AmqpError> {
+        let Caller { broker, context } = &self.caller;
+        let creator = name.is_empty().then(|| context.principal.as_str().to_owned());
+        let name = match name {
+            "" => self.name(&format!("amq.gen-{}", Uuid::new_v4().simple())),
+            name => check_not_reserved("queue", &self.name(name)).map(|()| self.name(name))?,
+        };
+        let options = QueueOptions::parse(&arguments).map_err(|it| invalid_argument("queue", &name, it))?;
+        let QueueFlags { is_durable, is_exclusive, is_auto_delete } = flags;
+        let owner = is_exclusive.then_some(self.token.owner);
+        let declaration = Declaration { is_durable, is_auto_delete, owner, creator, arguments };
+        let affects_others = is_exclusive || options.max_length.is_some();
+        let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
+        self.remove_if_stale(&name).await?;
+        let existing = self.topology().await?.queues.get(&name).cloned();
+        if let Some(queue) = existing {
+            require_queue(&self.caller, Operation::Describe, &name, Some(&queue))?;
+            queue.check_declaration(&declaration)?;
+            return self.state_of(&queue).await;
+        }
+        self.authorize_dead_letters(&name, &options)?;
+        byte_rate::throttle(&self.caller, Quota::Mutation).await;
+        byte_rate::charge(&self.caller, Quota::Mutation, 1);
+        let may_create = may_create || declaration.creator.is_some();
+        if options.needs_level_2() && (may_create || may_adopt) {
+            feature_levels::raise(broker, (AMQP, 2)).await?;
+        }
+        let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
+        sessions::request(broker, AmqpCall::DeclareQueue(new)).await?;
+        match self.topology().await?.queues.get(&name) {
+            // Counting loads the queue, so that its first messages expire in time.
+            Some(queue) if queue.storage.is_adopted || options.works_alone() => self.state_of(queue).await,
+            _ => Ok(QueueState { name: name.name, messages: 0, consumers: 0 }),
+        }
+    }
+
+    /// Does at once what the cleanup would do soon. A client that reconnects declares its exclusive queues again.
+    async fn remove_if_stale(&self, name: &Name) -> Result<(), AmqpError> {
+        let (broker, topology) = (&self.caller.broker, self.topology().await?);
+        let Some(queue) = topology.queues.get(name) else { return Ok(()) };
+        let topic_id = queue.storage.topic_id;
+        match queue.declaration.owner.filter(|it| sessions::is_gone(broker, *it)) {
+            Some(owner) if owner.node == broker.config.node_id => {
+                self.change(Change::Release(vec![owner])).await
+            }
+            Some(owner) => sessions::request(broker, AmqpCall::ReleaseIfGone(owner)).await,
+            None if broker.node.metadata().topics_by_id.contains_key(&topic_id) => Ok(()),
+            None => self.change(Change::DeleteQueue { name: name.clone(), topic_id, if_unused: false }).await,
+        }
+    }
+
+    /// The broker publishes dead letters on behalf of the user who declared their queue.
+    fn authorize_dead_letters(&self, name: &Name, options: &QueueOptions) -> Result<(), AmqpError> {
+        match (options.dead_letter_exchange.as_deref(), &options.dead_letter_key) {
+            (None, _) => Ok(()),
+            (Some(""), Some(queue)) => {
+                require_queue(&self.caller, Operation::Write, &name.sibling(queue), None)
+            }
+            (Some(exchange), _) => require_exchange(&self.caller, Operation::Write, &name.sibling(exchange)),
+        }
+    }
+
+    /// For a reply address, checks that its consumer still exists.
+    pub async fn describe_queue(&self, name: &str) -> Result<QueueState, AmqpError> {
+        if name.starts_with(REPLY_QUEUE) {
+            return match name == REPLY_QUEUE || replies::exists(&self.caller.broker, name).await {
+                true => Ok(QueueState { name: name.to_owned(), messages: 0, consumers: 1 }),
+                false => Err(not_found("queue", &self.name(name))),
+            };
+        }
+        self.state_of(&*self.queue(name, Operation::Describe).await?).await
+    }
+
+    async fn state_of(&self, queue: &Queue) -> Result<QueueState, AmqpError> {
+        self.touch(queue).await?;
+        let messages = depth(&self.caller.broker, queue).await?.ready.records;
+        let consumers = self.topology().await?.consumer_count(&queue.name);
+        Ok(QueueState { name: queue.name.name.clone(), messages, consumers })
+    }
+
+    /// Restarts the time after which an unused queue expires.
+    pub(super) async fn touch(&self, queue: &Queue) -> Result<(), AmqpError> {
+        if queue.options.expires_ms.is_some() {
+            let touch = Call::Amqp(AmqpCall::Touch { topic_id: queue.storage.topic_id });
+            touch.send_to_controller::<()>(&self.caller.broker).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of messages that were ready. Succeeds if the queue does not exist.
+    pub async fn delete_queue(&self, name: &str, if_unused: bool, if_empty: bool) -> Result<u64, AmqpError> {
+        let queue = match self.queue(name, Operation::Delete).await {
+            Err(error) if error.code == ReplyCode::NotFound => return Ok(0),
+            queue => queue?,
+        };
+        let depth = depth(&self.caller.broker, &queue).await?;
+        if if_empty && depth.ready.records + depth.others > 0 {
+            return Err(ReplyCode::PreconditionFailed.because(format!("queue {} not empty", queue.name)));
+        }
+        let delete =
+            Change::DeleteQueue { name: queue.name.clone(), topic_id: queue.storage.topic_id, if_unused };
+        self.change(delete).await.map(|()| depth.ready.records)
+    }
+
+    /// Drops the messages that no consumer holds, and returns their number.
+    pub async fn purge_queue(&self, name: &str) -> Result<u64, AmqpError> {
+        let (queue, broker) = (self.queue(name, Operation::Delete).await?, Caller::of(&self.caller.broker));
+        let topic = &*queue.storage.topic;
+        let mut ranges = queues::purge_ranges(&broker, topic, topic).await?;
+        Ok(queues::purge(&broker, (topic, topic), &mut ranges, None).await?)
+    }
+}

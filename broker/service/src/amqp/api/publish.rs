@@ -1,0 +1,144 @@
+//! Publishes messages.
+
+use alluvium_formats::amqp::{message::Message, table::Value};
+use futures_util::FutureExt;
+use replication::metadata::access::Quota;
+
+use super::{
+    AmqpError,
+    ReplyCode::{AccessRefused, PreconditionFailed},
+    Session,
+    access::{Operation, require_exchange, require_queue},
+};
+use crate::{
+    access::byte_rate,
+    amqp::{
+        arguments::{DELAYED, MAX_TTL_MS},
+        changes::not_found,
+        copies, replies,
+        routing::{Routed, route},
+        topology::{Name, Topology},
+    },
+    append::batcher::Ticket,
+    error::ServiceError,
+    memory::Share,
+    schemas::validation::check_records,
+};
+
+/// What a further copy of a message takes in memory while it waits. The body is shared.
+const COPY_BYTES: usize = 512;
+
+/// A message on its way into its queues.
+pub struct Publication {
+    pub is_routed: bool,
+    tickets: Vec<Ticket>,
+    _copies: Option<Share>,
+}
+
+impl Publication {
+    /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue is full.
+    pub fn result(&self) -> Option<Result<bool, ServiceError>> {
+        let mut results = self.tickets.iter().map(Ticket::result);
+        results.try_fold(Ok(true), |all, one| {
+            let one = one?;
+            Some(all.and_then(|all: bool| Ok(one? && all)))
+        })
+    }
+
+    /// Waits until there is a result, or a copy has to wait for disk space. Returns true in the second case. Cancel-safe.
+    pub async fn is_blocked(&self) -> bool {
+        for ticket in &self.tickets {
+            if ticket.is_blocked().await {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Waits until there is a result. Cancel-safe.
+    pub async fn wait(&self) {
+        for ticket in &self.tickets {
+            let _ = ticket.wait().await;
+        }
+    }
+}
+
+impl Session {
+    /// Checks a message without publishing it.
+    pub async fn check_message(&self, message: &Message) -> Result<(), AmqpError> {
+        self.check_in(&*self.topology().await?, &self.name(&message.exchange), message)
+    }
+
+    /// `name` is the message's exchange.
+    fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
+        if !name.name.is_empty() {
+            require_exchange(&self.caller, Operation::Write, name)?;
+            if topology.exchange(name).ok_or_else(|| not_found("exchange", name))?.is_internal {
+                return Err(AccessRefused.because(format!("cannot publish to internal exchange {name}")));
+            }
+        }
+        let principal = &self.caller.context.principal;
+        if let Some(claimed) = message
+            .properties
+            .user_id
+            .as_ref()
+            .filter(|it| !principal.is_anonymous() && *it != principal.name())
+        {
+            let (claimed, user) = (String::from_utf8_lossy(claimed), principal.name());
+            let reason = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
+            return Err(PreconditionFailed.because(reason));
+        }
+        let is_invalid =
+            |name: &&str| message.properties.header(name).is_some_and(|it| !matches!(it, Value::Array(_)));
+        if let Some(name) = ["CC", "BCC"].into_iter().find(is_invalid) {
+            return Err(
+                PreconditionFailed.because(format!("invalid message: the header {name} must be an array"))
+            );
+        }
+        copies::expiration_ms(message).map(drop)
+    }
+
+    /// Routes a message and queues its copies, in the order of these calls. Removes its header `BCC`. `bytes` is its size,
+    /// which counts against the quota once for each copy.
+    pub async fn publish(&self, message: &mut Message, bytes: usize) -> Result<Publication, AmqpError> {
+        let (broker, topology, name) =
+            (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
+        self.check_in(&topology, &name, message)?;
+        let Routed { queues, bindings } = route(&topology, &name, message);
+        message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
+        byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
+        let mut is_routed = !queues.is_empty();
+        if name.name.is_empty() {
+            // Whoever knows the name of a server-named queue or a reply address may publish to it.
+            for queue in queues.iter().filter(|it| it.declaration.creator.is_none()) {
+                require_queue(&self.caller, Operation::Write, &queue.name, None)?;
+            }
+            if let Some(address) = replies::parse_address(&message.routing_key) {
+                is_routed |= replies::send(broker, address, message).boxed().await;
+            }
+        }
+        for queue in &queues {
+            let topic = broker.partitions.topic_by_id(queue.storage.topic_id);
+            if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
+                let checked = check_records(broker, &topic, &[message.to_record()]).boxed().await;
+                checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
+            }
+        }
+        let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
+        let delay = message.properties.header("x-delay").filter(|_| is_delayed);
+        let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
+        let tickets = copies::append(
+            broker,
+            &topology,
+            &queues,
+            (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)),
+        )?;
+        let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
+        if is_routed { &broker.metrics.amqp_routed } else { &broker.metrics.amqp_unroutable }.inc();
+        broker.amqp.exchange_rates.count([&name]);
+        if !bindings.is_empty() {
+            broker.amqp.binding_rates.count(bindings);
+        }
+        Ok(Publication { is_routed, tickets, _copies: copies })
+    }
+}

@@ -1,0 +1,67 @@
+//! Validates records up front, so that an invalid one fails the request before any partition is written.
+
+use alluvium_formats::{records::json::ProducedRecord, time::Rfc3339};
+use alluvium_protocol::ErrorCode;
+use log_store::batch::{ProduceRules, RejectionReason};
+
+use crate::{
+    append::delivery_headers::parse_delivery_header,
+    error::ServiceError,
+    keys::{
+        checks::{Check, EXPECT, EXPECT_END},
+        require_index,
+    },
+    partitions::Topic,
+};
+
+/// Checks whether `append` would accept a record.
+pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), ServiceError> {
+    record.partition.map(|index| topic.check_partition(index)).transpose()?;
+    validate_size(record, topic.config.max_message_bytes)?;
+    ProduceRules::new(&topic.config, false)
+        .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
+        .map_err(error_for)?;
+    let mut headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
+    if topic.config.has_key_index {
+        // A job without a key gets an ID, which decides its partition.
+        let partition = record.partition.filter(|_| record.key.is_some());
+        Check::of(topic, partition, record.key.as_deref(), headers).map_err(ServiceError::invalid)?;
+    } else if let Some((name, _)) = headers.find(|(name, _)| [EXPECT, EXPECT_END].contains(name)) {
+        require_index(topic)
+            .map_err(|it| it.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
+    }
+    validate_delivery_headers(record)
+}
+
+pub(crate) fn validate_size(record: &ProducedRecord, max_bytes: u32) -> Result<(), ServiceError> {
+    if record.batch_bytes() > max_bytes as usize {
+        let message = format!("the record is larger than max.message.bytes={max_bytes}");
+        return Err(ServiceError::new(ErrorCode::MessageTooLarge, message));
+    }
+    Ok(())
+}
+
+pub(crate) fn validate_delivery_headers(record: &ProducedRecord) -> Result<(), ServiceError> {
+    record.headers.iter().try_for_each(|(name, value)| {
+        parse_delivery_header(name, value.as_deref().unwrap_or_default())
+            .map(drop)
+            .map_err(ServiceError::invalid)
+    })
+}
+
+fn error_for(reason: RejectionReason) -> ServiceError {
+    match reason {
+        RejectionReason::NullKey => {
+            ServiceError::new(ErrorCode::InvalidRecord, "a compacted topic needs a key")
+        }
+        RejectionReason::Timestamp { timestamp, latest, .. } => {
+            let (side, setting) = if timestamp > latest { ("ahead", "after") } else { ("back", "before") };
+            let message = format!(
+                "timestamp {} is further {side} than message.timestamp.{setting}.max.ms allows",
+                Rfc3339(timestamp)
+            );
+            ServiceError::new(ErrorCode::InvalidTimestamp, message)
+        }
+        RejectionReason::LogAppendTime => ServiceError::new(ErrorCode::InvalidTimestamp, reason.to_string()),
+    }
+}

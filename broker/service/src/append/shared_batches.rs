@@ -1,0 +1,136 @@
+//! Merges the small requests of one client into shared batches, because most of an append's cost is per batch.
+//!
+//! Requests are collected while earlier ones are in flight, but no longer than `MAX_WAIT`. A request on its own does not
+//! wait. A shared batch is tried once. If it fails, each request retries by itself, so that it gets its own error, and
+//! so that a cancelled request is not written later.
+
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    thread::ThreadId,
+    time::Duration,
+};
+
+use alluvium_formats::records::{json::ProducedRecord, pack};
+use alluvium_security::Principal;
+use consumer_groups::assigned::PartitionId;
+use futures_util::{FutureExt, future::join_all};
+use replication::metadata::TopicInfo;
+use tokio::{sync::oneshot, time::timeout};
+
+use crate::{
+    caller::Caller,
+    lock,
+    partitions::{Topic, TopicCounters},
+    rpc::routing::RouteTarget,
+};
+
+/// A queue's consumer reads a whole batch for one record, and may acquire all of it. So batches are kept small.
+const BATCH_REQUESTS: usize = 16;
+const REQUEST_BYTES: usize = 1024;
+const BATCH_BYTES: usize = BATCH_REQUESTS * REQUEST_BYTES;
+const MAX_WAIT: Duration = Duration::from_millis(2);
+
+/// What the requests in a batch have in common. The leader authorizes the batch as the first of them.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Source {
+    partition: PartitionId,
+    principal: Principal,
+    address: IpAddr,
+    /// Waking a request on another thread would cost a system call.
+    thread: ThreadId,
+}
+
+struct Request {
+    records: Vec<ProducedRecord>,
+    first_offset: oneshot::Sender<i64>,
+}
+
+#[derive(Default)]
+struct Pipeline {
+    waiting: Vec<Request>,
+    /// Held while batches are in flight. Each task has a reference.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
+pub(crate) struct SharedBatches(Mutex<HashMap<Source, Pipeline>>);
+
+/// Appends the validated records at `positions` in a shared batch, and returns the offset of the first. `None` if they
+/// need a batch of their own.
+pub(super) async fn append(
+    caller: &Caller,
+    topic: &Topic,
+    index: i32,
+    records: &[ProducedRecord],
+    positions: &[usize],
+) -> Option<i64> {
+    let Caller { broker, context } = caller;
+    let bytes: usize = positions.iter().map(|at| records[*at].batch_bytes()).sum();
+    let may_share = bytes <= REQUEST_BYTES
+        && topic.config.max_message_bytes as usize >= BATCH_BYTES
+        && !topic.is_internal()
+        && !topic.config.has_key_index
+        && !topic.config.waits_for_groups()
+        && !context.is_broker_request
+        && !context.is_deleted(broker);
+    if !may_share {
+        return None;
+    }
+    let source = Source {
+        partition: (topic.id(), index),
+        principal: context.principal.clone(),
+        address: context.peer.ip(),
+        thread: std::thread::current().id(),
+    };
+    let (first_offset, appended) = oneshot::channel();
+    let request =
+        Request { records: positions.iter().map(|at| records[*at].clone()).collect(), first_offset };
+    {
+        let mut pipelines = lock(&broker.shared_batches.0);
+        let Pipeline { waiting, turn } = pipelines.entry(source.clone()).or_default();
+        if waiting.is_empty() {
+            tokio::spawn(send(caller.clone(), Arc::clone(&topic.info), source, Arc::clone(turn)).boxed());
+        }
+        waiting.push(request);
+    }
+    appended.await.ok()
+}
+
+/// Appends the waiting requests when it is their turn.
+async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<tokio::sync::Mutex<()>>) {
+    let pipelines = &caller.broker.shared_batches.0;
+    let held = timeout(MAX_WAIT, turn.lock()).await;
+    let mut waiting =
+        lock(pipelines).get_mut(&source).map(|it| std::mem::take(&mut it.waiting)).unwrap_or_default();
+    waiting.retain(|it| !it.first_offset.is_closed());
+    let mut waiting = waiting.into_iter();
+    let mut batches = Vec::new();
+    while waiting.len() > 0 {
+        let requests = waiting.by_ref().take(BATCH_REQUESTS).collect();
+        batches.push(send_batch(&caller, &topic, source.partition.1, requests));
+    }
+    join_all(batches).await;
+    drop(held);
+    // The tasks of a source share a thread, so the count cannot change meanwhile.
+    if Arc::strong_count(&turn) == 2 {
+        lock(pipelines).remove(&source);
+    }
+}
+
+async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Vec<Request>) {
+    let Ok(node) = RouteTarget::Leader(topic, index).node(&caller.broker).await else { return };
+    let now_ms = caller.broker.clock.now_ms();
+    let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms)[0].to_bytes();
+    let Ok(mut offset) = caller.produce_on(node, topic.id, index, batch).await else { return };
+    if let Some(topic) = caller.broker.partitions.topic_by_id(topic.id) {
+        // The leader has counted one request.
+        TopicCounters::add(&topic.counters.produce_requests, requests.len() as u64 - 1);
+    }
+    for Request { records, first_offset } in requests {
+        // The client may have gone.
+        _ = first_offset.send(offset);
+        offset += records.len() as i64;
+    }
+}

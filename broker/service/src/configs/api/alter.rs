@@ -1,0 +1,126 @@
+//! Authorizes config changes and runs them on the controller. Each resource is updated atomically.
+
+use std::sync::Arc;
+
+use alluvium_protocol::Str;
+use replication::metadata::Configs;
+
+use super::{
+    ConfigChange, ConfigResource, ResourceKind,
+    changes::{DELETE, SET, apply, check_keys},
+    overrides::{self, Find},
+    remote,
+};
+use crate::{
+    access::AccessCheck,
+    broker::Broker,
+    caller::Caller,
+    configs::group_settings::COPIES_RECORDS,
+    context::Context,
+    error::ServiceError,
+    items::{Results, occurrences, single, split_denied, truncated, with_api},
+    rpc::kafka::on_controller,
+};
+
+/// Pairs of setting name and value.
+pub type ConfigValues = Vec<(Str, Option<Str>)>;
+
+pub(super) type Alteration = (ConfigResource, Vec<ConfigChange>);
+
+/// Changes settings of one resource. A missing value restores the default.
+pub async fn alter(
+    caller: &Caller,
+    kind: ResourceKind,
+    name: &str,
+    values: ConfigValues,
+) -> Result<(), ServiceError> {
+    let changes = values.into_iter().map(|(name, value)| ConfigChange {
+        name: truncated(&name),
+        kind: if value.is_some() { SET } else { DELETE },
+        value: value.as_deref().map(truncated),
+    });
+    let resources = vec![(ConfigResource { kind, name: truncated(name) }, changes.collect())];
+    let operation = |Caller { broker, context }| async move {
+        single(alter_configs(&broker, &context, resources, false).await)
+    };
+    with_api(caller, "IncrementalAlterConfigs", 1).run(operation).await
+}
+
+/// Changes individual settings. Requires ALTER_CONFIGS on each resource. Setting a group's dead-letter topic also
+/// requires READ on the group and WRITE on that topic. Enabling the copying of records to the dead-letter topic also
+/// requires READ on the group.
+pub async fn alter_configs(
+    broker: &Arc<Broker>,
+    context: &Context,
+    resources: Vec<Alteration>,
+    validate_only: bool,
+) -> Results<ConfigResource> {
+    let access = AccessCheck::new(broker, context);
+    let authorize = |(resource, changes): &Alteration| {
+        access.alters(resource.acl_resource(), changes.iter().map(new_value))
+    };
+    let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
+    let request = || remote::alter(&resources, validate_only);
+    let local = alter_locally(broker, &resources, validate_only, Configs::clone);
+    let mut results = on_controller(broker, context, request, remote::altered, local).await;
+    results.extend(denied);
+    results
+}
+
+/// Replaces all overrides of each resource. Requires the same permissions as [`alter_configs`].
+pub async fn replace_configs(
+    broker: &Arc<Broker>,
+    context: &Context,
+    resources: Vec<(ConfigResource, ConfigValues)>,
+    validate_only: bool,
+) -> Results<ConfigResource> {
+    let set = |(name, value)| ConfigChange { name, kind: SET, value };
+    let resources: Vec<Alteration> = resources
+        .into_iter()
+        .map(|(resource, values)| (resource, values.into_iter().map(set).collect()))
+        .collect();
+    let access = AccessCheck::new(broker, context);
+    let authorize = |(resource, changes): &Alteration| {
+        // An omitted setting is reset to its default, so the omission must be authorized as a change.
+        let omitted = changes.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
+        access.alters(resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
+    };
+    let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
+    let request = || remote::replace(&resources, validate_only);
+    let local = alter_locally(broker, &resources, validate_only, |_| Configs::new());
+    let mut results = on_controller(broker, context, request, remote::replaced, local).await;
+    results.extend(denied);
+    results
+}
+
+fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {
+    (&change.name, change.value.as_deref().filter(|_| change.kind != DELETE))
+}
+
+/// Applies each resource's config changes. `base` receives the resource's current overrides, and the changes are
+/// applied on top of what it returns.
+async fn alter_locally(
+    broker: &Arc<Broker>,
+    resources: &[Alteration],
+    validate_only: bool,
+    base: fn(&Configs) -> Configs,
+) -> Results<ConfigResource> {
+    let counts = occurrences(resources.iter().map(|(resource, _)| resource));
+    let mut results = Vec::with_capacity(resources.len());
+    for (resource, changes) in resources {
+        let result = async {
+            if counts[resource] > 1 {
+                return Err(ServiceError::invalid("duplicate resource in the request"));
+            }
+            check_keys(changes)?;
+            let changes = changes.clone();
+            let apply_all = move |current: &Configs, find: Find| {
+                let mut next = base(current);
+                changes.iter().try_for_each(|change| apply(&mut next, change, find)).map(|()| next)
+            };
+            overrides::update(broker, resource.kind, &resource.name, validate_only, apply_all).await
+        };
+        results.push((resource.clone(), result.await));
+    }
+    results
+}

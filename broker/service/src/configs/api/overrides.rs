@@ -1,0 +1,169 @@
+//! Validates and stores the config overrides of one resource. This runs on the controller, after authorization.
+
+use std::sync::Arc;
+
+use alluvium_config::{self as config, topic_names};
+use alluvium_protocol::{ErrorCode, Str};
+use log_store::config::{LogConfig, TopicSetting, normalized};
+use replication::{
+    cluster::placement::NODE_SETTINGS,
+    metadata::{Configs, MetadataImage},
+};
+
+use super::{BROKER, GROUP, ResourceKind, TOPIC};
+use crate::{
+    broker::Broker,
+    configs::{group_settings, topic_settings},
+    error::ServiceError,
+};
+
+/// Looks up a setting by name. Each resource type has its own set of names.
+pub(super) type Find = fn(&str) -> Result<&'static TopicSetting, ServiceError>;
+
+/// Updates the config overrides of a topic, broker or group. `change` computes the new overrides from the current ones.
+///
+/// # Errors
+/// The resource does not exist or the new settings are invalid. Nothing is changed.
+pub(super) async fn update(
+    broker: &Arc<Broker>,
+    kind: ResourceKind,
+    name: &Str,
+    validate_only: bool,
+    change: impl FnOnce(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
+) -> Result<(), ServiceError> {
+    match kind {
+        TOPIC if name.is_empty() => {
+            // Kafka returns INVALID_REQUEST here, although other APIs return INVALID_TOPIC_EXCEPTION for an empty name.
+            Err(ServiceError::invalid(
+                "the topic name is empty; default configs are not supported for topics",
+            ))
+        }
+        TOPIC => {
+            if let Some(reason) = topic_names::name_error(name) {
+                return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
+            }
+            let image = broker.node.metadata();
+            let topic = image.topics.get(name.as_str()).ok_or_else(|| {
+                ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
+            })?;
+            let change = move |current: &Configs| -> Result<Configs, ServiceError> {
+                let next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
+                topic_settings::check_settings(Some(current), &next)?;
+                Ok(if validate_only { current.clone() } else { next })
+            };
+            broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
+        }
+        GROUP if name.is_empty() || name.len() > i16::MAX as usize => {
+            Err(ServiceError::invalid("a group name must be 1 to 32767 bytes long"))
+        }
+        GROUP => {
+            let (own, group) = (Arc::clone(broker), name.clone());
+            let change = move |current: &Configs| -> Result<Configs, ServiceError> {
+                let (next, image) = (change(current, group_settings::find)?, own.node.metadata());
+                let kind = group_settings::QueueKind::of(&image, &group);
+                let next = group_settings::checked(&own.config, &image, kind, current, next)?;
+                Ok(if validate_only { current.clone() } else { next })
+            };
+            broker.node.alter_group(name.to_string(), change).await
+        }
+        BROKER => {
+            let own = broker.config.node_id;
+            let image = broker.node.metadata();
+            let node = match name.as_str() {
+                "" => None,
+                name if name == own.to_string() => Some(own),
+                // The resource names another broker, which forwarded the request to this controller.
+                name if image.brokers.keys().any(|id| id.to_string() == name) => name.parse().ok(),
+                _ => {
+                    let reason = format!("this is broker {own}; send the request to broker '{name}'");
+                    return Err(ServiceError::invalid(reason));
+                }
+            };
+            let change = move |current: &Configs| -> Result<Configs, ServiceError> {
+                let mut next = change(current, find_broker_setting)?;
+                for (name, value) in &mut next {
+                    // Keep an invalid value unchanged. The validation below rejects it, with an error that uses the
+                    // setting's broker-level name.
+                    *value = find_broker_setting(name)?.normalize(value).unwrap_or_else(|_| value.clone());
+                }
+                // Kafka returns INVALID_REQUEST for an invalid broker config value (KAFKA-13609).
+                LogConfig::from_broker_settings(|name| next.get(name).cloned())
+                    .map_err(|error| ServiceError::invalid(error.to_string()))?;
+                check_node_settings(&image, node, current, &next)?;
+                Ok(if validate_only { current.clone() } else { next })
+            };
+            broker.node.alter_broker::<ServiceError>(node, change).await
+        }
+        ResourceKind(other) => {
+            let reason = format!("unsupported config resource type {other}");
+            Err(ServiceError::invalid(reason))
+        }
+    }
+}
+
+/// Sets a broker's `node.state`, to put it in service, drain its leaderships or decommission it.
+///
+/// # Errors
+/// The broker cannot be decommissioned.
+pub(crate) async fn set_node_state(
+    broker: &Arc<Broker>,
+    node: i32,
+    state: &'static str,
+) -> Result<(), ServiceError> {
+    let set = move |current: &Configs, _: Find| {
+        let mut next = current.clone();
+        next.insert("node.state".to_owned(), state.to_owned());
+        Ok(next)
+    };
+    update(broker, BROKER, &Str::from(node.to_string()), false, set).await
+}
+
+/// Validates the dynamic broker settings that are not topic defaults.
+fn check_node_settings(
+    image: &MetadataImage,
+    node: Option<i32>,
+    current: &Configs,
+    next: &Configs,
+) -> Result<(), ServiceError> {
+    let reject = |reason: String| Err(ServiceError::invalid(reason));
+    for setting in NODE_SETTINGS {
+        let Some(value) = next.get(setting.name) else { continue };
+        if let Err(error) = setting.check(value) {
+            return reject(error.to_string());
+        }
+        match (setting.name, node) {
+            ("node.state", None) => return reject("node.state must be set on a specific broker".to_owned()),
+            (name @ ("replica.moves.enable" | "replica.moves.paused"), Some(_)) => {
+                return reject(format!("{name} is cluster-wide: do not specify a broker"));
+            }
+            ("node.state", Some(node)) if value == "leaves" && current.get(setting.name) != Some(value) => {
+                image.may_leave(node)?;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn invalid(error: log_store::config::SettingError) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, error.to_string())
+}
+
+fn find_topic_setting(name: &str) -> Result<&'static TopicSetting, ServiceError> {
+    TopicSetting::find(name).map_err(invalid)
+}
+
+/// Looks up a dynamic broker setting, which is either a topic default or a node setting. If a setting has synonyms,
+/// only the one with the highest precedence is dynamic, as in Kafka. For example, `log.retention.ms` is dynamic, but
+/// `log.retention.hours` is not.
+fn find_broker_setting(name: &str) -> Result<&'static TopicSetting, ServiceError> {
+    let setting =
+        config::SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.topic);
+    setting.or_else(|| NODE_SETTINGS.iter().find(|setting| setting.name == name)).ok_or_else(|| {
+        let reason = format!(
+            "Cannot update '{name}' dynamically: set it in the file, the environment or a flag, and restart the broker. \
+             'alluvium cluster config get' lists what can be changed at run time"
+        );
+        ServiceError::invalid(reason)
+    })
+}

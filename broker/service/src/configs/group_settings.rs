@@ -1,0 +1,347 @@
+//! Per-group configuration. The group setting `NAME` defaults to the broker setting `group.NAME`, if there is one. The
+//! broker's corresponding min and max settings limit the values that a group may use.
+
+use std::sync::{Arc, Weak};
+
+use alluvium_config::Config;
+use alluvium_formats::time::parse_duration;
+use alluvium_protocol::ErrorCode;
+use consumer_groups::{
+    assigned::{Catalog, Kind, Rules},
+    share::queue::locks::MAX_LOCK_MS,
+};
+use log_store::config::{SettingKind, TopicSetting, closest};
+use replication::{
+    Node,
+    metadata::{Configs, MetadataImage},
+};
+use uuid::Uuid;
+
+use crate::error::ServiceError;
+
+/// The setting that names a group's dead-letter topic (KIP-1191).
+pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
+/// The setting that controls whether dead-letter records include the original record's contents.
+pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
+/// The setting that determines a new share group's start offset.
+pub const RESET: &str = "share.auto.offset.reset";
+
+const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
+
+/// A group setting that takes its default, range and description from the broker's `group.*` settings.
+const fn bounded(name: &'static str) -> TopicSetting {
+    TopicSetting::new(name, NUMBER, "", "")
+}
+
+pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
+    bounded("consumer.session.timeout.ms"),
+    bounded("consumer.heartbeat.interval.ms"),
+    bounded("consumer.assignment.interval.ms"),
+    bounded("share.session.timeout.ms"),
+    bounded("share.heartbeat.interval.ms"),
+    bounded("share.assignment.interval.ms"),
+    bounded("share.record.lock.duration.ms"),
+    bounded("share.delivery.count.limit"),
+    bounded("share.partition.max.record.locks"),
+    TopicSetting::new(
+        RESET,
+        SettingKind::Text,
+        "latest",
+        "The start offset of a new queue: latest, earliest, or by_duration:PT1H.",
+    ),
+    TopicSetting::new(
+        "share.isolation.level",
+        SettingKind::OneOf(&["read_uncommitted", "read_committed"]),
+        "read_uncommitted",
+        "Whether records of open and aborted transactions are delivered.",
+    ),
+    TopicSetting::new(
+        "share.renew.acknowledge.enable",
+        SettingKind::Boolean,
+        "true",
+        "Whether consumers may renew their locks.",
+    ),
+    TopicSetting::new(
+        "share.retry.backoff.ms",
+        NUMBER,
+        "0",
+        "The delay in milliseconds before a record is first redelivered. It doubles with each further attempt.",
+    ),
+    TopicSetting::new(
+        "share.retry.backoff.max.ms",
+        NUMBER,
+        "3600000",
+        "The maximum redelivery delay in milliseconds.",
+    ),
+    TopicSetting::new(
+        "share.delivery.delay.ms",
+        SettingKind::Long { min: -1 },
+        "-1",
+        "Overrides the topic's delivery.delay.ms, unless it is -1.",
+    ),
+    TopicSetting::new(
+        "share.lookahead.records",
+        SettingKind::Int { min: 1, max: 1_000_000 },
+        "2000",
+        "The minimum number of available records per partition that are considered when ordering by priority.",
+    ),
+    TopicSetting::new(
+        "share.order",
+        SettingKind::OneOf(&["none", "key"]),
+        "none",
+        "With key, a record is delivered only after all earlier records of its key are finished.",
+    ),
+    TopicSetting::new(
+        "share.record.ttl.ms",
+        SettingKind::Long { min: 0 },
+        "0",
+        "How long after its timestamp an undelivered record expires and is dead-lettered, or 0 for never.",
+    ),
+    TopicSetting::new(
+        "share.max.records",
+        SettingKind::Long { min: -1 },
+        "-1",
+        "For a named queue, the number of unfinished records per partition at which appends are rejected, or -1 for no limit.",
+    ),
+    TopicSetting::new(
+        DEAD_LETTERS,
+        SettingKind::Text,
+        "",
+        "The dead-letter topic for records that are rejected or exceed the delivery limit. If empty, such records are dropped.",
+    ),
+    TopicSetting::new(
+        COPIES_RECORDS,
+        SettingKind::Boolean,
+        "true",
+        "Whether a dead-letter record includes the key, value and headers of the original record.",
+    ),
+];
+
+/// The ranges of a named queue's settings. They replace those of `group.share.min.*` and `group.share.max.*`.
+const NAMED_QUEUE_RANGES: [(&str, i32, i32); 3] = [
+    ("share.record.lock.duration.ms", 1000, MAX_LOCK_MS as i32),
+    ("share.delivery.count.limit", 1, i16::MAX as i32),
+    ("share.partition.max.record.locks", 1, 120_000),
+];
+
+/// How a group relates to the topic of the same name; see `queues::named`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QueueKind {
+    Plain,
+    Named,
+    Jobs,
+}
+
+impl QueueKind {
+    pub(crate) fn of(image: &MetadataImage, group: &str) -> Self {
+        let setting = |name| image.topics.get(group).and_then(|it| it.configs.get(name));
+        if setting("jobs.enable").is_some_and(|it| it == "true") {
+            Self::Jobs
+        } else if setting("retention.wait.for.groups")
+            .is_some_and(|it| it.split(',').any(|it| it.trim() == group))
+        {
+            Self::Named
+        } else {
+            Self::Plain
+        }
+    }
+}
+
+/// Looks up a group setting by name.
+pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
+    GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
+        let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
+        let near =
+            near.map(|near| format!("; {}", log_store::config::did_you_mean(name, near))).unwrap_or_default();
+        invalid(format!("groups have no setting '{name}'{near}"))
+    })
+}
+
+fn invalid(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, reason)
+}
+
+/// The settings of one group.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupSettings<'a> {
+    config: &'a Config,
+    own: Option<&'a Configs>,
+    /// The target of an SQS queue's redrive policy, which takes the place of `DEAD_LETTERS`.
+    dead_letter_queue: Option<&'a str>,
+    pub(crate) kind: QueueKind,
+}
+
+impl<'a> GroupSettings<'a> {
+    pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
+        let dead_letter_queue = crate::sqs::definition::dead_letter_queue(image, group);
+        Self {
+            config,
+            own: image.group_configs.get(group),
+            dead_letter_queue,
+            kind: QueueKind::of(image, group),
+        }
+    }
+
+    /// A redrive policy applies only to the topic of its queue, and not to others that the group consumes.
+    pub(crate) fn without_redrive(self) -> Self {
+        Self { dead_letter_queue: None, ..self }
+    }
+
+    pub(crate) fn is_set(self, name: &str) -> bool {
+        self.own.is_some_and(|own| own.contains_key(name))
+    }
+
+    pub(crate) fn text(self, name: &str) -> &'a str {
+        if let Some(queue) = self.dead_letter_queue.filter(|_| name == DEAD_LETTERS) {
+            return queue;
+        }
+        let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
+        let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
+        value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {
+            (RESET, QueueKind::Named | QueueKind::Jobs) => "earliest",
+            ("share.retry.backoff.ms", QueueKind::Jobs) => "1000",
+            _ => find(name).map_or("", |setting| setting.default),
+        })
+    }
+
+    /// Parses a setting that has already been validated as a number.
+    pub(crate) fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
+        self.text(name).trim().parse().unwrap_or_default()
+    }
+}
+
+/// Validates and normalizes the settings in `next` that differ from `before`, and returns the full set.
+pub(crate) fn checked(
+    config: &Config,
+    image: &MetadataImage,
+    kind: QueueKind,
+    before: &Configs,
+    mut next: Configs,
+) -> Result<Configs, ServiceError> {
+    for (name, value) in next.iter_mut().filter(|(name, value)| before.get(*name) != Some(value)) {
+        let mut setting = *find(name)?;
+        if let Some(&(_, min, max)) =
+            NAMED_QUEUE_RANGES.iter().find(|it| it.0 == name && kind != QueueKind::Plain)
+        {
+            setting.kind = SettingKind::Int { min, max };
+        } else if setting.meaning.is_empty() {
+            let [min, max] = [".min.", ".max."].map(|bound| {
+                GroupSettings { config, own: None, dead_letter_queue: None, kind }
+                    .number(&name.replacen('.', bound, 1))
+            });
+            setting.kind = SettingKind::Int { min, max };
+        }
+        let invalid_value =
+            |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': expected {expected}"));
+        let normal = setting.normalize(value).map_err(|_| invalid_value(&setting.expected()))?;
+        if name == RESET && Reset::parse(&normal).is_none() {
+            return Err(invalid_value("latest, earliest, or a duration such as by_duration:P1DT12H"));
+        }
+        if name == DEAD_LETTERS && !normal.is_empty() && !takes_dead_letters(image, &normal) {
+            return Err(invalid_value(
+                "a topic that exists, is not compacted, has no key index and has errors.deadletterqueue.group.enable=true",
+            ));
+        }
+        if name == "share.max.records" && (normal == "0" || normal != "-1" && kind == QueueKind::Plain) {
+            return Err(invalid_value("-1, or for a named queue (see 'alluvium queue create') at least 1"));
+        }
+        *value = normal;
+    }
+    let settings = GroupSettings { config, own: Some(&next), dead_letter_queue: None, kind };
+    for kind in ["consumer", "share"] {
+        let (session, heartbeat) =
+            (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));
+        if settings.number::<i32>(&session) <= settings.number(&heartbeat) {
+            return Err(invalid(format!("'{session}' has to be longer than '{heartbeat}'")));
+        }
+    }
+    Ok(next)
+}
+
+/// Whether a topic can be used as a dead-letter topic. The topic must set `errors.deadletterqueue.group.enable`,
+/// because brokers write dead-letter records without ACL checks. It must not be compacted, because a compacted topic
+/// rejects records without a key and keeps only the latest record per key. A key index would reject the keys of other
+/// partitions.
+pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
+    let has = |name, word| {
+        image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
+    };
+    !topic.starts_with("__")
+        && has("errors.deadletterqueue.group.enable", "true")
+        && !has("cleanup.policy", "compact")
+        && !has("key.index.enable", "true")
+        && !has("jobs.enable", "true")
+}
+
+/// The start offset policy for a new share group (`share.auto.offset.reset`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reset {
+    Earliest,
+    Latest,
+    /// Start at the timestamp this many milliseconds in the past.
+    Back(i64),
+}
+
+impl Reset {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        match text.to_ascii_lowercase().as_str() {
+            "earliest" => Some(Self::Earliest),
+            "latest" => Some(Self::Latest),
+            // Parse an ISO 8601 duration. In that format, `M` means minutes after the `T` separator, but months before
+            // it. Months are not supported.
+            other => {
+                let duration = other.strip_prefix("by_duration:p")?;
+                let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
+                parse_duration(&format!("{days}{time}"))
+                    .filter(|_| !days.contains(['h', 'm', 's']))
+                    .map(Self::Back)
+            }
+        }
+    }
+}
+
+/// Gives group coordinators access to topic metadata and group settings.
+#[derive(Debug)]
+pub(crate) struct NodeCatalog {
+    pub(super) node: Weak<Node>,
+    pub(super) config: Config,
+}
+
+impl NodeCatalog {
+    fn image(&self) -> Arc<MetadataImage> {
+        self.node.upgrade().map(|node| node.metadata()).unwrap_or_default()
+    }
+}
+
+impl Catalog for NodeCatalog {
+    fn version(&self) -> i64 {
+        self.image().next_offset
+    }
+
+    fn topic(&self, name: &str) -> Option<(Uuid, i32)> {
+        self.image().topics.get(name).map(|topic| (topic.id, topic.partitions.len() as i32))
+    }
+
+    fn name(&self, topic: Uuid) -> Option<Arc<str>> {
+        self.image().topics_by_id.get(&topic).map(|topic| Arc::clone(&topic.name))
+    }
+
+    fn rules(&self, group: &str, kind: Kind) -> Rules {
+        let image = self.image();
+        let settings = GroupSettings::of(&self.config, &image, group);
+        let number = |name: &str| settings.number::<i32>(&format!("{}.{name}", kind.name()));
+        let migrates = |way| {
+            [way, "bidirectional"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(settings.text("consumer.migration.policy")))
+        };
+        Rules {
+            session_timeout_ms: number("session.timeout.ms"),
+            heartbeat_interval_ms: number("heartbeat.interval.ms"),
+            assignment_interval_ms: number("assignment.interval.ms"),
+            max_size: number("max.size") as usize,
+            upgrades: migrates("upgrade"),
+            downgrades: migrates("downgrade"),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The rules for a topic's settings, and its replication factor.
+
+use alluvium_protocol::ErrorCode;
+use log_store::config::SCHEMA_OWNER;
+use replication::metadata::{Configs, TopicInfo};
+
+use crate::{broker::Broker, error::ServiceError};
+
+/// Checks the settings that depend on each other. `current` is `None` for a new topic. The key index is fixed at creation,
+/// because it relies on every record having passed its rules.
+pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Result<(), ServiceError> {
+    let is_on = |configs: &Configs, name: &str| configs.get(name).is_some_and(|it| it == "true");
+    let is_changed = |name: &&str| current.is_some_and(|current| is_on(current, name) != is_on(next, name));
+    let reason = match ["jobs.enable", "key.index.enable"].into_iter().find(is_changed) {
+        Some(name) => format!("'{name}' can only be set when a topic is created"),
+        None if is_on(next, "jobs.enable")
+            && next.get("cleanup.policy").is_some_and(|it| it.contains("compact")) =>
+        {
+            "a job topic cannot be compacted".to_owned()
+        }
+        None if is_on(next, SCHEMA_OWNER) && next.get("cleanup.policy").is_none_or(|it| it != "compact") => {
+            "the schema registry's topic needs cleanup.policy=compact, or retention would delete schemas"
+                .to_owned()
+        }
+        None if is_on(next, SCHEMA_OWNER) && is_on(next, "key.index.enable") => {
+            "the schema registry's topic cannot have a key index".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
+}
+
+/// The default replication factor, if there are enough brokers.
+const DEFAULT_REPLICAS: usize = 3;
+
+/// The replication factor of the broker's own topics: 3 as in Kafka, or the number of brokers if there are fewer.
+pub(crate) fn internal_factor(broker: &Broker) -> i16 {
+    broker.node.metadata().eligible_nodes().len().clamp(1, DEFAULT_REPLICAS) as i16
+}
+
+/// The replication factor for a topic that is created without one.
+pub(crate) fn default_factor(broker: &Broker) -> i16 {
+    let brokers = broker.node.metadata().eligible_nodes().len();
+    broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, DEFAULT_REPLICAS) as i16)
+}
+
+/// A partition's replica count, excluding replicas that a reassignment is removing.
+pub(crate) fn replicas(topic: &TopicInfo, partition: i32) -> usize {
+    let placed = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
+    placed.map_or(0, Vec::len) - topic.moving(partition).1.len()
+}

@@ -1,0 +1,184 @@
+//! Commits and deletes the offsets of consumer groups.
+
+use std::sync::Arc;
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::{
+    GroupError, Request, Response,
+    request::{OffsetCommit, OffsetDelete, PartitionCommit},
+};
+use replication::metadata::{
+    MetadataImage, TopicInfo,
+    access::acl::{
+        Operation::{Delete, Read},
+        ResourceType::{Group, Topic},
+    },
+};
+
+use super::{
+    ByTopic,
+    OperationError::{self, Denied, Failed},
+    code_of, has_offsets_topic,
+};
+use crate::{
+    access::{AccessCheck, authorize_each},
+    broker::Broker,
+    context::Context,
+    error::HasErrorCode,
+    partitions::Lookup,
+};
+
+/// An [`OffsetCommit`] whose topics are not yet authorized or resolved to IDs.
+#[derive(Clone)]
+pub struct Commit {
+    pub group_id: Str,
+    pub member_id: Str,
+    pub instance_id: Option<Str>,
+    /// The generation or member epoch; -1 from a client that is not a member.
+    pub generation: i32,
+    /// Whether the client supports the errors of KIP-848.
+    pub supports_group_not_found: bool,
+    /// Overrides the broker's offset retention.
+    pub retention_ms: Option<i64>,
+    pub topics: ByTopic<PartitionOffset>,
+}
+
+#[derive(Clone)]
+pub struct PartitionOffset {
+    pub partition: i32,
+    /// -1 if there is no committed offset.
+    pub offset: i64,
+    /// -1 if unknown.
+    pub leader_epoch: i32,
+    pub metadata: Str,
+}
+
+/// The index and error code of each partition. `ErrorCode::None` means success.
+pub type PartitionErrors = ByTopic<(i32, ErrorCode)>;
+
+/// Requires READ on the group and on each topic. A group-level error is reported on the partitions.
+pub async fn commit_offsets(broker: &Broker, context: &Context, commit: Commit) -> PartitionErrors {
+    commit_as_of(broker, context, commit, None).await
+}
+
+/// With `image`, the offsets belong to the topics that had these names in it, even if one has been recreated since.
+pub(super) async fn commit_as_of(
+    broker: &Broker,
+    context: &Context,
+    commit: Commit,
+    image: Option<&MetadataImage>,
+) -> PartitionErrors {
+    let access = AccessCheck::new(broker, context);
+    let index: fn(&PartitionOffset) -> i32 = |it| it.partition;
+    if let Err(code) = access.require_group_read(&commit.group_id) {
+        return commit.topics.into_iter().map(|topic| reject(topic, index, code)).collect();
+    }
+    let (mut errors, mut offsets) = resolve_commits(&access, commit.topics);
+    for offset in &mut offsets {
+        if let Some(topic) = image.and_then(|it| it.topics.get(&*offset.topic)) {
+            offset.topic_id = topic.id;
+        }
+    }
+    let request = Request::OffsetCommit(OffsetCommit {
+        group_id: Arc::from(&*commit.group_id),
+        member_id: Arc::from(&*commit.member_id),
+        instance_id: commit.instance_id.as_deref().map(Arc::from),
+        generation: commit.generation,
+        supports_group_not_found: commit.supports_group_not_found,
+        retention_ms: commit.retention_ms,
+        offsets,
+    });
+    match broker.groups.admit_and_submit(broker, context, &commit.group_id, request).await {
+        Ok(Response::OffsetCommit(Ok(results))) => complete(&mut errors, results.iter().map(code_of)),
+        Ok(Response::OffsetCommit(Err(error))) | Err(error) => {
+            complete(&mut errors, std::iter::repeat(error.code()))
+        }
+        Ok(other) => unreachable!("unexpected response to OffsetCommit: {other:?}"),
+    }
+    errors
+}
+
+/// Deletes committed offsets. Requires DELETE on the group and READ on each topic.
+pub async fn delete_offsets(
+    broker: &Broker,
+    context: &Context,
+    group_id: &str,
+    topics: ByTopic<i32>,
+) -> Result<PartitionErrors, OperationError> {
+    let access = AccessCheck::new(broker, context);
+    access.require(Delete, (Group, group_id)).map_err(Denied)?;
+    let (mut errors, offsets) =
+        resolve(&access, topics, |index| *index, |topic, index| (Arc::clone(&topic.name), index));
+    let request = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
+    match broker.groups.submit(broker, group_id, request).await {
+        Ok(Response::OffsetDelete(Ok(results))) => {
+            complete(&mut errors, results.iter().map(code_of));
+            Ok(errors)
+        }
+        Err(GroupError::NotCoordinator) if !has_offsets_topic(broker) => {
+            Err(Failed(GroupError::GroupNotFound))
+        }
+        Ok(Response::OffsetDelete(Err(error))) | Err(error) => Err(Failed(error)),
+        Ok(other) => unreachable!("unexpected response to OffsetDelete: {other:?}"),
+    }
+}
+
+pub(crate) fn resolve_commits(
+    access: &AccessCheck<'_>,
+    topics: ByTopic<PartitionOffset>,
+) -> (PartitionErrors, Vec<PartitionCommit>) {
+    resolve(
+        access,
+        topics,
+        |it| it.partition,
+        |topic, it| PartitionCommit {
+            topic: Arc::clone(&topic.name),
+            topic_id: topic.id,
+            partition: it.partition,
+            offset: it.offset,
+            leader_epoch: it.leader_epoch,
+            metadata: Arc::from(&*it.metadata),
+        },
+    )
+}
+
+/// Checks each requested partition. A partition gets an error if it is unknown or if the client may not read its topic.
+/// The other partitions are converted with `convert` into the form that the coordinator takes.
+fn resolve<P, T>(
+    access: &AccessCheck<'_>,
+    topics: ByTopic<P>,
+    index: fn(&P) -> i32,
+    convert: fn(&TopicInfo, P) -> T,
+) -> (PartitionErrors, Vec<T>) {
+    let (topics, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
+    let (table, mut errors, mut accepted) = (&access.broker.partitions, Vec::new(), Vec::new());
+    for (name, partitions) in topics {
+        let topic = table.topic(&name);
+        let codes = partitions.into_iter().map(|partition| match (&topic, index(&partition)) {
+            (Some(topic), index) if !matches!(table.partition(topic, index), Lookup::Unknown) => {
+                accepted.push(convert(&topic.info, partition));
+                (index, ErrorCode::None)
+            }
+            (_, index) => (index, ErrorCode::UnknownTopicOrPartition),
+        });
+        errors.push((name, codes.collect()));
+    }
+    errors.extend(denied.into_iter().map(|(topic, code)| reject(topic, index, code)));
+    (errors, accepted)
+}
+
+pub(super) fn reject<Name, P>(
+    (name, partitions): (Name, Vec<P>),
+    index: fn(&P) -> i32,
+    code: ErrorCode,
+) -> (Name, Vec<(i32, ErrorCode)>) {
+    (name, partitions.iter().map(|it| (index(it), code)).collect())
+}
+
+/// Assigns the coordinator's results, in order, to the partitions that `resolve` accepted.
+pub(crate) fn complete(errors: &mut PartitionErrors, results: impl Iterator<Item = ErrorCode>) {
+    let codes = errors.iter_mut().flat_map(|(_, partitions)| partitions).map(|(_, code)| code);
+    for (code, result) in codes.filter(|code| **code == ErrorCode::None).zip(results) {
+        *code = result;
+    }
+}

@@ -1,0 +1,180 @@
+//! Reads the committed offsets of consumer groups.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::{
+    GroupError, Request, Response,
+    request::{CommittedOffset, OffsetFetch, OffsetsByTopic},
+};
+use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
+
+use super::{ByTopic, PartitionOffset};
+use crate::{
+    access::{AccessCheck, authorize_each},
+    broker::Broker,
+    context::Context,
+    error::HasErrorCode,
+};
+
+pub struct OffsetQuery<Topic = Str> {
+    pub group_id: Str,
+    /// A member ID and member epoch to validate (KIP-848).
+    pub member: Option<(Str, i32)>,
+    /// `None` selects all committed offsets.
+    pub topics: Option<ByTopic<i32, Topic>>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct FetchOptions {
+    /// Fail a partition with UNSTABLE_OFFSET_COMMIT while a transactional commit is pending (KIP-447).
+    pub require_stable: bool,
+    /// Repeat a coordinator error on each requested partition, instead of returning no topics.
+    pub errors_on_partitions: bool,
+}
+
+pub struct GroupOffsets<Topic = Str> {
+    pub group_id: Str,
+    pub error: ErrorCode,
+    pub topics: ByTopic<(PartitionOffset, ErrorCode), Topic>,
+}
+
+/// Requires DESCRIBE on each group and topic. An unauthorized topic gets an error if it was requested by name, and is
+/// omitted if all topics were requested.
+///
+/// A partition that is listed twice is returned only once. Its commit metadata can be a thousand times larger than its
+/// entry in the request, so repeats would let a small request cause a huge response.
+pub async fn fetch_offsets(
+    broker: &Broker,
+    context: &Context,
+    queries: Vec<OffsetQuery>,
+    options: FetchOptions,
+) -> Vec<GroupOffsets> {
+    let access = AccessCheck::new(broker, context);
+    let (queries, denied) = authorize_each(queries, |it| access.require(Describe, (Group, &it.group_id)));
+    let (mut groups, mut seen) = (Vec::with_capacity(queries.len()), HashMap::<Str, Seen>::new());
+    for query in queries {
+        // As in Kafka, a group may be listed more than once with different topics.
+        let is_first = !seen.contains_key(&query.group_id);
+        let topics = match seen.entry(query.group_id.clone()).or_default().remaining(query.topics) {
+            Some(topics) => topics,
+            None if is_first => Some(Vec::new()),
+            None => continue,
+        };
+        groups.push(fetch_group(broker, OffsetQuery { topics, ..query }, options).await);
+    }
+    for group in &mut groups {
+        if seen[&group.group_id].all {
+            group.topics.retain(|(name, _)| access.may_describe_topic(name));
+        }
+        for (name, partitions) in &mut group.topics {
+            if let Err(code) = access.describes(name) {
+                partitions.iter_mut().for_each(|it| *it = (offset(it.0.partition, None), code));
+            }
+        }
+    }
+    groups.extend(denied.into_iter().map(|(it, error)| GroupOffsets {
+        group_id: it.group_id,
+        error,
+        topics: Vec::new(),
+    }));
+    groups
+}
+
+async fn fetch_group(broker: &Broker, query: OffsetQuery, options: FetchOptions) -> GroupOffsets {
+    let (error, topics) = match read(broker, &query, options.require_stable).await {
+        Ok(topics) => (ErrorCode::None, topics),
+        Err(error) => {
+            let failed = |index| (offset(index, None), error.code());
+            let topics = query.topics.filter(|_| options.errors_on_partitions).into_iter().flatten();
+            let topics = topics.map(|(name, indexes)| (name, indexes.into_iter().map(failed).collect()));
+            (error.code(), topics.collect())
+        }
+    };
+    GroupOffsets { group_id: query.group_id, error, topics }
+}
+
+async fn read(
+    broker: &Broker,
+    query: &OffsetQuery,
+    report_unstable: bool,
+) -> Result<ByTopic<(PartitionOffset, ErrorCode)>, GroupError> {
+    let group_id = &*query.group_id;
+    let topics = query
+        .topics
+        .as_ref()
+        .map(|topics| topics.iter().map(|(name, indexes)| (Arc::from(&**name), indexes.clone())).collect());
+    let request =
+        Request::OffsetFetch(OffsetFetch { group_id: Arc::from(group_id), topics, report_unstable });
+    let (mut stored, unstable) = match broker.groups.submit(broker, group_id, request).await? {
+        Response::OffsetFetch(stored, unstable) => (stored, unstable),
+        other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
+    };
+    drop_offsets_of_recreated_topics(broker, &mut stored);
+    if let Some((member, epoch)) = &query.member {
+        broker
+            .groups
+            .execute(broker, group_id, |groups, _, _| groups.check_fetch(group_id, member, *epoch))
+            .await?;
+    }
+    let topic = |name: &str, indexes: &mut dyn Iterator<Item = &i32>| {
+        let (stored, unstable) = (stored.get(name), unstable.get(name));
+        let partitions = indexes.map(|index| match unstable.is_some_and(|it| it.contains(index)) {
+            true => (offset(*index, None), ErrorCode::UnstableOffsetCommit),
+            false => (offset(*index, stored.and_then(|it| it.get(index))), ErrorCode::None),
+        });
+        (Str::from(name), partitions.collect())
+    };
+    Ok(match &query.topics {
+        Some(topics) => topics.iter().map(|(name, indexes)| topic(name, &mut indexes.iter())).collect(),
+        None => stored.iter().map(|(name, offsets)| topic(name, &mut offsets.keys())).collect(),
+    })
+}
+
+/// Filters out offsets that were committed before their topic was deleted and recreated. Topic deletion also removes
+/// such offsets, but does so asynchronously.
+fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic) {
+    stored.retain(|name, partitions| {
+        let Some(topic) = broker.partitions.topic(name) else { return true };
+        partitions.retain(|_, offset| offset.topic_id.is_nil() || offset.topic_id == topic.info.id);
+        !partitions.is_empty()
+    });
+}
+
+pub(super) fn offset(partition: i32, stored: Option<&CommittedOffset>) -> PartitionOffset {
+    PartitionOffset {
+        partition,
+        offset: stored.map_or(-1, |stored| stored.offset),
+        leader_epoch: stored.map_or(-1, |stored| stored.leader_epoch),
+        metadata: stored.map(|stored| Str::from(&*stored.metadata)).unwrap_or_default(),
+    }
+}
+
+/// The requested topics and their partitions. `None` means all.
+type RequestedTopics = Option<ByTopic<i32>>;
+
+/// The partitions of one group seen so far in a request, for deduplication.
+#[derive(Default)]
+struct Seen {
+    all: bool,
+    partitions: HashMap<Str, HashSet<i32>>,
+}
+
+impl Seen {
+    /// Returns the partitions in `requested` that have not been seen yet, or `None` if there are none.
+    fn remaining(&mut self, requested: RequestedTopics) -> Option<RequestedTopics> {
+        let Some(mut topics) = requested else {
+            return (!std::mem::replace(&mut self.all, true)).then_some(None);
+        };
+        topics.retain_mut(|(name, partitions)| {
+            let was_empty = partitions.is_empty();
+            let seen = self.partitions.entry(name.clone()).or_default();
+            partitions.retain(|partition| seen.insert(*partition));
+            was_empty || !partitions.is_empty()
+        });
+        (!topics.is_empty()).then_some(Some(topics))
+    }
+}

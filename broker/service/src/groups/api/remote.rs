@@ -1,0 +1,147 @@
+//! Sends group operations to another node as Kafka requests.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::messages::{
+    consumer_group_describe::{Assignment, ConsumerGroupDescribeRequest, Member},
+    consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions},
+    delete_groups::DeleteGroupsRequest,
+    describe_groups::{DescribeGroupsRequest, DescribedGroupMember},
+    list_groups::ListGroupsRequest,
+    offset_commit::{OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+    offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+    share_group_describe::{Member as ShareMember, ShareGroupDescribeRequest},
+};
+use consumer_groups::assigned::{Kind, MemberHeartbeatResponse};
+
+use super::{
+    Commit, MemberUpdate,
+    routed::{Commits, GroupListing, GroupSummary, MemberSummary, classic_assignment},
+};
+use crate::{
+    caller::{Caller, only},
+    error::ServiceError,
+};
+
+pub(super) async fn list(caller: &Caller, node: i32) -> Result<Vec<(String, GroupListing)>, ServiceError> {
+    let response = caller.send(node, &ListGroupsRequest::default(), 5).await?;
+    ServiceError::check(response.error_code, None)?;
+    let groups = response.groups.into_iter().map(|it| {
+        let listing = GroupListing { kind: it.group_type.to_string(), state: it.group_state.to_string() };
+        (it.group_id.to_string(), listing)
+    });
+    Ok(groups.collect())
+}
+
+pub(super) async fn describe(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+    kind: Option<Kind>,
+) -> Result<GroupSummary, ServiceError> {
+    macro_rules! send {
+        ($request:ident.$ids:ident, $version:literal, $assignment:expr) => {{
+            let request = $request { $ids: vec![group.into()], include_authorized_operations: false };
+            let group = only(caller.send(node, &request, $version).await?.groups)?;
+            ServiceError::check(group.error_code, None)?;
+            let members = group
+                .members
+                .iter()
+                .map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host, $assignment(it)));
+            Ok(GroupSummary { kind, state: group.group_state.to_string(), members: members.collect() })
+        }};
+    }
+    let named = |it: &Assignment| {
+        it.topic_partitions.iter().map(|it| (it.topic_name.as_str().into(), it.partitions.clone())).collect()
+    };
+    match kind {
+        None => send!(DescribeGroupsRequest.groups, 6, |it: &DescribedGroupMember| classic_assignment(
+            &it.member_assignment
+        )),
+        Some(Kind::Consumer) => {
+            send!(ConsumerGroupDescribeRequest.group_ids, 1, |it: &Member| named(&it.assignment))
+        }
+        Some(Kind::Share) => {
+            send!(ShareGroupDescribeRequest.group_ids, 1, |it: &ShareMember| named(&it.assignment))
+        }
+    }
+}
+
+pub(super) async fn delete(caller: &Caller, node: i32, group: &str) -> Result<(), ServiceError> {
+    let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
+    ServiceError::check(only(caller.send(node, &request, 2).await?.results)?.error_code, None)
+}
+
+pub(super) async fn consumer_heartbeat(
+    caller: &Caller,
+    node: i32,
+    update: &MemberUpdate,
+) -> Result<MemberHeartbeatResponse, ServiceError> {
+    let update = update.clone();
+    let topic = |(topic_id, partitions)| TopicPartitions { topic_id, partitions };
+    let request = ConsumerGroupHeartbeatRequest {
+        group_id: update.group_id,
+        member_id: update.member_id,
+        member_epoch: update.epoch,
+        instance_id: update.instance_id,
+        rack_id: update.rack,
+        rebalance_timeout_ms: update.rebalance_timeout_ms,
+        subscribed_topic_names: update.topics,
+        subscribed_topic_regex: update.pattern,
+        server_assignor: update.assignor,
+        topic_partitions: update.owned.map(|owned| owned.into_iter().map(topic).collect()),
+    };
+    let response = caller.send(node, &request, 1).await?;
+    ServiceError::check(response.error_code, response.error_message.as_deref())?;
+    let assignment =
+        response.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+    Ok(MemberHeartbeatResponse {
+        epoch: response.member_epoch,
+        interval_ms: response.heartbeat_interval_ms,
+        assignment,
+    })
+}
+
+pub(super) async fn committed(
+    caller: &Caller,
+    node: i32,
+    group: &str,
+) -> Result<BTreeMap<String, Commits>, ServiceError> {
+    let request = OffsetFetchRequest {
+        groups: vec![OffsetFetchRequestGroup { group_id: group.into(), ..Default::default() }],
+        ..Default::default()
+    };
+    let group = only(caller.send(node, &request, 9).await?.groups)?;
+    ServiceError::check(group.error_code, None)?;
+    let topics = group.topics.into_iter().map(|topic| {
+        let commits = topic
+            .partitions
+            .into_iter()
+            .map(|it| (it.partition_index, (it.committed_offset, it.metadata.unwrap_or_default())));
+        (topic.name.to_string(), commits.collect())
+    });
+    Ok(topics.collect())
+}
+
+pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Result<(), ServiceError> {
+    let commit = commit.clone();
+    let topics = commit.topics.into_iter().map(|(name, partitions)| {
+        let partitions = partitions.into_iter().map(|it| OffsetCommitRequestPartition {
+            partition_index: it.partition,
+            committed_offset: it.offset,
+            committed_leader_epoch: it.leader_epoch,
+            committed_metadata: Some(it.metadata),
+        });
+        OffsetCommitRequestTopic { name, partitions: partitions.collect(), ..Default::default() }
+    });
+    let request = OffsetCommitRequest {
+        group_id: commit.group_id,
+        member_id: commit.member_id,
+        group_instance_id: commit.instance_id,
+        generation_id_or_member_epoch: commit.generation,
+        topics: topics.collect(),
+        ..Default::default()
+    };
+    let topic = only(caller.send(node, &request, 9).await?.topics)?;
+    topic.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
+}

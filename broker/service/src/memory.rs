@@ -1,0 +1,373 @@
+//! The node's memory budget for clients, on every port: requests, parsed bodies, decompressed records and responses.
+//!
+//! | allocation | limit for all users, as a fraction of the budget | limit per user |
+//! | --- | --- | --- |
+//! | a Kafka request or an HTTP body | all | 3/4 |
+//! | a Kafka request of 1 MiB or more | 3/4, counting only such requests | 1/2 |
+//! | request processing: parsing, reading records | 7/8 | 5/8 |
+//! | an HTTP body of 512 KiB or more, or a response with several records or batches | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
+//! | a `Transfer` of MQTT | 1/2 to 5/8, or 3/4 for a user that holds at most 1/16 | 3/8 to 5/8 |
+//!
+//! These limits keep a few clients that declare huge requests, or never read their responses, from starving the others.
+//! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
+//! requests. For anonymous clients, each IP address counts as a user.
+//!
+//! Two things are not charged to the budget: the socket read that delivers a frame's length prefix, and any records
+//! that are sent straight from the page cache. A JoinGroup or SyncGroup request releases its memory before it waits for
+//! other members.
+
+pub(crate) mod state;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, MutexGuard, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{context::Context, error::ServiceError, lock};
+
+/// Frames of at least this size are subject to the stricter limits for large requests.
+const LARGE: usize = 1 << 20;
+/// A memory reservation (`Share`) that grows to this size is subject to the stricter limits for large HTTP bodies.
+const LARGE_GROWTH: usize = 512 << 10;
+/// How long an HTTP request waits for memory before it is rejected.
+const MEMORY_WAIT: Duration = Duration::from_secs(2);
+
+/// Memory that an MQTT client holds for as long as it is slow. Each kind leaves a user room for the next.
+#[derive(Clone, Copy)]
+pub enum Transfer {
+    LargePacket,
+    Delivery,
+    SmallPacket,
+}
+
+/// A handle to the memory budget. Clones share the same counters.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    shared: Arc<Shared>,
+    /// If this handle is scoped to a user, the number of bytes that the user has reserved.
+    user: Option<Arc<AtomicUsize>>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    total: usize,
+    used: AtomicUsize,
+    large_used: AtomicUsize,
+    /// This mutex is held while a large amount is checked and charged, so that several threads cannot all pass the
+    /// same check. For small amounts that does little harm.
+    admitting: Mutex<()>,
+    waiting: AtomicBool,
+    returned: Notify,
+    users: Mutex<HashMap<String, Weak<AtomicUsize>>>,
+}
+
+impl Shared {
+    fn admit(&self, bytes: usize) -> Option<MutexGuard<'_, ()>> {
+        (bytes >= LARGE_GROWTH).then(|| lock(&self.admitting))
+    }
+}
+
+/// A memory reservation, returned to the budget on drop.
+#[derive(Debug)]
+pub struct Share {
+    budget: Budget,
+    bytes: usize,
+    /// The part of `bytes` that also counts toward the memory limit for large request frames.
+    large: usize,
+}
+
+impl Budget {
+    /// A budget of `total` bytes.
+    pub fn new(total: usize) -> Self {
+        Self { shared: Arc::new(Shared { total, ..Shared::default() }), user: None }
+    }
+
+    /// Returns a handle that also enforces the per-user limits for the client in `context`.
+    pub fn of(&self, context: &Context) -> Self {
+        self.of_user(context.user_or_address())
+    }
+
+    fn of_user(&self, name: String) -> Self {
+        let mut users = lock(&self.shared.users);
+        if users.len() == users.capacity() {
+            users.retain(|_, held| held.strong_count() > 0);
+            let count = users.len();
+            users.reserve(count);
+        }
+        let known = users.entry(name).or_default();
+        let held = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&held);
+        Self { shared: Arc::clone(&self.shared), user: Some(held) }
+    }
+
+    /// Returns how many more bytes can be reserved without exceeding either of two limits. `all` is the limit for all
+    /// users together, and `user` is the limit for this user. Both are given in eighths of the total budget.
+    fn left(&self, all: usize, user: usize) -> usize {
+        let eighth = self.shared.total / 8;
+        let held = self.user.as_ref().map(|held| held.load(Ordering::SeqCst)).filter(|held| *held > 0);
+        let of_user = held.map_or(usize::MAX, |held| (eighth * user).saturating_sub(held));
+        (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
+    }
+
+    /// Bytes available for large request bodies and responses. A user may hold up to 1/16 of the budget even when other
+    /// users already hold a lot.
+    fn left_for_large(&self) -> usize {
+        let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
+        self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
+    }
+
+    /// Reserves `bytes` for a request frame, or returns `None` if they are not available.
+    pub fn try_take(&self, bytes: usize) -> Option<Share> {
+        let _admitting = self.shared.admit(bytes);
+        let (large, of_user) = if bytes >= LARGE { (bytes, 4) } else { (0, 6) };
+        if bytes > self.left(8, of_user)
+            || large > self.largest().saturating_sub(self.shared.large_used.load(Ordering::SeqCst))
+        {
+            return None;
+        }
+        let mut share = self.charge(bytes);
+        if large > 0 {
+            self.shared.large_used.fetch_add(large, Ordering::SeqCst);
+            share.large = large;
+        }
+        Some(share)
+    }
+
+    /// Whether a transfer may begin. A user that holds little may go on until three quarters of the budget are used.
+    pub fn has_room_for(&self, transfer: Transfer) -> bool {
+        let (all, user) = match transfer {
+            Transfer::LargePacket => (4, 3),
+            Transfer::Delivery => (5, 4),
+            Transfer::SmallPacket => (5, 5),
+        };
+        self.left(all, user) > 0 || self.left_for_large() > 0 && self.left(6, 8) > 0
+    }
+
+    /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed
+    /// `Budget::largest`.
+    pub async fn take(&self, bytes: usize) -> Share {
+        loop {
+            let returned = self.shared.returned.notified();
+            tokio::pin!(returned);
+            returned.as_mut().enable();
+            self.shared.waiting.store(true, Ordering::SeqCst);
+            if let Some(share) = self.try_take(bytes) {
+                return share;
+            }
+            returned.await;
+        }
+    }
+
+    /// Reserves memory for processing a request, capped at a quarter of the budget.
+    pub async fn reserve(&self, bytes: usize) -> Result<Share, ServiceError> {
+        let bytes = bytes.min(self.shared.total / 4);
+        let try_reserve = || {
+            let _admitting = self.shared.admit(bytes);
+            (bytes <= self.left(7, 5)).then(|| self.charge(bytes))
+        };
+        retry(try_reserve).await
+    }
+
+    /// Accounts for memory that is already allocated, without checking the limits.
+    pub fn charge(&self, bytes: usize) -> Share {
+        let mut share = Share { budget: self.clone(), bytes: 0, large: 0 };
+        share.charge(bytes);
+        share
+    }
+
+    /// How many bytes of records a response may currently hold. A result of 1 still allows one whole record or batch. A
+    /// result of 0 means that the response must be empty.
+    pub fn for_records(&self) -> usize {
+        self.left_for_large().max(self.left(7, 6).min(1))
+    }
+
+    /// Whether there is enough memory to start processing a request.
+    pub fn has_capacity(&self) -> bool {
+        self.left(7, 5) > 0
+    }
+
+    /// Whether there is memory for a decompressed record of this size. Always true for a small record, which counts as
+    /// part of the memory already reserved for the request.
+    pub fn has_capacity_for_record(&self, bytes: usize) -> bool {
+        bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
+    }
+
+    /// Whether memory pressure is currently restricting clients.
+    pub fn is_under_pressure(&self) -> bool {
+        self.left(4, 3) == 0
+    }
+
+    /// Bytes currently reserved.
+    pub fn used(&self) -> usize {
+        self.shared.used.load(Ordering::Relaxed)
+    }
+
+    pub fn total(&self) -> usize {
+        self.shared.total
+    }
+
+    /// The largest frame size that the budget can ever admit.
+    pub fn largest(&self) -> usize {
+        self.shared.total - self.shared.total / 4
+    }
+}
+
+/// Retries `attempt` for up to `MEMORY_WAIT`. It polls, because notifications would wake thousands of waiting requests
+/// on every release.
+async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, ServiceError> {
+    let end = Instant::now() + MEMORY_WAIT;
+    loop {
+        match attempt() {
+            Some(done) => return Ok(done),
+            None if Instant::now() >= end => return Err(exhausted()),
+            None => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    }
+}
+
+/// The error returned when the memory budget is exhausted.
+pub fn exhausted() -> ServiceError {
+    let reason = "the broker's memory for clients, or this user's share of it, is exhausted (queued.max.request.bytes): try again";
+    ServiceError::new(ErrorCode::RequestTimedOut, reason)
+}
+
+impl Share {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Releases the whole reservation now.
+    pub fn release(&mut self) {
+        *self = self.budget.charge(0);
+    }
+
+    /// Adds memory that is already allocated, without checking the limits.
+    pub fn charge(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        for used in self.budget.user.as_deref().into_iter().chain([&self.budget.shared.used]) {
+            used.fetch_add(bytes, Ordering::SeqCst);
+        }
+    }
+
+    /// Grows the reservation by `bytes` if the budget allows. Returns whether it did.
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        let shared = Arc::clone(&self.budget.shared);
+        let _admitting = shared.admit(bytes);
+        let left = if self.bytes + bytes < LARGE_GROWTH {
+            self.budget.left(8, 6)
+        } else {
+            self.budget.left_for_large()
+        };
+        let fits = bytes <= left;
+        self.charge(if fits { bytes } else { 0 });
+        fits
+    }
+
+    /// Like `try_grow`, but waits up to `MEMORY_WAIT` for memory.
+    pub async fn grow(&mut self, bytes: usize) -> Result<(), ServiceError> {
+        retry(|| self.try_grow(bytes).then_some(())).await
+    }
+
+    /// Ties the reservation to `bytes`: it is released when the last slice of the returned buffer is dropped.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        struct Counted(Bytes, #[expect(dead_code, reason = "held only to be dropped")] Share);
+        impl AsRef<[u8]> for Counted {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(Counted(bytes, self))
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let Budget { shared, user } = &self.budget;
+        if self.large > 0 {
+            shared.large_used.fetch_sub(self.large, Ordering::SeqCst);
+        }
+        for used in user.as_deref().into_iter().chain([&shared.used]) {
+            used.fetch_sub(self.bytes, Ordering::SeqCst);
+        }
+        if self.bytes > 0 && shared.waiting.load(Ordering::SeqCst) {
+            shared.waiting.store(false, Ordering::SeqCst);
+            shared.returned.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_frames_leave_a_reserve_for_small_ones() {
+        let budget = Budget::new(16 << 20);
+        let large: Vec<_> = std::iter::from_fn(|| budget.try_take(4 << 20)).collect();
+        assert_eq!(large.len(), 3);
+        let small: Vec<_> = std::iter::from_fn(|| budget.try_take(64 << 10)).collect();
+        assert_eq!(small.len(), 64);
+        assert_eq!(budget.used(), 16 << 20);
+        drop(small);
+        assert!(budget.try_take(4 << 20).is_none());
+        drop(large);
+        assert_eq!(budget.used(), 0);
+        assert!(budget.try_take(usize::MAX).is_none());
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_user_leaves_room_for_others() {
+        let budget = Budget::new(64 << 20);
+        let [greedy, other] = ["greedy", "other"].map(|name| budget.of_user(name.to_owned()));
+        let mut body = greedy.charge(0);
+        while body.try_grow(1 << 20) {}
+        assert_eq!(body.bytes(), 24 << 20);
+        let work = greedy.reserve(usize::MAX).await.expect("a whole body can be worked on");
+        let again = budget.of_user("greedy".to_owned());
+        let frames: Vec<_> = std::iter::from_fn(|| again.try_take(64 << 10)).collect();
+        assert_eq!((budget.used(), greedy.for_records(), other.for_records()), (48 << 20, 0, 4 << 20));
+        assert!(greedy.reserve(1).await.is_err() && other.reserve(4 << 20).await.is_ok());
+        let response = body.attach(Bytes::from_static(b"response")).slice(1..);
+        drop((work, frames));
+        assert_eq!(budget.used(), 24 << 20);
+        drop(response);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn the_transfers_of_greedy_users_leave_room_for_a_modest_one() {
+        let budget = Budget::new(64 << 20);
+        let [one, two, modest] = ["one", "two", "modest"].map(|name| budget.of_user(name.to_owned()));
+        let fill = |user: &Budget| {
+            let take = || user.has_room_for(Transfer::SmallPacket).then(|| user.charge(64 << 10));
+            Vec::from_iter(std::iter::from_fn(take))
+        };
+        let _held = [fill(&one), fill(&two)];
+        assert_eq!(budget.used(), 44 << 20);
+        assert!(modest.has_room_for(Transfer::LargePacket) && modest.has_capacity());
+    }
+
+    #[tokio::test]
+    async fn waiting_ends_when_enough_is_released() {
+        let budget = Budget::new(16 << 20);
+        let held = budget.try_take(12 << 20).unwrap();
+        let waiter = tokio::spawn({
+            let budget = budget.clone();
+            async move { budget.take(8 << 20).await.bytes }
+        });
+        tokio::task::yield_now().await;
+        assert!(!waiter.is_finished());
+        drop(held);
+        assert_eq!(waiter.await.unwrap(), 8 << 20);
+        assert_eq!(budget.used(), 0);
+    }
+}

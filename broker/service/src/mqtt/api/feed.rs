@@ -1,0 +1,516 @@
+//! The messages for a session's subscriptions: retained ones first, and then those of the log and of share groups.
+//!
+//! Messages that are in memory are delivered whatever the memory budget says, because that is what frees them. Only loading more waits.
+
+mod subscriptions;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::poll_fn,
+    ops::Range,
+    pin::pin,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::{self, SHARED};
+use alluvium_protocol::ErrorCode;
+use replication::metadata::access::{Quota, acl::Operation};
+pub use subscriptions::RetainHandling;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    Claim, MEMORY_INTERVAL, Options, Source, check_subject,
+    shared::{self, Member},
+};
+use crate::{
+    access::{AccessCheck, byte_rate},
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    memory::{Budget, Share, Transfer},
+    mqtt::{
+        connections::Registration,
+        hub::{Inbox, Taken},
+        logs::{self, Chunk, Entry, Log, Query},
+        retained::Found,
+        sessions::{Position, Subscription},
+    },
+};
+
+const CATCH_UP_BYTES: usize = 256 << 10;
+/// A scan that finds no message returns after this long, so that the session's position advances.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
+/// `pop` yields to other tasks after this many steps without a message.
+const STEPS_PER_POP: usize = 256;
+/// A source loses its turn after skipping this many messages, which is more than one read of the log has.
+const SKIPS_PER_TURN: usize = 16_384;
+
+/// A message as one client is to get it.
+pub struct Delivery {
+    pub entry: Arc<Entry>,
+    pub qos: u8,
+    pub retain: bool,
+    pub subscription_ids: Vec<u32>,
+    /// The seconds that are left.
+    pub expiry: Option<u32>,
+    pub source: Source,
+    pub claim: Option<Claim>,
+}
+
+/// Messages from the log that are in memory.
+struct Loaded {
+    messages: VecDeque<Arc<Entry>>,
+    /// No other message below this offset concerns the client.
+    end: i64,
+    memory: Share,
+}
+
+/// The result of `catch_up`.
+struct Read {
+    loaded: Loaded,
+    /// The offsets that retention deleted before they were scanned.
+    expired: Range<i64>,
+}
+
+enum Step {
+    Deliver(Delivery),
+    Skipped,
+    /// The source's messages were shed. It keeps its turn while it loads them, or the fastest source would get every turn of a slow client.
+    Reloading,
+    Nothing,
+}
+
+pub struct Feed {
+    caller: Caller,
+    budget: Budget,
+    tag: u64,
+    inbox: Arc<Inbox>,
+    /// How many messages the client takes at a time.
+    window: usize,
+    pub(super) position: Position,
+    /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
+    connected_at: i64,
+    loaded: Option<Loaded>,
+    reading: Option<JoinSet<Result<Read, ServiceError>>>,
+    /// From this offset on, `reading` may lack the messages of filters that were added after it began.
+    read_limit: i64,
+    /// The filters whose retained messages are being sent.
+    retaining: Vec<String>,
+    members: BTreeMap<String, Member>,
+    /// Rotates among the sources: the retained messages or the log, and each member.
+    turn: usize,
+    /// How many steps of this turn have skipped a message.
+    skips: usize,
+    /// Set if `pop` has stopped although there may be a message. It is the time after which to try again.
+    pause: Option<Duration>,
+    /// Set while the client takes no messages.
+    shed_at: Option<Instant>,
+    /// Set from when the log's messages are shed until they have been read again.
+    is_log_shed: bool,
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.filters().for_each(|(filter, _)| self.caller.broker.mqtt.hub.remove(&self.inbox, filter));
+    }
+}
+
+impl Feed {
+    pub(super) async fn open(
+        caller: &Caller,
+        registration: &Registration,
+        (tag, window): (u64, usize),
+        stored: Position,
+    ) -> Result<Self, ServiceError> {
+        let (broker, budget, Position { topic, next, subscriptions }) =
+            (&caller.broker, caller.budget(), stored);
+        let end = if subscriptions.is_empty() { 0 } else { logs::end(broker, topic).await? };
+        let mut feed = Self {
+            caller: caller.clone(),
+            inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), caller),
+            budget,
+            tag,
+            window,
+            position: Position { topic, next: next.min(end), subscriptions: BTreeMap::new() },
+            connected_at: end,
+            loaded: None,
+            reading: None,
+            read_limit: i64::MAX,
+            retaining: Vec::new(),
+            members: BTreeMap::new(),
+            turn: 0,
+            skips: 0,
+            pause: None,
+            shed_at: None,
+            is_log_shed: false,
+        };
+        for (name, subscription) in subscriptions {
+            match name.starts_with(SHARED) {
+                true => {
+                    if subscription.since == 0 {
+                        // The topic may have replaced the one on which the group began.
+                        shared::begin(caller, &name, (topic, 0)).await?;
+                    }
+                    feed.members.insert(name.clone(), Member::new(caller)?);
+                }
+                false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
+            }
+            feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
+            feed.position
+                .subscriptions
+                .insert(name, Subscription { since: subscription.since.min(end), ..subscription });
+        }
+        feed.load_retained().await.map(|()| feed)
+    }
+
+    /// The subscriptions that are not shared.
+    fn filters(&self) -> impl Iterator<Item = (&String, &Subscription)> {
+        self.position.subscriptions.iter().filter(|(name, _)| !name.starts_with(SHARED))
+    }
+
+    async fn load_retained(&mut self) -> Result<(), ServiceError> {
+        let broker = &self.caller.broker;
+        if self.retaining.is_empty() {
+            Ok(())
+        } else {
+            broker.mqtt.retained.catch_up(broker, Duration::ZERO).await
+        }
+    }
+
+    /// The next message that is in memory. Counts it as delivered.
+    pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
+        self.shed_at = None;
+        if self.position.subscriptions.is_empty() {
+            return Ok(None);
+        }
+        if let Some(read) = self.reading.as_mut().and_then(JoinSet::try_join_next) {
+            self.finish_reading(read.ok())?;
+        }
+        self.pause = Some(self.required_pause());
+        if self.pause != Some(Duration::ZERO) {
+            return Ok(None);
+        }
+        let mut idle = 0;
+        for _ in 0..STEPS_PER_POP {
+            self.turn %= self.members.len() + 1;
+            let step = match self.turn.checked_sub(1) {
+                Some(member) => self.step_shared(member),
+                None if self.retaining.is_empty() => self.step_log(),
+                None => self.step_retained(),
+            };
+            match step {
+                Step::Deliver(delivery) => {
+                    byte_rate::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
+                    self.caller.broker.metrics.mqtt_delivered.inc();
+                    self.pass_turn();
+                    return Ok(Some(delivery));
+                }
+                Step::Skipped => {
+                    (idle, self.skips) = (0, self.skips + 1);
+                    if self.skips == SKIPS_PER_TURN {
+                        self.pass_turn();
+                    }
+                }
+                // Without memory it could wait for ever, because the other sources' messages may be what holds that.
+                Step::Reloading if self.budget.has_room_for(Transfer::Delivery) => {
+                    self.pause = Some(MEMORY_INTERVAL);
+                    break;
+                }
+                Step::Reloading | Step::Nothing => {
+                    self.pass_turn();
+                    idle += 1;
+                    if idle > self.members.len() {
+                        self.pause = None;
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn pass_turn(&mut self) {
+        (self.turn, self.skips) = (self.turn + 1, 0);
+    }
+
+    /// How long the client has to wait for its quota or for memory.
+    fn required_pause(&mut self) -> Duration {
+        // Retained messages are not charged to the client before they are sent.
+        let lacks_memory = !self.retaining.is_empty() && !self.budget.has_room_for(Transfer::Delivery);
+        let throttle = byte_rate::charge(&self.caller, Quota::Fetch, 0).min(SHED_INTERVAL);
+        if lacks_memory || throttle == SHED_INTERVAL {
+            self.shed();
+        }
+        if lacks_memory { throttle.max(MEMORY_INTERVAL) } else { throttle }
+    }
+
+    /// Call this instead of `wait` while the client can take no message. Returns when to call it again.
+    pub fn shed_if_due(&mut self, now: Instant) -> Instant {
+        if self.shed_at.take_if(|it| *it <= now).is_some() {
+            self.shed();
+        }
+        *self.shed_at.get_or_insert(now + SHED_INTERVAL)
+    }
+
+    /// Under memory pressure, frees the messages that wait for the client. They are loaded again when it takes more.
+    fn shed(&mut self) {
+        if self.budget.is_under_pressure() {
+            self.is_log_shed = true;
+            self.unload();
+            self.members.values_mut().for_each(Member::shed);
+        }
+    }
+
+    fn unload(&mut self) {
+        (self.loaded, self.reading) = (None, None);
+        self.inbox.clear();
+    }
+
+    /// Returns `None` if the message has expired, or the client may not read it.
+    fn delivery<'a>(
+        &self,
+        entry: Arc<Entry>,
+        source: Source,
+        matching: impl Iterator<Item = &'a Options>,
+    ) -> Option<Delivery> {
+        self.delivery_at_any_age(entry, source, matching).filter(|it| it.expiry != Some(0))
+    }
+
+    fn delivery_at_any_age<'a>(
+        &self,
+        entry: Arc<Entry>,
+        source: Source,
+        matching: impl Iterator<Item = &'a Options>,
+    ) -> Option<Delivery> {
+        let (message, expiry) = (&entry.message, entry.expiry_at(self.caller.broker.clock.now_ms()));
+        let (mut qos, mut retain, mut subscription_ids) =
+            (None, matches!(source, Source::Retained(_)), Vec::new());
+        for options in matching.filter(|it| !it.no_local || message.publisher != self.tag) {
+            (qos, retain) = (
+                qos.max(Some(options.qos.min(message.qos))),
+                retain || options.retain_as_published && message.retain,
+            );
+            subscription_ids.extend(options.id);
+        }
+        let qos = qos?;
+        let may_read = |access: &AccessCheck<'_>, resource: (_, &str)| {
+            access
+                .is_allowed(Operation::Read, resource)
+                .then_some(())
+                .ok_or(ErrorCode::TopicAuthorizationFailed)
+        };
+        check_subject(&self.caller, &message.subject, may_read).ok()?;
+        Some(Delivery { entry, qos, retain, subscription_ids, expiry, source, claim: None })
+    }
+
+    fn step_retained(&mut self) -> Step {
+        let Some((filter, subscription)) =
+            self.retaining.last().and_then(|it| Some((it, self.position.subscriptions.get_mut(it)?)))
+        else {
+            return Step::Nothing;
+        };
+        let (after, options) = (&mut subscription.retained_after, subscription.options);
+        match self.caller.broker.mqtt.retained.search(filter, after.as_deref().unwrap_or_default()) {
+            Found::Message(entry) => {
+                *after = Some(entry.message.subject.clone());
+                let source = Source::Retained(entry.offset);
+                return self
+                    .delivery(entry, source, [&options].into_iter())
+                    .map_or(Step::Skipped, Step::Deliver);
+            }
+            Found::NothingUpTo(subject) => *after = Some(subject),
+            Found::End => (*after, _) = (None, self.retaining.pop()),
+        }
+        Step::Skipped
+    }
+
+    fn step_log(&mut self) -> Step {
+        if let Some(loaded) = &mut self.loaded {
+            let Some(entry) = loaded.messages.pop_front() else {
+                (self.position.next, self.loaded) = (self.position.next.max(loaded.end), None);
+                return Step::Skipped;
+            };
+            if loaded.messages.is_empty() {
+                loaded.memory.release();
+            }
+            let offset = entry.offset;
+            if offset < self.position.next {
+                return Step::Skipped;
+            }
+            self.position.next = offset + 1;
+            let matching = self
+                .filters()
+                .filter(|(filter, it)| it.since <= offset && mqtt::matches(filter, &entry.message.subject));
+            let delivery = self.delivery(
+                Arc::clone(&entry),
+                Source::Message(offset),
+                matching.map(|(_, it)| &it.options),
+            );
+            return delivery
+                .filter(|it| it.qos > 0 || offset >= self.connected_at)
+                .map_or(Step::Skipped, Step::Deliver);
+        }
+        if self.reading.is_some() {
+            return if self.is_log_shed { Step::Reloading } else { Step::Nothing };
+        }
+        if self.filters().next().is_none() {
+            return Step::Nothing;
+        }
+        match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next) {
+            Taken::Messages(messages, memory) => {
+                self.loaded = Some(Loaded { messages, end: 0, memory });
+            }
+            Taken::Behind(end) => {
+                let filters = Some(self.filters().map(|(filter, _)| filter.clone()).collect());
+                let query = Query {
+                    topic: self.position.topic,
+                    from: self.position.next,
+                    max_bytes: CATCH_UP_BYTES,
+                    filters,
+                    ..Query::default()
+                };
+                self.read_limit = i64::MAX;
+                self.reading =
+                    Some(catch_up(Arc::clone(&self.caller.broker), self.budget.clone(), query, end));
+            }
+            Taken::Nothing => {
+                self.is_log_shed = false;
+                return Step::Nothing;
+            }
+        }
+        Step::Skipped
+    }
+
+    fn step_shared(&mut self, at: usize) -> Step {
+        let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
+        let Some((entry, mut claim)) = member.pop(&self.caller, name, self.window) else {
+            return if member.is_shed { Step::Reloading } else { Step::Nothing };
+        };
+        let name = name.clone();
+        if AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(&name).is_err() {
+            self.unsubscribe(&name);
+            return Step::Skipped;
+        }
+        match self.delivery(
+            entry,
+            Source::Shared,
+            self.position.subscriptions.get(&name).map(|it| &it.options).into_iter(),
+        ) {
+            Some(delivery) => {
+                claim.note_sent();
+                Step::Deliver(Delivery { claim: Some(claim), ..delivery })
+            }
+            None => {
+                claim.accept();
+                Step::Skipped
+            }
+        }
+    }
+
+    /// Waits until `pop` may have a message. Call it after `pop` has returned `None`. Cancel-safe.
+    pub async fn wait(&mut self) -> Result<(), ServiceError> {
+        match self.pause {
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(pause) => sleep(pause).await,
+            None => return self.wait_for_messages().await,
+        }
+        self.pause = None;
+        Ok(())
+    }
+
+    async fn wait_for_messages(&mut self) -> Result<(), ServiceError> {
+        let inbox = Arc::clone(&self.inbox);
+        let mut filled = pin!(inbox.filled.notified());
+        let read = poll_fn(|context| {
+            if let Some(Poll::Ready(read)) = self.reading.as_mut().map(|it| it.poll_join_next(context)) {
+                return Poll::Ready(Some(read.and_then(Result::ok)));
+            }
+            if self.members.values_mut().any(|it| it.poll_ready(context).is_ready()) {
+                return Poll::Ready(None);
+            }
+            filled.as_mut().poll(context).map(|()| None)
+        });
+        read.await.map_or(Ok(()), |read| self.finish_reading(read))
+    }
+
+    /// `read` is `None` if its task has failed.
+    fn finish_reading(&mut self, read: Option<Result<Read, ServiceError>>) -> Result<(), ServiceError> {
+        (self.reading, self.is_log_shed) = (None, false);
+        let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
+        if !expired.is_empty() {
+            // The position moves now, so that a read that is repeated does not count them again.
+            self.position.next = self.position.next.max(expired.end);
+            self.caller.broker.metrics.mqtt_expired.inc_by(expired.end.abs_diff(expired.start));
+        }
+        let loaded = self.loaded.insert(loaded);
+        loaded.messages.retain(|it| it.offset < self.read_limit);
+        loaded.end = loaded.end.min(self.read_limit);
+        Ok(())
+    }
+
+    /// Reads a message again that an earlier connection has sent. It is `None` if it is gone or may no longer be delivered.
+    /// If the result is pending, try again after `wait`.
+    pub async fn reload(&mut self, source: Source, qos: u8) -> Result<Poll<Option<Delivery>>, ServiceError> {
+        match timeout(MEMORY_INTERVAL, self.caller.broker.mqtt.hub.reloads.acquire()).await {
+            Ok(_permit) if self.budget.has_room_for(Transfer::Delivery) => {
+                return self.read_again(source, qos).await.map(Poll::Ready);
+            }
+            _ => self.pause = Some(MEMORY_INTERVAL),
+        }
+        Ok(Poll::Pending)
+    }
+
+    async fn read_again(&self, source: Source, qos: u8) -> Result<Option<Delivery>, ServiceError> {
+        let (topic, from) = match source {
+            Source::Message(offset) => (self.position.topic, offset),
+            Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
+            Source::Shared => return Ok(None),
+        };
+        let chunk = Query { topic, from, max_bytes: 1, ..Query::default() }.send(&self.caller.broker).await?;
+        let Some(entry) = chunk.records.into_iter().find(|it| it.offset == from).and_then(Entry::of) else {
+            return Ok(None);
+        };
+        let (subject, own) = (entry.message.subject.clone(), Options { qos, ..Options::default() });
+        let matching =
+            self.filters().filter(|(filter, _)| mqtt::matches(filter, &subject)).map(|(_, it)| &it.options);
+        // A message that has been sent no longer expires.
+        let delivery = self.delivery_at_any_age(entry, source, matching.chain([&own]));
+        Ok(delivery.map(|it| Delivery { qos, expiry: it.expiry.map(|it| it.max(1)), ..it }))
+    }
+}
+
+/// Reads until it has messages or has reached `end`, in a task, which a client that does not take its messages cannot hold up.
+fn catch_up(
+    broker: Arc<Broker>,
+    budget: Budget,
+    mut query: Query,
+    end: i64,
+) -> JoinSet<Result<Read, ServiceError>> {
+    JoinSet::from_iter([async move {
+        let deadline = Instant::now() + SCAN_INTERVAL;
+        loop {
+            let permit = broker.mqtt.hub.catch_ups.acquire().await;
+            if !budget.has_room_for(Transfer::Delivery) {
+                drop(permit);
+                sleep(MEMORY_INTERVAL).await;
+                continue;
+            }
+            let Chunk { records, next, start, .. } = query.clone().send(&broker).await?;
+            let expired = query.from..start.min(next);
+            let is_over = next >= end || next <= query.from || Instant::now() >= deadline;
+            if is_over || !records.is_empty() || !expired.is_empty() {
+                let memory = budget.charge(records.iter().map(|it| it.size()).sum());
+                let messages = records.into_iter().filter_map(Entry::of).collect();
+                return Ok(Read { loaded: Loaded { messages, end: next, memory }, expired });
+            }
+            query.from = next;
+        }
+    }])
+}

@@ -1,0 +1,209 @@
+//! Appends the messages of one connection, in order.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
+use futures_util::FutureExt;
+use replication::metadata::access::{Quota, acl::Operation};
+use uuid::Uuid;
+
+use super::check_subject;
+use crate::{
+    access::byte_rate,
+    append::{
+        api::validate_record,
+        batcher::{self, Ticket},
+    },
+    caller::Caller,
+    error::ServiceError,
+    memory::Share,
+    mqtt::logs::{self, Log},
+    partitions::Topic,
+    schemas::validation::check_records,
+    traces::Appending,
+};
+
+/// A connection is not read while its uncommitted messages take this much memory.
+const MAX_PENDING_BYTES: usize = 2 << 20;
+/// What a message takes while it waits, besides its contents.
+const PENDING_BYTES: usize = 512;
+
+/// A message that has passed its checks.
+pub struct Publication {
+    record: ProducedRecord,
+    topic: Arc<Topic>,
+    retained: Option<Arc<Topic>>,
+    memory: Share,
+}
+
+struct Pending<T> {
+    token: T,
+    /// The append that has to end next.
+    ticket: Option<Ticket>,
+    /// The copy for the messages, until it is on its way.
+    unsent: Option<(Arc<Topic>, ProducedRecord)>,
+    memory: Option<Share>,
+}
+
+impl<T> Pending<T> {
+    fn result(&self) -> Option<Result<bool, ServiceError>> {
+        self.ticket.as_ref().map_or(Some(Ok(true)), Ticket::result)
+    }
+}
+
+/// `T` says what to do once a message is committed.
+pub struct Publisher<T> {
+    caller: Caller,
+    topic: Uuid,
+    tag: u64,
+    /// The messages that wait for their own retained copy, or for that of an earlier one.
+    staged: VecDeque<Pending<T>>,
+    sent: VecDeque<Pending<T>>,
+    bytes: usize,
+    /// After it, nothing is appended or acknowledged, so that the client's repetitions keep their order.
+    failure: Option<ServiceError>,
+}
+
+impl<T> Publisher<T> {
+    pub(super) fn new(caller: &Caller, topic: Uuid, tag: u64) -> Self {
+        Self {
+            caller: caller.clone(),
+            topic,
+            tag,
+            staged: VecDeque::new(),
+            sent: VecDeque::new(),
+            bytes: 0,
+            failure: None,
+        }
+    }
+
+    /// Authorizes and validates a message, and charges it to the quota.
+    pub fn check(
+        &self,
+        mut message: Message,
+    ) -> impl Future<Output = Result<Publication, ServiceError>> + Send + use<'_, T> {
+        let (caller, topic) = (&self.caller, self.topic);
+        message.publisher = self.tag;
+        async move {
+            let broker = &caller.broker;
+            if message.subject.starts_with("$SYS/") {
+                return Err(ServiceError::new(
+                    alluvium_protocol::ErrorCode::TopicAuthorizationFailed,
+                    "$SYS is reserved",
+                ));
+            }
+            check_subject(caller, &message.subject, |access, resource| {
+                access.require(Operation::Write, resource)
+            })?;
+            let (topic, mut retained) =
+                (broker.partitions.topic_by_id(topic).ok_or_else(logs::deleted)?, None);
+            if message.retain {
+                broker.mqtt.retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
+                broker.mqtt.retained.check_room(broker, &message)?;
+                retained = Some(Log::Retained.open(broker).await?);
+            }
+            let record = message.into_record();
+            for topic in retained.iter().chain([&topic]) {
+                validate_record(topic, &record, broker.clock.now_ms())?;
+            }
+            if topic.config.schemas.validates_any() {
+                check_records(broker, &topic, std::slice::from_ref(&record)).boxed().await?;
+            }
+            let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
+            byte_rate::charge(caller, Quota::Produce, bytes);
+            broker.metrics.mqtt_published.inc();
+            Ok(Publication { record, topic, retained, memory: caller.budget().charge(bytes + PENDING_BYTES) })
+        }
+    }
+
+    /// How long the client has to wait for its quota or for memory. `None` if it has to wait for `pop`.
+    pub fn delay(&self) -> Option<Duration> {
+        let is_full = self.bytes >= MAX_PENDING_BYTES
+            || !self.is_idle() && self.caller.broker.budget.is_under_pressure();
+        (!is_full).then(|| byte_rate::charge(&self.caller, Quota::Produce, 0))
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.staged.is_empty() && self.sent.is_empty()
+    }
+
+    /// Without a message, the token only takes its turn among the others.
+    pub fn push(&mut self, token: T, publication: Option<Publication>) {
+        let mut pending = Pending { token, ticket: None, unsent: None, memory: None };
+        if let Some(Publication { record, topic, retained, memory }) = publication {
+            pending.ticket = retained.and_then(|topic| self.append(topic, logs::retained_copy(&record)));
+            (pending.unsent, pending.memory) = (Some((topic, record)), Some(memory));
+        }
+        self.bytes += pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
+        self.staged.push_back(pending);
+        self.advance();
+    }
+
+    fn append(&self, topic: Arc<Topic>, record: ProducedRecord) -> Option<Ticket> {
+        batcher::append(&self.caller.broker, "MQTT", [(topic, 0, record)]).pop()
+    }
+
+    fn advance(&mut self) {
+        // One whose retained copy has failed stays in front.
+        while let Some(mut pending) = self.staged.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) {
+            if let Some((topic, record)) = pending.unsent.take() {
+                pending.ticket = self.append(topic, record);
+            }
+            self.sent.push_back(pending);
+        }
+    }
+
+    /// Returns the token of the oldest message, once that is committed.
+    pub fn pop(&mut self) -> Result<Option<T>, ServiceError> {
+        let mut first = self.sent.front().into_iter().chain(self.staged.front());
+        self.failure = self.failure.take().or_else(|| first.find_map(|it| it.result()?.err()));
+        self.failure.clone().map_or(Ok(()), Err)?;
+        self.advance();
+        let Some(pending) = self.sent.pop_front_if(|it| matches!(it.result(), Some(Ok(_)))) else {
+            return Ok(None);
+        };
+        self.bytes -= pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
+        // A lane reports success for a topic that is deleted.
+        self.caller.broker.partitions.topic_by_id(self.topic).ok_or_else(logs::deleted)?;
+        if self.sent.is_empty() {
+            self.sent.shrink_to(4);
+        }
+        Ok(Some(pending.token))
+    }
+
+    /// Waits until `pop` can make progress. Cancel-safe.
+    pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_, T> {
+        async fn first(ticket: Option<&Option<Ticket>>) {
+            match ticket {
+                Some(Some(ticket)) => drop(ticket.wait().await),
+                Some(None) => {}
+                None => std::future::pending().await,
+            }
+        }
+        let (staged, sent) =
+            (self.staged.front().map(|it| &it.ticket), self.sent.front().map(|it| &it.ticket));
+        async move {
+            tokio::select! {
+                () = first(staged) => {}
+                () = first(sent) => {}
+            }
+        }
+    }
+}
+
+impl Publication {
+    /// Appends the message, unless an earlier attempt with this ID has done so. The connection's `Publisher` must be idle.
+    pub async fn publish_once(self, caller: &Caller, id: u64) -> Result<(), ServiceError> {
+        let appending = Appending::begin(&caller.broker, "MQTT");
+        let result =
+            logs::publish_once(&caller.broker, self.record.clone(), self.retained.is_some(), id).await;
+        appending.inspect(|it| {
+            it.end(
+                &caller.broker,
+                self.topic.name(),
+                [(&self.record, 0, result.as_ref().copied())].into_iter(),
+            )
+        });
+        result.map(drop)
+    }
+}

@@ -1,0 +1,252 @@
+//! Claims, stores and releases a session.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use alluvium_formats::mqtt::Message;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::log_limit::LineLimit;
+use bytes::Bytes;
+use replication::metadata::access::Quota;
+use siphasher::sip::SipHasher13;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Eviction, Exchanges, Feed, Publisher};
+use crate::{
+    access::byte_rate,
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    mqtt::{
+        calls::MqttCall,
+        connections::Registration,
+        logs::Log,
+        sessions::{Owner, Position, Record, Stored, Will},
+    },
+    queues::calls::Call,
+    rpc::routing::RetryBackoff,
+};
+
+/// How long a new connection waits for the earlier one to store its session.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection publishes only within this time of finding that it owns its session. One that takes the session from a node
+/// that does not respond waits as long.
+const LEASE: Duration = Duration::from_secs(2);
+/// How long a broker that stops tries to release a session. The coordinator does the rest.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct Connect {
+    pub client_id: String,
+    pub is_clean: bool,
+    /// Seconds for which the session outlasts its connection.
+    pub expiry: u32,
+    /// With its delay in seconds.
+    pub will: Option<(Message, u32)>,
+    /// How many unacknowledged messages the client takes.
+    pub receive_maximum: usize,
+}
+
+/// A connection's ownership of its session.
+pub struct Session {
+    broker: Arc<Broker>,
+    registration: Registration,
+    record: Record,
+    /// When the last read or write began that showed this connection as the owner.
+    confirmed: Instant,
+    /// As in `Connect`, but within the broker's limit.
+    pub expiry: u32,
+}
+
+pub struct Opened<T> {
+    pub session: Session,
+    pub publisher: Publisher<T>,
+    pub feed: Feed,
+    /// Set if the session existed.
+    pub resumed: Option<Exchanges>,
+}
+
+fn fenced() -> ServiceError {
+    ServiceError::new(ErrorCode::FencedMemberEpoch, "the connection has lost its session")
+}
+
+/// Claims a client's session, and ends its earlier connection on any node. The same client ID of another user is another session.
+pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
+    static LINES: LineLimit = LineLimit::new(1);
+    claim(caller, connect).await.inspect_err(|ServiceError { error, reason, .. }| {
+        // MQTT 3.1.1 has no way to tell the client why.
+        if *error != ErrorCode::TopicAuthorizationFailed
+            && let Some(suppressed) = LINES.allow(caller.broker.clock.now_ms())
+        {
+            tracing::warn!(peer = %caller.context.peer, suppressed, "rejected an MQTT connection: {reason}");
+        }
+    })
+}
+
+async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
+    let (broker, retries) = (&caller.broker, RetryBackoff::new());
+    let key = Bytes::from(format!("{}\0{}", caller.context.principal.name(), connect.client_id));
+    let (tag, topic) = (SipHasher13::new().hash(&key) | 1, Log::Messages.open(broker).await?.id());
+    let (publisher, registration) = (Publisher::new(caller, topic, tag), Registration::new(broker));
+    let mut will =
+        connect.will.map(|(message, delay)| Will { message, delay, id: registration.id, is_due: false });
+    if let Some(Will { message, .. }) = &mut will {
+        message.publisher = tag;
+        publisher.check(message.clone()).await?;
+    }
+    let (owner, expiry) = (
+        Some(Owner { node: broker.config.node_id, connection: registration.id }),
+        connect.expiry.min(broker.config.mqtt.max_session_expiry),
+    );
+    let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
+    loop {
+        vacate(broker, &mut record, connect.is_clean).await?;
+        if record.stored.is_none() && broker.mqtt.connections.is_full.load(Ordering::Relaxed) {
+            return Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the cluster has its maximum of MQTT sessions",
+            ));
+        }
+        let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !connect.is_clean);
+        let resumed = record.stored.clone().map(|it| match it.position.topic == topic {
+            true => (it.position, it.exchanges),
+            // The session continues at the start of the topic that has replaced its own.
+            false => (it.position.restarted(topic), Exchanges { outgoing: Vec::new(), ..it.exchanges }),
+        });
+        let (position, exchanges) =
+            resumed.clone().unwrap_or((Position { topic, ..Position::default() }, Exchanges::default()));
+        let next =
+            Stored { owner, ended_ms: 0, expiry, will: will.clone(), position: position.clone(), exchanges };
+        if is_vacant {
+            let feed = Feed::open(caller, &registration, (tag, connect.receive_maximum), position).await?;
+            let confirmed = Instant::now();
+            if record.replace(broker, Some(next)).await? {
+                let _ = registration.connection.claim.set((record.topic.id(), record.offset));
+                let session = Session { broker: Arc::clone(broker), registration, record, confirmed, expiry };
+                return Ok(Opened { session, publisher, feed, resumed: resumed.map(|it| it.1) });
+            }
+        }
+        retries
+            .back_off(ServiceError::new(
+                ErrorCode::RequestTimedOut,
+                "other connections keep claiming the session",
+            ))
+            .await?;
+    }
+}
+
+/// Ends the session's connection and publishes a will that is due. With `is_clean`, ends the session too.
+async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Result<(), ServiceError> {
+    if let Some(owner @ Owner { node, connection }) = record.owner() {
+        // If the node does not respond, the coordinator's roll ends the connection.
+        let call = Call::Mqtt(MqttCall::TakeOver { connection }).send::<()>(broker, node);
+        let has_ended =
+            broker.node.is_alive(node) && matches!(timeout(TAKEOVER_TIMEOUT, call).await, Ok(Ok(())));
+        record.refresh(broker).await?;
+        let may_publish =
+            !has_ended && record.owner() == Some(owner) && broker.node.ended_ago(node).is_none();
+        record.disconnect(broker, owner).await?;
+        if may_publish {
+            sleep(LEASE).await;
+        }
+    }
+    if let Some(stored) = record.stored.clone().filter(|it| is_clean && it.owner.is_none()) {
+        record.replace(broker, Stored { expiry: 0, ..stored }.disconnected(broker.clock.now_ms())).await?;
+    }
+    record.settle(broker).await
+}
+
+impl Session {
+    pub async fn evicted(&self) -> Eviction {
+        *self.registration.connection.eviction.wait().await
+    }
+
+    fn own(&self) -> Option<&Stored> {
+        self.record
+            .stored
+            .as_ref()
+            .filter(|it| it.owner.is_some_and(|it| it.connection == self.registration.id))
+    }
+
+    /// The number of offsets by which the feed has passed the stored position.
+    pub fn lag(&self, feed: &Feed) -> i64 {
+        self.own().map_or(0, |it| feed.position.next - it.position.next)
+    }
+
+    /// Call this before each publish. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
+    pub async fn confirm(&mut self) -> Result<(), ServiceError> {
+        if self.confirmed.elapsed() >= LEASE {
+            let begun = Instant::now();
+            Box::pin(self.record.refresh(&self.broker)).await?;
+            self.own().ok_or_else(fenced)?;
+            self.confirmed = begun;
+        }
+        Ok(())
+    }
+
+    /// Waits until the state is durable, and charges it to the produce quota. Fails like `confirm`.
+    pub async fn save(
+        &mut self,
+        caller: &Caller,
+        feed: &Feed,
+        exchanges: Exchanges,
+    ) -> Result<(), ServiceError> {
+        loop {
+            let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
+            if (&stored.position, &stored.exchanges) == (&feed.position, &exchanges) {
+                return Ok(());
+            }
+            let next = Stored {
+                position: feed.position.clone(),
+                exchanges: exchanges.clone(),
+                will: stored.will.clone(),
+                ..*stored
+            };
+            if self.record.replace(&self.broker, Some(next)).await? {
+                self.confirmed = begun;
+                byte_rate::charge(caller, Quota::Produce, self.record.bytes);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Stores the session without its connection, and publishes the will if it is due. Tries until the cluster is available.
+    pub async fn close(mut self, feed: Feed, exchanges: Exchanges, keeps_will: bool) {
+        let (broker, position) = (Arc::clone(&self.broker), feed.position.clone());
+        drop(feed);
+        let release = async {
+            while let Some(stored) = self.own() {
+                let (will, expiry) = (
+                    stored.will.clone().filter(|_| keeps_will),
+                    self.expiry.min(broker.config.mqtt.max_session_expiry),
+                );
+                let next = Stored {
+                    position: position.clone(),
+                    exchanges: exchanges.clone(),
+                    will,
+                    expiry,
+                    ..*stored
+                };
+                match self.record.replace(&broker, next.disconnected(broker.clock.now_ms())).await {
+                    Err(error) if error.error.is_retriable() => sleep(Duration::from_millis(500)).await,
+                    Err(_) => return,
+                    Ok(_) => {}
+                }
+            }
+            // If this fails, the coordinator does it.
+            let _ = self.record.settle(&broker).await;
+        };
+        let shutdown = async {
+            broker.stopping.wait().await;
+            // The key index of a single node has stopped already.
+            if broker.config.peers.is_some() {
+                sleep(SHUTDOWN_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            () = release => {}
+            () = shutdown => {}
+        }
+    }
+}

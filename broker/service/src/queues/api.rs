@@ -1,0 +1,39 @@
+//! Receives and acknowledges the records of share groups. Both require READ on the group and on the topic.
+//!
+//! There are two kinds of consumer. One keeps a share session with each partition leader (see `session`). The other,
+//! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
+
+mod acknowledge;
+mod manage;
+mod receive;
+pub mod redrive;
+pub(crate) mod remote;
+mod resume;
+pub mod routed;
+mod session;
+pub(crate) mod sessionless;
+mod share_offsets;
+mod undelivered;
+
+pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
+pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
+pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
+pub(crate) use receive::{WAIT_BYTES, deliveries};
+pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};
+pub use session::{FetchLimits, PartitionResult, SessionRequest, SessionResponse, disconnected, share_fetch};
+pub use share_offsets::{
+    PartitionResults, ShareOffsetChanges, alter_share_offsets, dead_letter_topic, delete_share_offsets,
+    describe_share_offsets,
+};
+pub use undelivered::{Undelivered, give_back};
+
+pub use super::driver::Report;
+pub use super::{
+    counts::Counted,
+    offsets::{SharePartition, ShareTopic},
+};
+pub use crate::{
+    configs::group_settings::{DEAD_LETTERS, RESET},
+    queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
+};

@@ -1,0 +1,221 @@
+//! Acknowledges records without a share session. Each record is identified by the `Receipt` it was delivered with.
+
+use std::{collections::BTreeMap, fmt};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{AckType, receipts::Settlement},
+};
+use futures_util::future::join_all;
+use replication::metadata::access::Quota;
+
+use super::sessionless::{authorize, check_lock, report_consumer};
+use crate::{
+    access::byte_rate,
+    caller::Caller,
+    error::ServiceError,
+    queues::{
+        ShareConsumer,
+        calls::Call,
+        driver::{Rejection, Report},
+        unseen,
+    },
+    rpc::routing::RouteTarget,
+};
+
+/// Maximum length of the reason given for a reject or release.
+const REASON_BYTES: usize = 1024;
+const MAX_RECEIPT_BYTES: usize = 1024;
+const MAX_RESULT_BYTES: usize = 256 << 10;
+const MAX_PROGRESS_BYTES: usize = 1024;
+const MAX_CONCURRENT_CALLS: usize = 64;
+
+/// Identifies one delivery of a record. Valid on any node until the record's lock expires.
+pub struct Receipt {
+    pub(crate) member: String,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: i64,
+    /// What the worker of a job sends with its acknowledgement.
+    pub report: Report,
+}
+
+impl Receipt {
+    /// Accepts only the spelling that the broker writes, because a worker's stream tells its records apart by the text.
+    pub fn parse(text: &str) -> Option<Self> {
+        if text.len() > MAX_RECEIPT_BYTES {
+            return None;
+        }
+        let [member, topic, index, offset] = text.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
+        let partition = (topic.parse().ok()?, index.parse().ok()?);
+        let receipt = Self {
+            member: member.to_owned(),
+            partition,
+            offset: offset.parse().ok()?,
+            report: Report::default(),
+        };
+        (receipt.to_string() == text).then_some(receipt)
+    }
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { member, partition: (topic, index), offset, .. } = self;
+        write!(formatter, "{member}.{}.{index}.{offset}", topic.simple())
+    }
+}
+
+pub struct AckFailure {
+    /// The indexes, in the request, of the receipts that could not be acknowledged. A repeated receipt is listed once.
+    pub failed: Vec<usize>,
+    /// The part of `failed` whose jobs were cancelled.
+    pub cancelled: Vec<usize>,
+    /// The error for the first entry of `failed`.
+    pub error: ServiceError,
+}
+
+/// Accepts, releases, rejects or renews records, and waits until the change is durable.
+pub async fn acknowledge(
+    caller: &Caller,
+    group: &str,
+    receipts: Vec<Receipt>,
+    mut settlement: Settlement,
+) -> Result<(), AckFailure> {
+    if receipts.is_empty() {
+        return Ok(());
+    }
+    if let Err(error) = validate(caller, group, &receipts, &settlement).await {
+        return Err(AckFailure { failed: (0..receipts.len()).collect(), cancelled: Vec::new(), error });
+    }
+    settlement.reason = settlement.reason.map(|it| it[..it.floor_char_boundary(REASON_BYTES)].to_owned());
+    let mut batches: BTreeMap<_, BTreeMap<i64, (usize, Report)>> = BTreeMap::new();
+    for (position, Receipt { member, partition, offset, report }) in receipts.into_iter().enumerate() {
+        batches.entry((member, partition)).or_default().insert(offset, (position, report));
+    }
+    let (mut failed, mut cancelled, mut first_error) = (Vec::new(), Vec::new(), None);
+    for chunk in Vec::from_iter(batches).chunks(MAX_CONCURRENT_CALLS) {
+        let calls = chunk.iter().map(|((member, partition), positions)| {
+            acknowledge_partition(
+                caller,
+                ShareConsumer { group: group.to_owned(), member: member.clone() },
+                *partition,
+                positions.iter().map(|(offset, (_, report))| (*offset, report.clone())).collect(),
+                &settlement,
+            )
+        });
+        for ((_, positions), result) in chunk.iter().zip(join_all(calls.collect::<Vec<_>>()).await) {
+            let rejected = result.unwrap_or_else(|error| {
+                failed.extend(positions.values().map(|(position, _)| *position));
+                first_error.get_or_insert(error);
+                Vec::new()
+            });
+            for (position, rejection) in
+                rejected.into_iter().filter_map(|(at, it)| Some((positions.get(&at)?.0, it)))
+            {
+                failed.push(position);
+                cancelled.extend((rejection == Rejection::Cancelled).then_some(position));
+                let reason = match rejection {
+                    Rejection::LockLost => {
+                        "the lock for a receipt has expired, or its record was already acknowledged"
+                    }
+                    Rejection::Cancelled => "the job was cancelled",
+                };
+                first_error.get_or_insert_with(|| ServiceError::new(ErrorCode::InvalidRecordState, reason));
+            }
+        }
+    }
+    if let Some(error) = first_error {
+        return Err(AckFailure { failed, cancelled, error });
+    }
+    report_consumer(caller, group).await;
+    Ok(())
+}
+
+/// Checks a request before any of it is applied. Results count against the worker's `producer_byte_rate`.
+async fn validate(
+    caller: &Caller,
+    group: &str,
+    receipts: &[Receipt],
+    settlement: &Settlement,
+) -> Result<(), ServiceError> {
+    let mut bytes = 0;
+    for Receipt { partition, report, .. } in receipts.iter().filter(|it| it.report != Report::default()) {
+        authorize(caller, group, partition.0).await?;
+        if !runs_jobs(caller, group, *partition) {
+            return Err(ServiceError::invalid(format!(
+                "'{group:.200}' is not a job queue, so it takes no result or progress"
+            )));
+        }
+        let result = report.result.as_ref().map_or(0, |it| it.len());
+        let progress = report.progress.as_ref().map_or(0, String::len);
+        for (what, size, max) in
+            [("result", result, MAX_RESULT_BYTES), ("progress", progress, MAX_PROGRESS_BYTES)]
+        {
+            if size > max {
+                let reason = format!("a job's {what} has at most {} KiB, not {size} bytes", max >> 10);
+                return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
+            }
+        }
+        bytes += result + progress;
+    }
+    if bytes > 0 {
+        // `receive` applies the throttle time, because a lock would expire during a wait here.
+        byte_rate::charge(caller, Quota::Produce, bytes);
+    }
+    let lock_ms = settlement.delay_ms.filter(|_| settlement.ack_type == Some(AckType::Renew));
+    if lock_ms.is_some() {
+        authorize(caller, group, receipts[0].partition.0).await?;
+    }
+    check_lock(caller, lock_ms).await
+}
+
+fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
+    caller
+        .broker
+        .partitions
+        .topic_by_id(partition.0)
+        .is_some_and(|it| it.config.has_jobs && **it.name() == *group)
+}
+
+/// Acknowledges offsets at the partition leader. Returns those for which the consumer no longer held a lock.
+pub(super) async fn acknowledge_partition(
+    caller: &Caller,
+    consumer: ShareConsumer,
+    partition: PartitionId,
+    reports: Vec<(i64, Report)>,
+    settlement: &Settlement,
+) -> Result<Vec<(i64, Rejection)>, ServiceError> {
+    authorize(caller, &consumer.group, partition.0).await?;
+    let topic = caller.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
+    let index = topic.check_partition(partition.1)?;
+    let leader = RouteTarget::Leader(&topic.info, index);
+    if runs_jobs(caller, &consumer.group, partition) {
+        let settle =
+            Call::SettleJobs { member: consumer.member, partition, reports, settlement: settlement.clone() };
+        return settle.send_with_retries(&caller.broker, leader).await;
+    }
+    let offsets = Vec::from_iter(reports.into_iter().map(|(offset, _)| offset));
+    let settle = Call::Settle {
+        consumer: consumer.clone(),
+        partition,
+        offsets: offsets.clone(),
+        settlement: settlement.clone(),
+    };
+    match settle.send_to(&caller.broker, leader).await {
+        Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
+            let ack_type = settlement.ack_type.unwrap_or(AckType::Release);
+            let acks = offsets.into_iter().map(|offset| (offset..=offset, ack_type)).collect();
+            Call::Acknowledge { consumer, partition, acks }
+                .send_to(&caller.broker, leader)
+                .await
+                .map(|()| Vec::new())
+        }
+        Err(error) if settlement.ack_type.is_none() && error.error.is_retriable() => {
+            unseen::give_back(&caller.broker, consumer, partition, offsets);
+            Err(error)
+        }
+        settled => {
+            settled.map(|lost: Vec<i64>| lost.into_iter().map(|it| (it, Rejection::LockLost)).collect())
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Acquires records from all partition leaders of a topic, without a share session.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_formats::records::{
+    bounded::{MAX_RECORD_BYTES, pick},
+    json::ConsumedRecord,
+};
+use alluvium_protocol::ErrorCode;
+use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
+use futures_util::{FutureExt, future::select_all};
+use replication::metadata::access::Quota;
+use tokio::time::{Duration, Instant};
+use uuid::Uuid;
+
+use super::{
+    Undelivered,
+    acknowledge::{Receipt, acknowledge_partition},
+    sessionless::{authorize, check_lock, report_consumer},
+};
+use crate::{
+    access::byte_rate,
+    caller::Caller,
+    configs::group_settings::{GroupSettings, QueueKind},
+    error::ServiceError,
+    memory::{Share, exhausted},
+    partitions::{Topic, local_log::corrupt},
+    queues::{AcquiredBatches, ShareConsumer, calls::Call, driver::Report},
+    read::api::rotate_randomly,
+    rpc::routing::{RetryBackoff, by_leader},
+    tasks,
+    topics::api as topics,
+};
+
+/// The memory of a call to `receive` besides its records.
+pub(crate) const WAIT_BYTES: usize = 32 << 10;
+
+#[derive(Clone, Copy)]
+pub struct ReceiveOptions {
+    /// At least 1.
+    pub max_records: usize,
+    /// Limits the memory of the decompressed records. The last record may exceed it.
+    pub max_bytes: usize,
+    /// How long to wait for the first record.
+    pub max_wait: Duration,
+    /// Overrides the group's lock duration.
+    pub lock_ms: Option<i64>,
+}
+
+pub struct Received {
+    pub records: Undelivered,
+    /// The records' reservations in the memory budget, released on drop.
+    pub memory: Vec<Share>,
+    /// How long the records are locked.
+    pub lock_ms: i64,
+    pub are_jobs: bool,
+}
+
+pub struct Delivery {
+    pub record: ConsumedRecord,
+    /// Starts at 1.
+    pub delivery_count: i16,
+    pub receipt: Receipt,
+}
+
+/// Like `receive`, and counts the wait against the memory budget.
+pub async fn acquire(
+    caller: &Caller,
+    group: String,
+    topic: &str,
+    options: ReceiveOptions,
+) -> Result<Received, ServiceError> {
+    let _memory = caller.budget().charge(WAIT_BYTES);
+    Box::pin(receive(caller, group, topic, options, || true)).await
+}
+
+/// Acquires records from the share group under a new member ID. After each wait for records, checks the caller's
+/// permissions and `may_continue` again. Cancel-safe: the records go back without a delivery attempt.
+pub async fn receive(
+    caller: &Caller,
+    group: String,
+    topic: &str,
+    options: ReceiveOptions,
+    may_continue: impl Fn() -> bool,
+) -> Result<Received, ServiceError> {
+    let (limit, deadline) = (options.max_records, Instant::now() + options.max_wait);
+    let (mut consumer, mut retries) = (ShareConsumer { group, member: String::new() }, RetryBackoff::new());
+    let (mut records, mut bytes_left) = (Undelivered::new(caller, &consumer.group), options.max_bytes);
+    let (budget, mut memory) = (caller.budget(), Vec::new());
+    byte_rate::throttle(caller, Quota::Fetch).await;
+    if caller.broker.partitions.topic(topic).is_some_and(|it| it.config.has_jobs) {
+        // For the results and progress of earlier jobs.
+        byte_rate::throttle(caller, Quota::Produce).await;
+    }
+    while may_continue() && !caller.context.is_deleted(&caller.broker) {
+        // A leader may still be giving back the records of a failed round.
+        consumer.member = Uuid::new_v4().simple().to_string();
+        let topic = topics::find(caller, topic, false).await?;
+        authorize(caller, &consumer.group, topic.info.id).await?;
+        check_lock(caller, options.lock_ms).await?;
+        let (mut waits, mut failed) = (Vec::new(), None);
+        let leaders = Vec::from_iter(
+            by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
+        );
+        // Start at a random leader, so that none is starved.
+        for (node, indexes) in rotate_randomly(leaders) {
+            // Treat leaderless partitions as local, so that the local call returns the appropriate error for them.
+            let node = node.unwrap_or(caller.broker.config.node_id);
+            let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
+            // Reserve memory for the batches before acquiring any record locks.
+            let bytes = (options.max_bytes / 2)
+                .min(budget.for_records())
+                .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
+            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
+                Ok(reserved) => reserved,
+                Err(_) if !records.is_empty() => break,
+                Err(error) => return Err(error),
+            };
+            let fetch_limit = FetchLimit {
+                records: limit - records.len(),
+                bytes,
+                whole_batches: false,
+                is_empty: records.is_empty(),
+            };
+            let take = match (options.lock_ms, consumer.clone(), partitions.clone()) {
+                (None, consumer, partitions) => Call::Take { consumer, partitions, limit: fetch_limit },
+                (lock_ms, consumer, partitions) => {
+                    Call::TakeFor { consumer, partitions, limit: fetch_limit, lock_ms }
+                }
+            };
+            let attempt = Attempt {
+                records: Undelivered::new(caller, &consumer.group),
+                memory: Vec::new(),
+                bytes_left,
+                failed: None,
+            };
+            // A task, because only the response says which records to give back if the client leaves meanwhile.
+            let attempt = tasks::spawn(attempt.run(
+                caller.clone(),
+                consumer.clone(),
+                Arc::clone(&topic),
+                (node, take),
+                reserved,
+            ));
+            let mut attempt = attempt.await.map_err(|_| ErrorCode::UnknownServerError)??;
+            records.append(&mut attempt.records);
+            memory.append(&mut attempt.memory);
+            (bytes_left, failed) = (attempt.bytes_left, attempt.failed.or(failed));
+            // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
+            // together with others.
+            if records.len() == limit
+                || bytes_left == 0
+                || records.iter().map(|it: &Delivery| it.delivery_count).min() > Some(1)
+            {
+                break;
+            }
+            waits.push(
+                Call::Wait { group: consumer.group.clone(), partitions, wait: deadline - Instant::now() }
+                    .send_as::<()>(&caller.broker, node, &caller.context.principal)
+                    .boxed(),
+            );
+        }
+        report_consumer(caller, &consumer.group).await;
+        match failed {
+            _ if !records.is_empty() => break,
+            _ if bytes_left == 0 => return Err(exhausted()),
+            Some(error) => retries.back_off(error).await?,
+            None if Instant::now() >= deadline => break,
+            None => tokio::select! {
+                _ = select_all(waits) => retries = RetryBackoff::new(),
+                () = caller.broker.stopping.wait() => break,
+            },
+        }
+    }
+    let image = caller.broker.node.metadata();
+    let settings = GroupSettings::of(&caller.broker.config, &image, &consumer.group);
+    let lock_ms = options.lock_ms.unwrap_or(settings.number("share.record.lock.duration.ms"));
+    Ok(Received {
+        records,
+        memory,
+        lock_ms,
+        are_jobs: settings.kind == QueueKind::Jobs && consumer.group == topic,
+    })
+}
+
+/// One request for records to a leader.
+struct Attempt {
+    records: Undelivered,
+    memory: Vec<Share>,
+    bytes_left: usize,
+    /// The leader's error. Another leader may still have records.
+    failed: Option<ServiceError>,
+}
+
+impl Attempt {
+    async fn run(
+        mut self,
+        caller: Caller,
+        consumer: ShareConsumer,
+        topic: Arc<Topic>,
+        (node, take): (i32, Call),
+        _reserved: Share,
+    ) -> Result<Self, ServiceError> {
+        match take.send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal).await {
+            Ok(all) => {
+                for (index, taken) in all {
+                    self.bytes_left = self.bytes_left.min(caller.budget().for_records());
+                    let memory = (&mut self.bytes_left, &mut self.memory);
+                    self.records
+                        .extend(deliveries(&caller, &consumer, (&topic, index), taken, memory).await?);
+                }
+            }
+            Err(error) => self.failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group))),
+        }
+        Ok(self)
+    }
+}
+
+/// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
+pub(crate) async fn deliveries(
+    caller: &Caller,
+    consumer: &ShareConsumer,
+    (topic, index): (&Topic, i32),
+    taken: AcquiredBatches,
+    (bytes_left, memory): (&mut usize, &mut Vec<Share>),
+) -> Result<Vec<Delivery>, ServiceError> {
+    // Charge the quota now, but throttle only the next request. If this response were delayed, the acquisition locks on
+    // its records could expire.
+    byte_rate::charge(caller, Quota::Fetch, taken.batches.len());
+    let mut counts: BTreeMap<_, _> =
+        taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
+    let picked =
+        pick(taken.batches, (&topic.info.name, index), bytes_left, |offset| counts.contains_key(&offset))
+            .map_err(corrupt)?;
+    memory.push(caller.budget().charge(picked.memory));
+    let deliveries = picked.records.into_iter().map(|record| Delivery {
+        delivery_count: counts.remove(&record.offset).unwrap_or(1),
+        receipt: Receipt {
+            member: consumer.member.clone(),
+            partition: (topic.info.id, index),
+            offset: record.offset,
+            report: Report::default(),
+        },
+        record,
+    });
+    let deliveries = deliveries.collect();
+    picked.too_large.iter().for_each(|offset| _ = counts.remove(offset));
+    let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
+    let too_large =
+        format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
+    for (offsets, ack_type, reason) in [
+        // Any offset still in `counts` belongs to a record that compaction has removed. There is nothing to deliver, so
+        // acknowledge these offsets with `Accept`.
+        (counts.into_keys().collect(), Some(AckType::Accept), None),
+        (rest.into_keys().collect(), None, None),
+        (picked.too_large, Some(AckType::Release), Some(too_large)),
+    ] {
+        if !offsets.is_empty() {
+            // If this fails, the records are redelivered when their locks expire.
+            let settlement = Settlement { ack_type, delay_ms: None, reason };
+            let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
+            let _ =
+                acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), reports, &settlement)
+                    .await;
+        }
+    }
+    Ok(deliveries)
+}

@@ -1,0 +1,193 @@
+//! Describes, alters and deletes the start offsets of share groups.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
+use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::assigned::Kind;
+use replication::metadata::{
+    access::acl::{
+        Operation::{Delete, Describe, Read},
+        ResourceType::{Group, Topic},
+    },
+    features::QUEUES,
+};
+use uuid::Uuid;
+
+use super::{SharePartition, ShareTopic};
+use crate::{
+    access::{AccessCheck, authorize_each},
+    broker::Broker,
+    caller::Caller,
+    configs::group_settings::{DEAD_LETTERS, GroupSettings, QueueKind},
+    context::Context,
+    error::ServiceError,
+    feature_levels,
+    groups::api::ByTopic,
+    queues::{calls, offsets},
+};
+
+pub struct ShareOffsetChanges<T> {
+    /// The group-level result.
+    pub result: Result<(), ServiceError>,
+    /// Each topic's name, ID and result. The ID is nil for an unknown or denied topic. Denied topics are listed even
+    /// after a group-level error.
+    pub topics: Vec<(Str, Uuid, T)>,
+}
+
+pub type PartitionResults = Vec<(i32, Result<(), ServiceError>)>;
+
+/// Requires DESCRIBE on each group and topic. An unauthorized topic gets an error if it was requested by name, and is
+/// omitted if all topics were requested with `None`. A group listed twice is described once.
+pub async fn describe_share_offsets(
+    broker: &Arc<Broker>,
+    context: &Context,
+    groups: Vec<(Str, Option<ByTopic<i32>>)>,
+    with_counts: bool,
+) -> Vec<(Str, Result<Vec<ShareTopic>, ServiceError>)> {
+    let access = AccessCheck::new(broker, context);
+    let (mut groups, denied) = authorize_each(groups, |(id, _)| access.require(Describe, (Group, id)));
+    let want_all: HashSet<_> =
+        groups.iter().filter(|(_, topics)| topics.is_none()).map(|(id, _)| id.clone()).collect();
+    let (mut results, mut seen) = (Vec::new(), HashSet::new());
+    groups.retain(|(id, _)| seen.insert(id.clone()));
+    for (group_id, topics) in groups {
+        let mut result = offsets::describe(broker, &group_id, topics, with_counts).await;
+        if let Ok(topics) = &mut result {
+            if want_all.contains(&group_id) {
+                topics.retain(|topic| access.may_describe_topic(&topic.name));
+            }
+            for topic in topics {
+                let Err(code) = access.describes(&topic.name) else { continue };
+                (topic.topic_id, topic.error) = (Uuid::nil(), code);
+                topic.partitions.iter_mut().for_each(|it| *it = SharePartition::unknown(it.partition));
+            }
+        }
+        results.push((group_id, result));
+    }
+    results.extend(
+        denied.into_iter().map(|((group_id, _), code)| (group_id, Err(ServiceError::code_only(code)))),
+    );
+    results
+}
+
+/// Returns `None` if the group has no dead-letter topic, or the caller may not describe the group.
+pub fn dead_letter_topic(caller: &Caller, group_id: &str) -> Option<String> {
+    let Caller { broker, context } = caller;
+    let image = broker.node.metadata();
+    let topic = GroupSettings::of(&broker.config, &image, group_id).text(DEAD_LETTERS);
+    (!topic.is_empty() && AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)))
+        .then(|| topic.to_owned())
+}
+
+/// Sets the start offsets of an empty share group, and creates the group if necessary. Requires READ on each topic.
+///
+/// # Errors
+/// The client lacks READ on the group.
+pub async fn alter_share_offsets(
+    broker: &Arc<Broker>,
+    context: &Context,
+    group_id: &str,
+    topics: ByTopic<(i32, i64)>,
+) -> Result<ShareOffsetChanges<PartitionResults>, ErrorCode> {
+    let access = AccessCheck::new(broker, context);
+    access.require_group_read(group_id)?;
+    let (allowed, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
+    let (mut topics, mut starts, image) = (Vec::new(), StartOffsets::new(), broker.node.metadata());
+    for (name, partitions) in allowed {
+        let (topic_id, count) =
+            image.topics.get(&*name).map(|it| (it.id, it.partitions.len() as i32)).unwrap_or_default();
+        let runs_jobs = *name == *group_id && QueueKind::of(&image, group_id) == QueueKind::Jobs;
+        let partitions = partitions.into_iter().map(|(index, start_offset)| {
+            let result = if !(0..count).contains(&index) {
+                Err(ErrorCode::UnknownTopicOrPartition.into())
+            } else if runs_jobs {
+                Err(ServiceError::invalid("a job queue cannot be reset: purge it, or retry its jobs"))
+            } else if start_offset < 0 {
+                Err(ServiceError::invalid("the offset is negative"))
+            } else {
+                starts.entry((topic_id, count)).or_default().insert(index, start_offset);
+                Ok(())
+            };
+            (index, result)
+        });
+        topics.push((name, topic_id, partitions.collect()));
+    }
+    let result = reset(broker, context, Arc::from(group_id), starts).await;
+    if result.is_err() {
+        topics.clear();
+    }
+    for ((name, partitions), code) in denied {
+        let partitions = partitions.into_iter().map(|(index, _)| (index, Err(ServiceError::code_only(code))));
+        topics.push((name, Uuid::nil(), partitions.collect()));
+    }
+    Ok(ShareOffsetChanges { result, topics })
+}
+
+/// Deletes the state of an empty share group for some topics. Requires READ on each topic.
+///
+/// # Errors
+/// The client lacks DELETE on the group.
+pub async fn delete_share_offsets(
+    broker: &Arc<Broker>,
+    context: &Context,
+    group_id: &str,
+    topics: Vec<Str>,
+) -> Result<ShareOffsetChanges<Result<(), ServiceError>>, ErrorCode> {
+    let access = AccessCheck::new(broker, context);
+    access.require(Delete, (Group, group_id))?;
+    let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
+    let (mut topics, image) = (Vec::new(), broker.node.metadata());
+    let deleted = broker.groups.execute(broker, group_id, |groups, _, outcome| {
+        let ledger = groups.ledger_for(group_id, true)?;
+        for name in allowed {
+            let topic_id = image.topics.get(&*name).map(|topic| topic.id).unwrap_or_default();
+            let result = match ledger.forget(group_id, |id| id == topic_id, &mut outcome.records) {
+                true => Ok(()),
+                false => Err(ServiceError::new(
+                    ErrorCode::UnknownTopicOrPartition,
+                    "the group has not read this topic",
+                )),
+            };
+            topics.push((name, topic_id, result));
+        }
+        Ok(())
+    });
+    let result = deleted.await.map_err(ServiceError::from);
+    calls::notify_leaders(broker, group_id).await;
+    topics.extend(
+        denied.into_iter().map(|(name, code)| (name, Uuid::nil(), Err(ServiceError::code_only(code)))),
+    );
+    Ok(ShareOffsetChanges { result, topics })
+}
+
+/// Start offsets, keyed by (topic ID, the topic's partition count) and then by partition index.
+type StartOffsets = BTreeMap<(Uuid, i32), BTreeMap<i32, i64>>;
+
+async fn reset(
+    broker: &Arc<Broker>,
+    context: &Context,
+    group: Arc<str>,
+    starts: StartOffsets,
+) -> Result<(), ServiceError> {
+    feature_levels::raise(broker, (QUEUES, 1)).await?;
+    broker.groups.admit_queue(broker, context, &group, starts.values().map(BTreeMap::len).sum())?;
+    let stored = broker.groups.execute(broker, &group, |groups, now_ms, outcome| {
+        groups.make(&group, Kind::Share, now_ms, outcome)?;
+        let ledger = groups.ledger_for(&group, true)?;
+        for ((topic, count), starts) in starts {
+            starts.iter().for_each(|(index, start)| {
+                ledger.reset(&group, (topic, *index), *start, &mut outcome.records)
+            });
+            if starts.len() == count as usize {
+                ledger.begin(&group, topic, &starts, &mut outcome.records);
+            }
+        }
+        Ok(())
+    });
+    stored.await?;
+    calls::notify_leaders(broker, &group).await;
+    Ok(())
+}

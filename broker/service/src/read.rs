@@ -1,0 +1,3 @@
+//! Reads from the log: fetches, offset lookups, cursors and searches.
+
+pub mod api;

@@ -1,0 +1,36 @@
+//! Reads records and looks up offsets.
+//!
+//! `fetch`, `list_offsets` and `epoch_end_offsets` read only this node's replicas. `Cursor`, `locate` and
+//! `Caller::offsets` build on those functions, and can reach a partition leader on any node.
+
+mod cursor;
+mod epochs;
+mod fetch;
+mod offsets;
+mod positions;
+mod rack;
+mod remote;
+mod routed;
+pub mod search;
+
+pub use alluvium_config::topic_names::MAX_NAME;
+pub use cursor::{Cursor, rotate_randomly};
+pub use fetch::{FetchOptions, FetchTarget, FetchedPartition, PartitionFetch, Throttled, fetch};
+pub use offsets::{
+    ByTopic, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult, epoch_end_offsets, list_offsets,
+};
+pub use positions::{Positions, format_cursor, locate};
+use replication::Isolation;
+
+use crate::broker::{Broker, BrokerAddress};
+pub use crate::partitions::{Topic, TopicKey};
+
+/// Returns a node's advertised address on a listener, for responses that name the current leader. As in Metadata
+/// responses, any client may see it.
+pub fn node_address(broker: &Broker, listener: usize, node: i32) -> Option<BrokerAddress> {
+    broker.address_of(broker.node.metadata().brokers.get(&node)?, listener)
+}
+
+pub fn isolation(reads_committed: bool) -> Isolation {
+    if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted }
+}

@@ -1,0 +1,425 @@
+//! Reads record batches from this node's replicas, without copying them.
+//!
+//! A fetch completes when `min_bytes` are available, when a partition has an error or a diverging epoch, or after
+//! `max_wait`. A delayed fetch uses one timer and one waiter, which is registered for watermark changes on all its
+//! partitions. Reads are tried from memory first; a read that needs disk I/O is repeated on a blocking thread.
+//!
+//! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
+//! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
+//!
+//! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
+//! with a throttle time.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_protocol::ErrorCode;
+use futures_util::future::join_all;
+use log_store::{LogSlice, log::Waiting};
+use replication::{
+    FetchWaiter, Isolation, Partition,
+    metadata::access::{
+        Quota,
+        acl::{Operation, ResourceType},
+    },
+};
+
+use super::{
+    epochs::{check_epoch, epoch_end},
+    rack::RackFollowers,
+};
+use crate::{
+    access::{AccessCheck, CLUSTER, quotas::TokenBucket},
+    broker::Broker,
+    context::Context,
+    error::HasErrorCode,
+    partitions::{Topic, TopicCounters, TopicKey},
+    tasks::blocking::run_cancellable,
+};
+
+#[derive(Clone, Copy, Debug)]
+pub struct FetchOptions<'a> {
+    pub isolation: Isolation,
+    pub min_bytes: usize,
+    /// The response size limit. The first batch is returned even if it exceeds the limit.
+    pub max_bytes: usize,
+    pub max_wait: Duration,
+    /// The client's rack; empty if unknown.
+    pub rack: &'a str,
+    /// Whether the client claims to be a replica, which requires CLUSTER_ACTION instead of READ.
+    pub is_replica: bool,
+    /// Whether NOT_LEADER_OR_FOLLOWER and FENCED_LEADER_EPOCH errors include the current leader's ID and epoch.
+    pub leader_hints: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct FetchTarget {
+    /// Shared by all partitions of the topic, to avoid copying or comparing a long name many times.
+    pub topic: Arc<TopicKey>,
+    pub wanted: PartitionFetch,
+}
+
+impl AsRef<Self> for FetchTarget {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+/// What to read from a partition. An epoch of -1 is not checked.
+#[derive(Clone, Copy, Debug)]
+pub struct PartitionFetch {
+    pub partition: i32,
+    pub offset: i64,
+    pub max_bytes: usize,
+    pub current_leader_epoch: i32,
+    pub last_fetched_epoch: i32,
+}
+
+/// The result for one partition. Its offsets are -1 if it could not be read.
+#[derive(Clone, Debug)]
+pub struct FetchedPartition {
+    pub partition: i32,
+    pub error: Option<ErrorCode>,
+    pub high_watermark: i64,
+    pub last_stable_offset: i64,
+    pub log_start_offset: i64,
+    /// If the client's log has diverged: the last common epoch and its end offset.
+    pub diverging_epoch: Option<(i32, i64)>,
+    pub preferred_replica: Option<i32>,
+    /// The current leader's node ID and epoch; see `FetchOptions::leader_hints`.
+    pub leader: Option<(i32, i32)>,
+    /// The producer ID and first offset of each aborted transaction.
+    pub aborted_transactions: Option<Vec<(i64, i64)>>,
+    /// Whole batches. The first may begin before the requested offset.
+    pub records: Vec<LogSlice>,
+    /// The approximate number of records, for statistics.
+    pub record_count: u64,
+    /// If the result says that the leader's log lacks the client's position, or redirects a client that has records to
+    /// read: the leader epoch of the read, until a quorum has confirmed it.
+    pub unconfirmed_epoch: Option<i32>,
+}
+
+impl Default for FetchedPartition {
+    fn default() -> Self {
+        Self {
+            partition: 0,
+            error: None,
+            high_watermark: -1,
+            last_stable_offset: -1,
+            log_start_offset: -1,
+            diverging_epoch: None,
+            preferred_replica: None,
+            leader: None,
+            aborted_transactions: None,
+            records: Vec::new(),
+            record_count: 0,
+            unconfirmed_epoch: None,
+        }
+    }
+}
+
+impl FetchedPartition {
+    /// The size of `records`.
+    pub fn bytes(&self) -> usize {
+        let len = |slice: &LogSlice| match slice {
+            LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => bytes.len(),
+            LogSlice::File { len, .. } => *len,
+        };
+        self.records.iter().map(len).sum()
+    }
+
+    /// Whether the client must get this result immediately, even without records.
+    pub fn is_urgent(&self) -> bool {
+        self.error.is_some() || self.diverging_epoch.is_some() || self.preferred_replica.is_some()
+    }
+}
+
+/// The records would exceed the client's quota. Holds the time that the client must wait before retrying.
+#[derive(Debug)]
+pub struct Throttled(pub Duration);
+
+/// Returns one result per target, in the same order. Requires READ on each topic.
+pub async fn fetch(
+    broker: &Broker,
+    context: &Context,
+    mut options: FetchOptions<'_>,
+    targets: &[impl AsRef<FetchTarget>],
+) -> Result<Vec<FetchedPartition>, Throttled> {
+    let bucket = TokenBucket::of(broker, context, Quota::Fetch);
+    if let Some(bucket) = &bucket {
+        options.max_bytes = options.max_bytes.min(bucket.capacity() as usize);
+    }
+    let (reads, mut pass) = loop {
+        let access = AccessCheck::new(broker, context);
+        let reads = Arc::new(Reads::new(broker, &access, &options, targets));
+        let pass = reads.read_and_wait(broker, &options).await;
+        if !access.is_outdated() {
+            break (reads, pass);
+        }
+        // The client's permissions may have changed during the wait. Authorize and read again, without waiting.
+        options.max_wait = Duration::ZERO;
+    };
+    if let Some(bucket) = bucket {
+        bucket.take_within(pass.bytes as f64, Duration::ZERO).map_err(Throttled)?;
+    }
+    let unconfirmed =
+        reads.list.iter().zip(&mut pass.results).filter(|(_, it)| it.unconfirmed_epoch.is_some());
+    join_all(unconfirmed.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
+    for (read, result) in reads.list.iter().zip(&mut pass.results) {
+        read.finish(broker, options.leader_hints, result);
+    }
+    Ok(pass.results)
+}
+
+/// The partition reads of one fetch.
+struct Reads {
+    /// Whether the client sent a rack ID, which allows it to fetch from a follower.
+    has_rack: bool,
+    isolation: Isolation,
+    max_bytes: usize,
+    list: Vec<Read>,
+}
+
+/// One partition of a fetch.
+struct Read {
+    wanted: PartitionFetch,
+    topic: Option<Arc<Topic>>,
+    partition: Result<Arc<Partition>, ErrorCode>,
+    rack_followers: Option<RackFollowers>,
+}
+
+/// The result of reading every requested partition once.
+#[derive(Default)]
+struct ReadPass {
+    results: Vec<FetchedPartition>,
+    bytes: usize,
+    /// Bytes counted towards `min_bytes`. If a partition has more data than its byte limit allows, the full limit is
+    /// counted. The actual result can be smaller, because it holds only whole batches.
+    available: usize,
+    urgent: bool,
+    /// Whether any partition needs a blocking disk read.
+    would_wait: bool,
+}
+
+impl Reads {
+    fn new(
+        broker: &Broker,
+        access: &AccessCheck<'_>,
+        options: &FetchOptions<'_>,
+        targets: &[impl AsRef<FetchTarget>],
+    ) -> Self {
+        let authorize = |name: &str| match options.is_replica {
+            true => access
+                .require(Operation::ClusterAction, CLUSTER)
+                .map_err(|_| ErrorCode::TopicAuthorizationFailed),
+            false => access.require(Operation::Read, (ResourceType::Topic, name)),
+        };
+        let mut list = Vec::with_capacity(targets.len());
+        for targets in targets.chunk_by(|left, right| left.as_ref().topic == right.as_ref().topic) {
+            let topic = broker.partitions.authorized_topic(&targets[0].as_ref().topic, authorize);
+            list.extend(
+                targets.iter().map(|it| Read::new(broker, it.as_ref().wanted, topic.clone(), options.rack)),
+            );
+        }
+        Self {
+            has_rack: !options.rack.is_empty(),
+            isolation: options.isolation,
+            max_bytes: options.max_bytes.min(broker.config.fetch_max_bytes),
+            list,
+        }
+    }
+
+    async fn read_and_wait(self: &Arc<Self>, broker: &Broker, options: &FetchOptions<'_>) -> ReadPass {
+        // A response holds at most `max_bytes`, so never wait for more than that.
+        let min_bytes = options.min_bytes.min(self.max_bytes);
+        let enough = |pass: &ReadPass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
+        let pass = self.read().await;
+        if enough(&pass) || options.max_wait.is_zero() {
+            return pass;
+        }
+        let waiter = Arc::new(FetchWaiter::default());
+        for partition in self.list.iter().filter_map(|read| read.partition.as_ref().ok()) {
+            partition.wait(&waiter);
+        }
+        // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
+        let timeout = tokio::time::sleep(options.max_wait.min(broker.config.connections_max_idle));
+        tokio::pin!(timeout);
+        loop {
+            // Read again: records may have arrived before the waiter was registered, or since the previous pass.
+            let pass = self.read().await;
+            if enough(&pass) {
+                return pass;
+            }
+            tokio::select! {
+                () = waiter.wake.notified() => {}
+                () = &mut timeout => return self.read().await,
+                () = broker.stopping.wait() => return pass,
+            }
+        }
+    }
+
+    async fn read(self: &Arc<Self>) -> ReadPass {
+        let pass = self.read_now(Waiting::Never);
+        if !pass.would_wait {
+            return pass;
+        }
+        let reads = Arc::clone(self);
+        // If the thread panicked or the runtime is shutting down, return the records that were in memory.
+        run_cancellable(move || reads.read_now(Waiting::ForDisk)).await.unwrap_or(pass)
+    }
+
+    /// Reads the partitions in order. Each partition may use only the part of `max_bytes` that the earlier partitions
+    /// left.
+    fn read_now(&self, waiting: Waiting) -> ReadPass {
+        let mut pass = ReadPass { results: Vec::with_capacity(self.list.len()), ..ReadPass::default() };
+        for read in &self.list {
+            let byte_limit = read.wanted.max_bytes.min(self.max_bytes.saturating_sub(pass.bytes));
+            let (mut result, is_cut_short) =
+                read.result(self, byte_limit, pass.bytes == 0, waiting, &mut pass.would_wait);
+            result.partition = read.wanted.partition;
+            let bytes = result.bytes();
+            pass.bytes += bytes;
+            pass.available += if is_cut_short { bytes.max(byte_limit) } else { bytes };
+            pass.urgent |= result.is_urgent();
+            pass.results.push(result);
+        }
+        pass
+    }
+}
+
+impl Read {
+    fn new(
+        broker: &Broker,
+        wanted: PartitionFetch,
+        topic: Result<Arc<Topic>, ErrorCode>,
+        rack: &str,
+    ) -> Self {
+        let partition = match &topic {
+            Ok(topic) => broker.partitions.replica(topic, wanted.partition),
+            Err(code) => Err(*code),
+        };
+        let topic = topic.ok();
+        let rack_followers =
+            topic.as_ref().and_then(|topic| RackFollowers::of(broker, topic, wanted.partition, rack));
+        Self { wanted, topic, partition, rack_followers }
+    }
+
+    /// Reads this partition. Returns its response and whether the byte limit cut the read short.
+    fn result(
+        &self,
+        reads: &Reads,
+        byte_limit: usize,
+        at_least_one: bool,
+        waiting: Waiting,
+        would_wait: &mut bool,
+    ) -> (FetchedPartition, bool) {
+        let failed = |code| FetchedPartition { error: Some(code), ..FetchedPartition::default() };
+        let partition = match &self.partition {
+            Ok(partition) => partition,
+            // As in Kafka, `aborted_transactions` is empty if the partition lookup failed, and null if the read failed.
+            Err(code) => {
+                return (FetchedPartition { aborted_transactions: Some(Vec::new()), ..failed(*code) }, false);
+            }
+        };
+        self.read(partition, reads, byte_limit, at_least_one, waiting, would_wait)
+            .unwrap_or_else(|code| (failed(code), false))
+    }
+
+    fn read(
+        &self,
+        partition: &Arc<Partition>,
+        reads: &Reads,
+        byte_limit: usize,
+        at_least_one: bool,
+        waiting: Waiting,
+        would_wait: &mut bool,
+    ) -> Result<(FetchedPartition, bool), ErrorCode> {
+        let wanted = &self.wanted;
+        let follows = reads.has_rack && partition.has_remote_leader();
+        let offsets = if follows { partition.follower_offsets() } else { partition.offsets() };
+        let offsets = offsets.map_err(|error| error.code())?;
+        check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
+        let mut result = FetchedPartition {
+            high_watermark: offsets.high_watermark,
+            last_stable_offset: offsets.last_stable,
+            log_start_offset: offsets.log_start,
+            ..FetchedPartition::default()
+        };
+        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
+        let out_of_range = || FetchedPartition {
+            error: Some(ErrorCode::OffsetOutOfRange),
+            unconfirmed_epoch: (!follows && wanted.offset >= offsets.log_start).then_some(offsets.epoch),
+            ..FetchedPartition::default()
+        };
+        if wanted.last_fetched_epoch >= 0 && !follows {
+            let known = epoch_end(partition, wanted.last_fetched_epoch)?;
+            let Some((epoch, end_offset)) = known else { return Ok((out_of_range(), false)) };
+            if epoch < wanted.last_fetched_epoch || end_offset < wanted.offset {
+                result.diverging_epoch = Some((epoch, end_offset));
+                result.unconfirmed_epoch = Some(offsets.epoch);
+                return Ok((result, false));
+            }
+        }
+        let (offset, isolation) = (wanted.offset, reads.isolation);
+        let outcome = match follows {
+            true => partition.read_as_follower(offset, byte_limit, at_least_one, isolation, waiting),
+            false => partition.read(offset, byte_limit, at_least_one, isolation, waiting),
+        };
+        let outcome = match outcome.map_err(|error| error.code()) {
+            Err(ErrorCode::OffsetOutOfRange) => return Ok((out_of_range(), false)),
+            outcome => outcome?,
+        };
+        result.preferred_replica =
+            self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
+        if result.preferred_replica.is_some() {
+            // A follower without readers learns the high watermark late, and the client would take its old one for the
+            // end of the partition. The heartbeats that confirm the leadership carry the current one.
+            result.unconfirmed_epoch = (offset < offsets.high_watermark).then_some(offsets.epoch);
+            return Ok((result, false));
+        }
+        *would_wait |= outcome.would_wait;
+        result.high_watermark = outcome.offsets.high_watermark;
+        result.last_stable_offset = outcome.offsets.last_stable;
+        result.log_start_offset = outcome.offsets.log_start;
+        result.aborted_transactions = outcome.aborted;
+        (result.records, result.record_count) = (outcome.slices, outcome.records);
+        Ok((result, outcome.is_cut_short))
+    }
+
+    /// Lets a result with an `unconfirmed_epoch` stand only if this replica still leads in that epoch. A deposed
+    /// leader's log ends too early, and the client would reset its position and skip or repeat records.
+    async fn confirm_end(&self, result: &mut FetchedPartition) {
+        let Ok(partition) = &self.partition else { return };
+        let confirmed = partition.confirm_leadership().await.and_then(|()| partition.offsets());
+        let error = match confirmed {
+            Ok(offsets) if Some(offsets.epoch) == result.unconfirmed_epoch.take() => return,
+            Ok(_) => ErrorCode::NotLeaderOrFollower,
+            Err(error) => error.code(),
+        };
+        *result = FetchedPartition {
+            partition: result.partition,
+            error: Some(error),
+            ..FetchedPartition::default()
+        };
+    }
+
+    /// Completes a result that will be returned to the client, and counts it in the topic metrics.
+    fn finish(&self, broker: &Broker, leader_hints: bool, result: &mut FetchedPartition) {
+        let Some(topic) = &self.topic else { return };
+        let bytes = result.bytes();
+        if result.error.is_none()
+            && bytes == 0
+            && self.partition.as_ref().is_ok_and(|it| broker.node.may_be_replaced(it))
+        {
+            // Another broker may have become the leader. This error makes the client refresh its metadata.
+            result.error = Some(ErrorCode::NotLeaderOrFollower);
+        }
+        TopicCounters::add(&topic.counters.fetch_requests, 1);
+        TopicCounters::add(&topic.counters.bytes_out, bytes as u64);
+        TopicCounters::add(&topic.counters.messages_out, result.record_count);
+        let Some(code) = result.error else { return };
+        TopicCounters::add(&topic.counters.failed_fetch_requests, 1);
+        if leader_hints && matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {
+            result.leader = broker.partitions.leader(topic, self.wanted.partition);
+        }
+    }
+}

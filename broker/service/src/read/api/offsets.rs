@@ -1,0 +1,229 @@
+//! Looks up offsets by timestamp or leader epoch, in the partitions that this node leads.
+//!
+//! A timestamp lookup reads index files and batches, so it runs on a blocking thread. Before returning the latest
+//! offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
+//! stale offset.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use alluvium_protocol::{ErrorCode, Str};
+use futures_util::{StreamExt, stream};
+use replication::{
+    Isolation, Partition, ReplicationError,
+    metadata::access::acl::{
+        Operation::{ClusterAction, Describe},
+        ResourceType,
+    },
+};
+
+use super::epochs::{check_epoch, epoch_end};
+use crate::{
+    access::{AccessCheck, authorize_topics},
+    broker::Broker,
+    context::Context,
+    error::HasErrorCode,
+    partitions::Topic,
+    tasks::blocking::run_cancellable,
+};
+
+/// Maximum number of concurrent partition lookups per topic.
+const MAX_CONCURRENT: usize = 64;
+
+/// Per-partition items, grouped by topic name. Results keep the order of the request, except that denied topics come
+/// last.
+pub type ByTopic<T> = Vec<(Str, Vec<T>)>;
+pub type PartitionResult<T> = (i32, Result<T, ErrorCode>);
+
+#[derive(Clone, Copy, Debug)]
+pub struct PartitionQuery<T> {
+    pub partition: i32,
+    /// Not checked if -1.
+    pub current_leader_epoch: i32,
+    pub query: T,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OffsetQuery {
+    /// The offset after the last visible record.
+    Latest,
+    /// The log start offset.
+    Earliest,
+    /// The record with the largest timestamp.
+    MaxTimestamp,
+    /// The last offset in tiered storage. This broker has no tiered storage, so the lookup never finds an offset.
+    LatestTiered,
+    /// The first record with this timestamp or a later one.
+    Timestamp(i64),
+    /// An unsupported query. It fails with UNSUPPORTED_VERSION, but any other error for the partition takes precedence.
+    Unsupported,
+}
+
+/// A field that does not apply is -1.
+#[derive(Clone, Copy, Debug)]
+pub struct ListedOffset {
+    pub offset: i64,
+    pub timestamp: i64,
+    pub leader_epoch: i32,
+}
+
+impl ListedOffset {
+    pub const NONE: Self = Self { offset: -1, timestamp: -1, leader_epoch: -1 };
+}
+
+/// Requires DESCRIBE on each topic. A partition listed twice gets a single INVALID_REQUEST result.
+pub async fn list_offsets(
+    broker: &Broker,
+    context: &Context,
+    topics: ByTopic<PartitionQuery<OffsetQuery>>,
+    isolation: Isolation,
+) -> ByTopic<PartitionResult<ListedOffset>> {
+    let access = AccessCheck::new(broker, context);
+    let mut results = Vec::with_capacity(topics.len());
+    let (topics, denied) = authorize_topics(topics, |it| it.partition, |name| access.describes(name));
+    let mut duplicates = duplicate_partitions(&topics);
+    for (name, mut partitions) in topics {
+        let topic = broker.partitions.topic(&name);
+        if let Some(duplicates) = duplicates.get_mut(&name) {
+            partitions.retain(|it| {
+                duplicates.get_mut(&it.partition).is_none_or(|reported| !std::mem::replace(reported, true))
+            });
+        }
+        let (topic, duplicates) = (topic.as_deref(), duplicates.get(&name));
+        let lookups = partitions.into_iter().map(|wanted| async move {
+            let result = match duplicates.is_some_and(|it| it.contains_key(&wanted.partition)) {
+                true => Err(ErrorCode::InvalidRequest),
+                false => offset(broker, topic, wanted, isolation).await,
+            };
+            (wanted.partition, result)
+        });
+        results.push((name, stream::iter(lookups).buffered(MAX_CONCURRENT).collect().await));
+    }
+    results.extend(denied);
+    results
+}
+
+/// For each queried leader epoch, returns the largest known epoch at or below it, and that epoch's end offset. The
+/// current epoch ends at the log end offset. Requires DESCRIBE on each topic, or CLUSTER_ACTION.
+pub fn epoch_end_offsets(
+    broker: &Broker,
+    context: &Context,
+    topics: ByTopic<PartitionQuery<i32>>,
+) -> ByTopic<PartitionResult<Option<(i32, i64)>>> {
+    let access = AccessCheck::new(broker, context);
+    let (topics, denied) = authorize_topics(
+        topics,
+        |it| it.partition,
+        |name| access.require_or_cluster(Describe, (ResourceType::Topic, name), ClusterAction),
+    );
+    let results = topics.into_iter().map(|(name, partitions)| {
+        let topic = broker.partitions.topic(&name);
+        (
+            name,
+            partitions
+                .into_iter()
+                .map(|it| (it.partition, end_offset(broker, topic.as_deref(), it)))
+                .collect(),
+        )
+    });
+    results.chain(denied).collect()
+}
+
+/// Finds the partitions that a request lists more than once. The result holds a flag for each, initially false. The
+/// caller sets the flag once it has reported that partition as a duplicate.
+fn duplicate_partitions(topics: &ByTopic<PartitionQuery<OffsetQuery>>) -> HashMap<Str, HashMap<i32, bool>> {
+    let mut once: HashMap<&Str, HashSet<i32>> = HashMap::new();
+    let mut twice: HashMap<Str, HashMap<i32, bool>> = HashMap::new();
+    for (name, partitions) in topics {
+        let once = once.entry(name).or_default();
+        let again = partitions.iter().map(|it| it.partition);
+        let again: HashMap<i32, bool> =
+            again.filter(|index| !once.insert(*index)).map(|index| (index, false)).collect();
+        if !again.is_empty() {
+            twice.entry(name.clone()).or_default().extend(again);
+        }
+    }
+    twice
+}
+
+async fn offset(
+    broker: &Broker,
+    topic: Option<&Topic>,
+    wanted: PartitionQuery<OffsetQuery>,
+    isolation: Isolation,
+) -> Result<ListedOffset, ErrorCode> {
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = broker.partitions.replica(topic, wanted.partition)?;
+    if wanted.query == OffsetQuery::Latest {
+        partition.confirm_leadership().await.map_err(|error| error.code())?;
+    }
+    let offsets = partition.offsets().map_err(|error| error.code())?;
+    check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
+    let at = |offset, leader_epoch| ListedOffset { offset, leader_epoch, ..ListedOffset::NONE };
+    match wanted.query {
+        OffsetQuery::Latest => Ok(match isolation {
+            Isolation::ReadUncommitted => at(offsets.high_watermark, offsets.epoch),
+            Isolation::ReadCommitted => at(offsets.last_stable, offsets.epoch),
+        }),
+        OffsetQuery::Earliest => Ok(at(offsets.log_start, epoch_at(&partition, offsets.log_start))),
+        OffsetQuery::LatestTiered => Ok(ListedOffset::NONE),
+        OffsetQuery::MaxTimestamp => {
+            // As in Kafka, a read_committed consumer gets no offset if the record is at or beyond the last stable
+            // offset.
+            let end = match isolation {
+                Isolation::ReadUncommitted => i64::MAX,
+                Isolation::ReadCommitted => offsets.last_stable,
+            };
+            search_blocking(partition, move |partition| {
+                Ok(partition.offset_of_max_timestamp()?.filter(|(offset, ..)| *offset < end))
+            })
+            .await
+        }
+        OffsetQuery::Timestamp(timestamp) => {
+            search_blocking(partition, move |partition| partition.offset_for_time(timestamp, isolation)).await
+        }
+        OffsetQuery::Unsupported => Err(ErrorCode::UnsupportedVersion),
+    }
+}
+
+/// The leader epoch in which the record at `offset` was or will be written.
+fn epoch_at(partition: &Partition, offset: i64) -> i32 {
+    let Ok(offsets) = partition.offsets() else { return -1 };
+    let mut epoch = offsets.epoch;
+    while epoch > 0 {
+        // The previous epoch's end offset is this epoch's start offset.
+        match partition.end_offset_for_epoch(epoch - 1) {
+            Ok(Some((before, end))) if end > offset => epoch = before,
+            _ => break,
+        }
+    }
+    epoch
+}
+
+async fn search_blocking(
+    partition: Arc<Partition>,
+    lookup: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
+) -> Result<ListedOffset, ErrorCode> {
+    let result = run_cancellable(move || lookup(&partition)).await;
+    let found = result.ok_or(ErrorCode::UnknownServerError)?.map_err(|error| error.code())?;
+    Ok(found.map_or(ListedOffset::NONE, |(offset, timestamp, leader_epoch)| ListedOffset {
+        offset,
+        timestamp,
+        leader_epoch,
+    }))
+}
+
+fn end_offset(
+    broker: &Broker,
+    topic: Option<&Topic>,
+    wanted: PartitionQuery<i32>,
+) -> Result<Option<(i32, i64)>, ErrorCode> {
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = broker.partitions.replica(topic, wanted.partition)?;
+    let offsets = partition.offsets().map_err(|error| error.code())?;
+    check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
+    let known = epoch_end(&partition, wanted.query)?;
+    Ok(known.filter(|_| wanted.query <= offsets.epoch))
+}

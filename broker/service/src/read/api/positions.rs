@@ -1,0 +1,93 @@
+//! A consumer's next offset in each partition of a topic, formatted as `0:12,1:40`.
+
+use std::collections::BTreeMap;
+
+use alluvium_formats::offset_spec::{Bound, OffsetSpec};
+use alluvium_protocol::ErrorCode;
+
+use crate::{
+    caller::{Caller, END, START},
+    error::ServiceError,
+    partitions::Topic,
+    rpc::routing::RetryBackoff,
+};
+
+/// The next offset by partition.
+pub type Positions = BTreeMap<i32, i64>;
+
+pub fn format_cursor(positions: &Positions) -> String {
+    positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
+}
+
+pub(super) enum Position {
+    Exact(Positions),
+    /// An offset expression, which applies to every partition.
+    Relative(Bound),
+}
+
+impl Position {
+    pub(super) fn parse(caller: &Caller, topic: &Topic, text: &str) -> Result<Self, ServiceError> {
+        let pair = |pair: &str| {
+            pair.split_once(':').and_then(|(index, offset)| {
+                Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
+            })
+        };
+        if let Some(positions) = text.split(',').map(pair).collect::<Option<Positions>>() {
+            positions.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+            return Ok(Self::Exact(positions));
+        }
+        match OffsetSpec::parse(text, caller.broker.clock.now_ms()) {
+            Ok((OffsetSpec { from, to: None }, _)) => Ok(Self::Relative(from)),
+            _ => Err(ServiceError::invalid(format!(
+                "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+            ))),
+        }
+    }
+}
+
+/// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,
+/// or an offset expression as the CLI accepts.
+pub async fn locate(
+    caller: &Caller,
+    topic: &Topic,
+    partition: Option<i32>,
+    text: &str,
+) -> Result<Positions, ServiceError> {
+    locate_for(caller, topic, partition, text, false).await
+}
+
+/// Like `locate`. If `reads_committed` is set, the last stable offset counts as the end of a partition.
+pub(super) async fn locate_for(
+    caller: &Caller,
+    topic: &Topic,
+    partition: Option<i32>,
+    text: &str,
+    reads_committed: bool,
+) -> Result<Positions, ServiceError> {
+    let from = match Position::parse(caller, topic, text)? {
+        Position::Exact(mut positions) => {
+            positions.retain(|index, _| partition.is_none_or(|only| only == *index));
+            return Ok(positions);
+        }
+        Position::Relative(from) => from,
+    };
+    let all: Vec<_> = match partition {
+        Some(index) => vec![topic.check_partition(index)?],
+        None => (0..topic.info.partitions.len() as i32).collect(),
+    };
+    let retries = RetryBackoff::new();
+    loop {
+        let offsets = |at| caller.list_offsets(&topic.info, all.clone(), at, reads_committed);
+        let (starts, ends) = (offsets(START).await, offsets(END).await);
+        let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
+        let position = |index: &i32| {
+            let (start, end) = (*starts.get(index)?, *ends.get(index)?);
+            let found = if let Bound::Time(_) = from { *by_time.get(index)? } else { -1 };
+            Some((*index, from.resolve((start, end), found).min(end).max(start)))
+        };
+        if let Some(positions) = all.iter().map(position).collect() {
+            return Ok(positions);
+        }
+        retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
+    }
+}

@@ -1,0 +1,6 @@
+//! Requests between nodes.
+
+mod inbound;
+pub(crate) mod kafka;
+pub(crate) mod record;
+pub(crate) mod routing;

@@ -1,0 +1,96 @@
+//! Serves the requests that other nodes forward to this one.
+
+use std::sync::Arc;
+
+use alluvium_protocol::{
+    Request, RequestHeader,
+    header::key_and_version,
+    messages::{
+        alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
+        alter_partition_reassignments::AlterPartitionReassignmentsRequest,
+        alter_user_scram_credentials::AlterUserScramCredentialsRequest, create_acls::CreateAclsRequest,
+        create_partitions::CreatePartitionsRequest, create_topics::CreateTopicsRequest,
+        delete_acls::DeleteAclsRequest, delete_topics::DeleteTopicsRequest,
+        describe_quorum::DescribeQuorumRequest, elect_leaders::ElectLeadersRequest, fetch::FetchRequest,
+        incremental_alter_configs::IncrementalAlterConfigsRequest,
+        unregister_broker::UnregisterBrokerRequest, update_features::UpdateFeaturesRequest,
+    },
+};
+use bytes::Bytes;
+use replication::Cancellation;
+
+use super::kafka::context_of;
+use crate::{broker::Broker, context::Context, monitoring, queues::calls::Call};
+
+impl Broker {
+    /// Installs the handler of forwarded Kafka requests. `handler` gets the identity of the original client, and
+    /// returns the response frame, or `None` if the Kafka server has stopped.
+    pub fn serve_peers<F: Future<Output = Bytes> + Send>(
+        self: &Arc<Self>,
+        handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,
+    ) {
+        if self.config.peers.is_none() {
+            return;
+        }
+        let broker = Arc::downgrade(self);
+        self.node.set_client_handler(Arc::new(move |frame, cancellation| {
+            let (broker, handler) = (broker.upgrade(), handler.clone());
+            Box::pin(async move {
+                let broker = broker?;
+                if let Some((call, user)) = Call::in_frame(&frame) {
+                    let cancellation = call.is_cancellable().then_some(cancellation);
+                    return Some(unless_cancelled(cancellation, call.respond(broker, user)).await);
+                }
+                if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
+                    return Some(call.respond(broker).await);
+                }
+                let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
+                let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+                    return Some(Bytes::new());
+                };
+                let key = key_and_version(&frame).map(|(key, _)| key);
+                // ElectLeaders is forwarded only for unclean elections, which need the controller.
+                let needs_controller = |key| is_controller_api(key) || key == ElectLeadersRequest::KEY;
+                let _guard = match key.is_some_and(needs_controller) {
+                    true => Some(broker.node.controller_guard().await?),
+                    false => None,
+                };
+                let cancellation = (key == Some(FetchRequest::KEY)).then_some(cancellation);
+                Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
+            })
+        }));
+    }
+}
+
+/// Ends a read early, with an empty response. Otherwise the long polls that clients abandon on other nodes would pile up
+/// here. Writes get no `cancellation`, because they have to complete.
+async fn unless_cancelled(
+    cancellation: Option<Cancellation>,
+    response: impl Future<Output = Bytes>,
+) -> Bytes {
+    tokio::select! {
+        biased;
+        response = response => response,
+        () = cancellation.unwrap_or_default().wait() => Bytes::new(),
+    }
+}
+
+/// Whether an API must be forwarded to the controller: those that change cluster metadata, and DescribeQuorum.
+const fn is_controller_api(key: i16) -> bool {
+    matches!(
+        key,
+        AlterClientQuotasRequest::KEY
+            | AlterConfigsRequest::KEY
+            | AlterPartitionReassignmentsRequest::KEY
+            | AlterUserScramCredentialsRequest::KEY
+            | CreateAclsRequest::KEY
+            | CreatePartitionsRequest::KEY
+            | CreateTopicsRequest::KEY
+            | DeleteAclsRequest::KEY
+            | DeleteTopicsRequest::KEY
+            | DescribeQuorumRequest::KEY
+            | IncrementalAlterConfigsRequest::KEY
+            | UnregisterBrokerRequest::KEY
+            | UpdateFeaturesRequest::KEY
+    )
+}

@@ -1,0 +1,113 @@
+//! Forwards requests to other brokers.
+
+use std::{net::SocketAddr, time::Duration};
+
+use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_request};
+use alluvium_security::{Principal, StoredUser};
+use replication::ReplicationError;
+
+use crate::{broker::Broker, context::Context};
+
+/// The client id of a broker's own requests.
+const BROKER: &str = "broker";
+/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`. Older versions treat
+/// this as an ordinary client ID.
+const FORWARDED_PREFIX: &str = "for ";
+
+/// Rebuilds a forwarded request's context from its client ID. Returns `None` if the ID is malformed.
+pub(crate) fn context_of(client_id: &str) -> Option<Context> {
+    let context = Context { is_forwarded: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
+    let Some(client) = client_id.strip_prefix(FORWARDED_PREFIX) else {
+        return Some(Context { is_broker_request: true, ..context });
+    };
+    let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
+    let stored_user = id.parse().ok().map(|id| StoredUser { name: name.into(), id });
+    Some(Context { peer: peer.parse().ok()?, principal: Principal::user(name), stored_user, ..context })
+}
+
+/// Forwards a client's request to the controller, under the client's identity.
+pub(crate) async fn forward_to_controller<R: Request>(
+    broker: &Broker,
+    context: &Context,
+    request: &R,
+    timeout: Duration,
+) -> Result<R::Response, ReplicationError> {
+    let frame = encode_request(request, context.version, 0, &client_id_for(context)?).slice(4..);
+    decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, context.version)
+}
+
+/// Encodes the caller's identity as a client ID, which `context_of` decodes on the receiving broker.
+pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
+    if context.is_broker_request {
+        return Ok(Str::from_static(BROKER));
+    }
+    let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
+    let client_id =
+        Str::from(format!("{FORWARDED_PREFIX}{} {id} {}", context.peer, context.principal.name()));
+    // The request header stores the client ID's length as an i16.
+    i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
+    Ok(client_id)
+}
+
+/// Sends a request to the controller, and waits until the local metadata reflects the change.
+///
+/// # Errors
+/// No controller is found in time, or its response cannot be decoded.
+pub(crate) async fn send_to_controller<R: Request>(
+    broker: &Broker,
+    request: &R,
+    version: i16,
+    timeout: Duration,
+) -> Result<R::Response, ReplicationError> {
+    let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
+    decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, version)
+}
+
+/// Sends a request to another broker.
+///
+/// # Errors
+/// The request times out, or the response cannot be decoded.
+pub(crate) async fn forward_to_node<R: Request>(
+    broker: &Broker,
+    node: i32,
+    request: &R,
+    version: i16,
+    timeout: Duration,
+) -> Result<R::Response, ReplicationError> {
+    let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
+    decode::<R>(broker.node.forward_to_node(node, frame, timeout).await?, version)
+}
+
+pub(crate) fn decode<R: Request>(
+    response: bytes::Bytes,
+    version: i16,
+) -> Result<R::Response, ReplicationError> {
+    let body = response.get(4..).map(|body| response.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
+    let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
+    Ok(decoded.1)
+}
+
+/// How long a broker keeps trying to forward a request to the controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs a metadata operation on the controller. If this node is the controller, awaits `local`. Otherwise forwards
+/// `request()` and converts the response with `read`. If no controller is reached, falls back to `local`, which fails
+/// with a retriable error.
+pub(crate) async fn on_controller<R: Request, T>(
+    broker: &Broker,
+    context: &Context,
+    request: impl FnOnce() -> R,
+    read: impl FnOnce(R::Response) -> T,
+    local: impl Future<Output = T>,
+) -> T {
+    // For a forwarded request, `serve_peers` has already acquired the `controller_guard`.
+    let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
+    if !context.is_forwarded && guard.is_none() {
+        let latest = APIS.iter().find(|api| api.key == R::KEY).map_or(0, |api| api.max);
+        let context = Context { version: context.version.min(latest), ..context.clone() };
+        if let Ok(response) = forward_to_controller(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
+            return read(response);
+        }
+    }
+    local.await
+}

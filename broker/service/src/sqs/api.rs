@@ -1,0 +1,71 @@
+//! The operations on SQS queues. `broker/SQS.md` lists the permissions that each one requires.
+
+mod manage;
+mod messages;
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+pub use manage::{alter, create, delete};
+pub use messages::{change_visibility, count, delete_messages, purge};
+
+use super::definition::ENTRY;
+pub use super::definition::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
+use crate::{access::AccessCheck, caller::Caller, error::ServiceError, partitions::Topic};
+
+pub struct Queue {
+    pub topic: Arc<Topic>,
+    pub definition: Definition,
+}
+
+impl Queue {
+    pub fn name(&self) -> &str {
+        self.topic.name()
+    }
+
+    pub fn id(&self) -> uuid::Uuid {
+        self.topic.id()
+    }
+
+    /// Returns the error for a request whose queue is deleted while it runs.
+    pub async fn deleted(&self, caller: &Caller) -> ServiceError {
+        caller.broker.partitions.deleted(self.id()).await;
+        ServiceError::new(ErrorCode::LeaderNotAvailable, "the queue was deleted during the request")
+    }
+
+    fn lookup(caller: &Caller, name: &str) -> Option<Self> {
+        let topic = caller.broker.partitions.topic(name)?;
+        Some(Self { definition: Definition::of(&caller.broker.node.metadata(), topic.id())?, topic })
+    }
+}
+
+/// Requires DESCRIBE on the topic. The attributes may be out of date for a moment.
+pub async fn find(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
+    match Queue::lookup(caller, name) {
+        Some(queue) => Ok(queue),
+        None => find_current(caller, name).await,
+    }
+}
+
+/// Like `find`, but asks the controller.
+pub async fn find_current(caller: &Caller, name: &str) -> Result<Queue, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).describes(name)?;
+    caller.confirm_metadata().await?;
+    Ok(Queue::lookup(caller, name).ok_or(ErrorCode::UnknownTopicOrPartition)?)
+}
+
+/// The sorted names of the queues that the caller may describe, or of those whose dead letters go to `target`.
+pub async fn list(caller: &Caller, target: Option<&str>) -> Result<Vec<Arc<str>>, ServiceError> {
+    caller.confirm_metadata().await?;
+    let (image, access) = (caller.broker.node.metadata(), AccessCheck::new(&caller.broker, &caller.context));
+    let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
+    let mut names =
+        Vec::from_iter(entries.filter_map(|(id, ..)| Some(Arc::clone(&image.topics_by_id.get(&id)?.name))));
+    names.retain(|name| {
+        access.may_describe_topic(name)
+            && (target.is_none() || super::definition::dead_letter_queue(&image, name) == target)
+    });
+    names.sort_unstable();
+    Ok(names)
+}

@@ -1,0 +1,227 @@
+//! Creates, changes and deletes SQS queues.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::ErrorCode;
+use replication::metadata::{
+    access::{
+        Quota,
+        acl::{Operation, ResourceType},
+    },
+    catalog::MAX_ENTRY_BYTES,
+    features::SQS,
+};
+use uuid::Uuid;
+
+use super::{Attributes, Definition, Queue, find_current};
+use crate::{
+    access::{AccessCheck, byte_rate},
+    amqp::calls::AmqpCall,
+    caller::Caller,
+    error::ServiceError,
+    feature_levels,
+    partitions::Topic,
+    queues::{
+        api::{AWAITED_GROUPS, QUEUE_TOPIC},
+        calls::Call,
+        named,
+    },
+    rpc::routing::{RetryBackoff, RouteTarget},
+    sqs::{calls::SqsCall, definition::ENTRY},
+    topics::api::{self as topics, TopicSpec},
+};
+
+/// A message of 1 MiB, and the headers that it may get as a dead letter.
+const MAX_RECORD_BYTES: &str = "1114112";
+
+fn topic_configs<'a>(name: &'a str, attributes: &Attributes) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let index = attributes.fifo.map(|_| ("key.index.enable", "true"));
+    QUEUE_TOPIC
+        .into_iter()
+        .chain([(AWAITED_GROUPS, name), ("max.message.bytes", MAX_RECORD_BYTES)])
+        .chain(index)
+}
+
+fn invalid(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, reason)
+}
+
+/// Returns false if the queue's definition is no longer the `expected` one.
+async fn define(
+    caller: &Caller,
+    topic: Uuid,
+    expected: Option<&Definition>,
+    next: Option<&Definition>,
+) -> Result<bool, ServiceError> {
+    let call = SqsCall::Define {
+        topic,
+        expected: expected.map(Definition::encode),
+        value: next.map(Definition::encode),
+    };
+    Call::Sqs(call).send_to_controller(&caller.broker).await
+}
+
+/// The broker moves dead letters on behalf of the user who set the redrive policy.
+fn check(
+    caller: &Caller,
+    name: &str,
+    before: Option<&Attributes>,
+    next: &Definition,
+) -> Result<(), ServiceError> {
+    if ENTRY.len() + next.encode().len() > MAX_ENTRY_BYTES {
+        return Err(ServiceError::invalid(format!(
+            "a queue's attributes and tags have at most {MAX_ENTRY_BYTES} bytes"
+        )));
+    }
+    let is_new = |it: &&super::Redrive| before.is_none_or(|before| before.redrive.as_ref() != Some(it));
+    let Some(target) = next.attributes.redrive.as_ref().filter(is_new).map(|it| &it.queue) else {
+        return Ok(());
+    };
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    access.reads(name).and_then(|()| access.require_group_read(name)).and_then(|()| access.writes(target))?;
+    let reason = match Queue::lookup(caller, target).map(|it| it.definition.attributes) {
+        _ if target == name => "is the queue itself",
+        None => "does not exist",
+        Some(it) if it.fifo.is_some() != next.attributes.fifo.is_some() => {
+            "must be of the same type as its source, FIFO or standard"
+        }
+        Some(it) if it.allowed_sources.as_ref().is_some_and(|all| !all.iter().any(|it| it == name)) => {
+            "has a RedriveAllowPolicy that does not allow this queue"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(invalid(format!("RedrivePolicy: the dead-letter queue '{target}' {reason}")))
+}
+
+/// Creates a queue, or returns the one that exists, whose attributes may differ. An existing topic of this name becomes the
+/// queue's topic. A call that is interrupted can be repeated.
+pub async fn create(
+    caller: &Caller,
+    name: &str,
+    attributes: Attributes,
+    tags: BTreeMap<String, String>,
+) -> Result<Queue, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).describes(name)?;
+    caller.confirm_metadata().await?;
+    if let Some(queue) = Queue::lookup(caller, name) {
+        return Ok(queue);
+    }
+    let now_ms = broker.clock.now_ms();
+    let mut definition =
+        Definition { attributes, tags, created_ms: now_ms, modified_ms: now_ms, is_adopted: false };
+    check(caller, name, None, &definition)?;
+    let attributes = &definition.attributes;
+    match broker.partitions.topic(name) {
+        Some(topic) => check_adoption(caller, &topic, attributes)?,
+        None => AccessCheck::new(broker, context).creates(name)?,
+    }
+    feature_levels::raise(broker, (SQS, 1)).await?;
+    let is_new = broker.partitions.topic(name).is_none() && create_topic(caller, name, attributes).await?;
+    let topic = topics::find(caller, name, false).await?;
+    if !is_new {
+        check_adoption(caller, &topic, attributes)?;
+    }
+    definition.is_adopted = !is_own(&topic, attributes);
+    if let Err(error) = named::reserve_group(broker, &topic).await {
+        if is_new && error.error == ErrorCode::DuplicateResource {
+            // If this fails, the next attempt uses the topic.
+            let _ = topics::delete(&Caller::of(broker), name).await;
+        }
+        return Err(error);
+    }
+    // If another call has defined the queue first, its definition stays.
+    define(caller, topic.id(), None, Some(&definition)).await?;
+    find_current(caller, name).await
+}
+
+/// Returns false if a concurrent call has created the topic.
+async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<bool, ServiceError> {
+    let configs = topic_configs(name, attributes).map(|(name, value)| (name.into(), Some(value.into())));
+    let spec = TopicSpec {
+        name: name.into(),
+        num_partitions: 1,
+        replication_factor: -1,
+        assignments: Vec::new(),
+        configs: configs.collect(),
+    };
+    match topics::create(caller, spec).await {
+        Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
+            caller.confirm_metadata().await.map(|()| false)
+        }
+        created => created.map(|_| true),
+    }
+}
+
+/// Whether `create` has made the topic, in this call or in one that was interrupted.
+fn is_own(topic: &Topic, attributes: &Attributes) -> bool {
+    topic_configs(topic.name(), attributes)
+        .all(|(name, value)| topic.info.configs.get(name).is_some_and(|it| it == value))
+}
+
+fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Result<(), ServiceError> {
+    let (access, name) = (AccessCheck::new(&caller.broker, &caller.context), &**topic.name());
+    if is_own(topic, attributes) {
+        return Ok(access.creates(name)?);
+    }
+    access.reads(name).and_then(|()| access.require_group_read(name))?;
+    access.require(Operation::AlterConfigs, (ResourceType::Topic, name))?;
+    let reason = match &topic.config {
+        _ if topic.is_internal() || name.starts_with("__") => "is internal",
+        config if config.has_jobs => "holds jobs",
+        config if attributes.fifo.is_some() && !config.has_key_index => {
+            "has no key index, which a FIFO queue needs"
+        }
+        _ => return Ok(()),
+    };
+    Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
+}
+
+/// Changes the attributes or tags of a queue. `change` may be called more than once.
+pub async fn alter<E: From<ServiceError>>(
+    caller: &Caller,
+    name: &str,
+    change: impl Fn(&mut Definition) -> Result<(), E>,
+) -> Result<(), E> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    access.require(Operation::AlterConfigs, (ResourceType::Topic, name)).map_err(ServiceError::from)?;
+    byte_rate::throttle(caller, Quota::Mutation).await;
+    let retries = RetryBackoff::new();
+    loop {
+        let Queue { topic, definition } = find_current(caller, name).await?;
+        let mut next = definition.clone();
+        change(&mut next)?;
+        if next.attributes != definition.attributes {
+            next.modified_ms = caller.broker.clock.now_ms();
+        }
+        check(caller, name, Some(&definition.attributes), &next)?;
+        if next == definition || define(caller, topic.id(), Some(&definition), Some(&next)).await? {
+            byte_rate::charge(caller, Quota::Mutation, usize::from(next != definition));
+            return Ok(());
+        }
+        retries
+            .back_off(ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue"))
+            .await?;
+    }
+}
+
+/// Deletes a queue with its topic and its share group. An adopted topic and the group's progress stay.
+pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    let retries = RetryBackoff::new();
+    loop {
+        let Queue { topic, definition } = find_current(caller, name).await?;
+        if !definition.is_adopted {
+            topics::delete(caller, name).await?;
+            let delete = Call::Amqp(AmqpCall::DeleteGroup { group: name.to_owned(), topic_id: topic.id() });
+            // A group that stays has no progress, and a new queue of this name can use it.
+            let _ = delete.send_with_retries::<()>(&caller.broker, RouteTarget::Coordinator(name)).await;
+            return Ok(());
+        }
+        AccessCheck::new(&caller.broker, &caller.context)
+            .require(Operation::AlterConfigs, (ResourceType::Topic, name))?;
+        if define(caller, topic.id(), Some(&definition), None).await? {
+            return Ok(());
+        }
+        retries.back_off(ErrorCode::RequestTimedOut.into()).await?;
+    }
+}

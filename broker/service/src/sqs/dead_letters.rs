@@ -1,0 +1,72 @@
+//! Moves failed messages to the dead-letter queue of a redrive policy.
+
+use std::sync::Arc;
+
+use alluvium_formats::sqs;
+use alluvium_security::log_limit::LineLimit;
+
+use super::definition::Definition;
+use crate::{
+    append::api::{append, validate_record, wait_for_quota},
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    keys::checks::ID,
+    queues::{
+        dead_letters::{Dead, dead_letter, read},
+        hosted::HostedQueue,
+    },
+    schemas::validation::check_records,
+};
+
+/// Moves the first records of `dead` to the dead-letter queue of an SQS queue. Returns the number of entries handled, and the
+/// offsets of those that were moved. The others have to stay in their queue, because the target is missing or rejects them.
+pub(crate) async fn write_to_queue(
+    broker: &Arc<Broker>,
+    queue: &HostedQueue,
+    target: &str,
+    dead: &[Dead],
+) -> Result<(usize, Vec<i64>), ServiceError> {
+    static LINES: LineLimit = LineLimit::new(1);
+    let target = broker
+        .partitions
+        .topic(target)
+        .filter(|it| Definition::of(&broker.node.metadata(), it.id()).is_some());
+    let Some(target) = target else { return Ok((dead.len(), Vec::new())) };
+    let ((found, next), (topic, index)) = (read(queue, dead).await?, queue.id());
+    let (mut offsets, mut letters) = (Vec::new(), Vec::new());
+    for mut record in found {
+        let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];
+        sqs::keep_identity(&mut record, topic);
+        let mut letter = [dead_letter(queue, dead, Some(record), None)];
+        // A FIFO queue then stores the letter once, even if this write is repeated.
+        let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
+        letter[0].headers.extend(target.config.has_key_index.then(id));
+        let mut checked = validate_record(&target, &letter[0], broker.clock.now_ms());
+        if checked.is_ok() && target.config.schemas.validates_any() {
+            checked = check_records(broker, &target, &letter).await;
+        }
+        match checked {
+            Ok(()) => {
+                offsets.push(dead.offset);
+                letters.extend(letter);
+            }
+            Err(error) if error.error.is_retriable() => return Err(error),
+            Err(ServiceError { reason, .. }) => {
+                if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+                    tracing::warn!(
+                        queue = queue.group,
+                        offset = dead.offset,
+                        suppressed,
+                        "a message stays in its queue, because the dead-letter queue rejects it: {reason}"
+                    );
+                }
+            }
+        }
+    }
+    let caller = Caller::of(broker);
+    let appended = append(&caller, wait_for_quota(&caller).await, &target, &letters, None).await?;
+    appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    broker.metrics.dead_letters.inc_by(letters.len() as u64);
+    Ok((dead.partition_point(|it| it.offset < next), offsets))
+}

@@ -1,0 +1,163 @@
+//! Deletes topics. Their files are removed in the background.
+
+use std::{collections::HashMap, sync::Arc};
+
+use alluvium_protocol::{ErrorCode, Str};
+use replication::metadata::{
+    MetadataImage, TopicInfo,
+    access::acl::{
+        Operation::{Delete, Describe},
+        ResourceType::Topic,
+    },
+};
+use tokio::time::Instant;
+
+use super::{MutationOptions, Mutations, Results, TopicRef, mutation, remote};
+use crate::{
+    access::AccessCheck,
+    broker::Broker,
+    caller::Caller,
+    context::Context,
+    error::ServiceError,
+    items::{deadline_after, single, split_denied, with_api},
+    rpc::kafka::on_controller,
+    tasks,
+};
+
+/// Deletes one topic. Unlike [`delete_topics`], it rejects internal topics and always requires DESCRIBE on the topic.
+pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    if super::find(caller, name, false).await?.is_internal() {
+        return Err(ServiceError::new(ErrorCode::PolicyViolation, format!("topic '{name}' is internal")));
+    }
+    let topics = vec![TopicRef::named(name.into())];
+    let operation = |Caller { broker, context }| async move {
+        single(delete_topics(&broker, &context, topics, MutationOptions::default()).await.results)
+    };
+    with_api(caller, "DeleteTopics", 5).run(operation).await
+}
+
+/// Requires DESCRIBE and DELETE on each topic, or DELETE on the cluster.
+pub async fn delete_topics(
+    broker: &Arc<Broker>,
+    context: &Context,
+    topics: Vec<TopicRef>,
+    options: MutationOptions,
+) -> Mutations<TopicRef> {
+    let access = AccessCheck::new(broker, context);
+    let (topics, denied) =
+        split_denied(topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
+    let request = || remote::delete_topics(&topics, options.timeout_ms);
+    let local = delete_locally(broker, &topics, options.timeout_ms);
+    let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;
+    results.extend(denied);
+    Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
+}
+
+/// Authorizes the deletion of one topic. If this node does not know the topic ID, it cannot check the ACLs, so it
+/// rejects the request. Forwarding the request would be unsafe: a controller that knows the ID but has no authorizer
+/// would delete the topic unchecked.
+fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> Result<(), ErrorCode> {
+    let image = access.broker.node.metadata();
+    let name = match (&topic.name, image.topics_by_id.get(&topic.id)) {
+        (Some(name), _) => name.as_str(),
+        (None, Some(info)) => &info.name,
+        (None, None) if access.is_checked() && !topic.id.is_nil() => {
+            return Err(ErrorCode::UnknownTopicId);
+        }
+        (None, None) => return Ok(()),
+    };
+    access.require_or_cluster(Describe, (Topic, name), Delete)?;
+    match (access.require_or_cluster(Delete, (Topic, name), Delete), access.partitions_of(name)) {
+        (Err(_), None) => Err(ErrorCode::UnknownTopicOrPartition),
+        (allowed, partitions) => allowed.and_then(|()| mutation::charge(access, partitions, strict_quota)),
+    }
+}
+
+async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i32) -> Results<TopicRef> {
+    let deadline = deadline_after(timeout_ms);
+    let image = broker.node.metadata();
+    let identity =
+        |topic: &TopicRef| find(&image, topic).map_or_else(|_| topic.clone(), |it| name_and_id(&it));
+    let mut entries: HashMap<_, Vec<_>> = HashMap::new();
+    for topic in topics {
+        entries.entry(identity(topic)).or_default().push(topic);
+    }
+    let mut lookups = Vec::new();
+    for topic in topics {
+        // A topic listed twice (even once by name and once by ID) gets only one result.
+        let key = identity(topic);
+        let Some(same) = entries.remove(&key) else { continue };
+        let found = if !broker.config.delete_topics {
+            Err(ServiceError::new(ErrorCode::TopicDeletionDisabled, "delete.topic.enable is false"))
+        } else if same.len() > 1 {
+            Err(ServiceError::invalid("duplicate topic in the request"))
+        } else {
+            find(&image, topic)
+                .and_then(|info| crate::schemas::require_unowned(broker, info.id).map(|()| info))
+        };
+        // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
+        lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
+    }
+    let found = lookups.iter().filter_map(|(_, found)| found.as_ref().ok()).cloned().collect();
+    let mut deleted = delete_all(broker, found, deadline).await.into_iter();
+    let results = lookups.into_iter().map(|(topic, found)| {
+        match found.and_then(|info| deleted.next().unwrap_or(Ok(())).map(|()| info)) {
+            Ok(info) => (name_and_id(&info), Ok(())),
+            Err(error) => (topic, Err(error)),
+        }
+    });
+    results.collect()
+}
+
+fn name_and_id(info: &TopicInfo) -> TopicRef {
+    TopicRef { name: Some(Str::from(&*info.name)), id: info.id }
+}
+
+fn find(image: &MetadataImage, topic: &TopicRef) -> Result<Arc<TopicInfo>, ServiceError> {
+    match (&topic.name, topic.id.is_nil()) {
+        (Some(name), true) => image.topics.get(name.as_str()).cloned().ok_or_else(|| {
+            ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
+        }),
+        (None, false) => image
+            .topics_by_id
+            .get(&topic.id)
+            .cloned()
+            .ok_or_else(|| ServiceError::new(ErrorCode::UnknownTopicId, "unknown topic ID")),
+        _ => Err(ServiceError::invalid("specify either a topic name or a topic ID")),
+    }
+}
+
+async fn delete_all(
+    broker: &Arc<Broker>,
+    topics: Vec<Arc<TopicInfo>>,
+    deadline: Instant,
+) -> Vec<Result<(), ServiceError>> {
+    let count = topics.len();
+    // Spawn a task so that deletion continues if the client disconnects or the request times out.
+    let deletion = tasks::spawn({
+        let broker = Arc::clone(broker);
+        async move {
+            let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;
+            // Clean up even after an error, because the deletion may already have been written to the metadata log.
+            let image = broker.node.metadata();
+            for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
+                broker.groups.topic_deleted(&broker, &info.name, info.id);
+                broker.transactions.topic_deleted(info.id);
+            }
+            deleted
+        }
+    });
+    let error = match tokio::time::timeout_at(deadline, deletion).await {
+        Ok(Ok(deleted)) => {
+            return deleted.into_iter().map(|result| result.map_err(Into::into)).collect();
+        }
+        Err(_) => ServiceError::new(
+            ErrorCode::RequestTimedOut,
+            "timed out; topic deletion continues in the background",
+        ),
+        Ok(Err(_)) => {
+            ServiceError::new(ErrorCode::UnknownServerError, "topic deletion was aborted; see the broker log")
+        }
+    };
+    vec![Err(error); count]
+}

@@ -1,0 +1,121 @@
+//! Advances the log start offsets of partitions.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic},
+};
+use futures_util::future::join_all;
+use log_store::config::CleanupPolicy;
+use replication::metadata::access::acl::{Operation::Delete, ResourceType};
+use tokio::time::Instant;
+
+use crate::{
+    access::{AccessCheck, authorize_topics},
+    broker::Broker,
+    caller::{Caller, only},
+    context::Context,
+    error::{HasErrorCode, ServiceError},
+    items::{deadline_after, with_api},
+    partitions::Topic,
+    rpc::routing::RouteTarget,
+};
+
+const HIGH_WATERMARK: i64 = -1;
+
+/// For each partition of a topic: its index, and its new log start offset or an error.
+pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
+
+/// Deletes the records before the given offset in each partition. The pairs in `topics` are (partition, offset), and
+/// offset -1 means the high watermark. Requires DELETE on each topic.
+pub async fn delete_records(
+    broker: &Broker,
+    context: &Context,
+    topics: Vec<(Str, Vec<(i32, i64)>)>,
+    timeout_ms: i32,
+) -> Vec<(Str, LogStartOffsets)> {
+    let access = AccessCheck::new(broker, context);
+    let may_delete = |name: &str| access.require(Delete, (ResourceType::Topic, name));
+    let (topics, denied) = authorize_topics(topics, |(index, _)| *index, may_delete);
+    let deadline = deadline_after(timeout_ms);
+    let deletions = topics.into_iter().map(|(name, partitions)| async move {
+        let topic = broker.partitions.topic(&name);
+        let topic = topic.as_deref();
+        let partitions = partitions.into_iter().map(|(index, offset)| async move {
+            (index, delete(broker, topic, index, offset, deadline).await)
+        });
+        (name, join_all(partitions).await)
+    });
+    let mut results = join_all(deletions).await;
+    results.extend(denied);
+    results
+}
+
+/// Advances one partition's log start offset and returns the new value.
+async fn delete(
+    broker: &Broker,
+    topic: Option<&Topic>,
+    index: i32,
+    offset: i64,
+    deadline: Instant,
+) -> Result<i64, ErrorCode> {
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = broker.partitions.replica(topic, index)?;
+    if topic.is_internal() {
+        return Err(ErrorCode::InvalidTopicException);
+    }
+    if topic.config.cleanup_policy == (CleanupPolicy { delete: false, compact: true })
+        || topic.config.has_jobs
+    {
+        return Err(ErrorCode::PolicyViolation);
+    }
+    let offset = match offset {
+        HIGH_WATERMARK => partition.offsets().map_err(|error| error.code())?.high_watermark,
+        offset => offset,
+    };
+    match tokio::time::timeout_at(deadline, partition.trim(offset)).await {
+        Ok(trimmed) => trimmed.map_err(|error| error.code()),
+        Err(_) => Err(ErrorCode::RequestTimedOut),
+    }
+}
+
+/// Deletes the records before `offsets` at each partition's leader. Stops at the first partition that fails.
+pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) -> Result<(), ServiceError> {
+    const TIMEOUT_MS: i32 = 5_000;
+    let caller = &with_api(caller, "DeleteRecords", 2);
+    AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
+    if !topic.config.cleanup_policy.delete {
+        return Err(ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed"));
+    }
+    if topic.config.has_jobs {
+        return Err(ServiceError::invalid(
+            "a job topic cannot be trimmed: purge the queue, or lower retention.ms",
+        ));
+    }
+    for (&index, &offset) in offsets {
+        let attempt = |node| async move {
+            let name = Str::from(&**topic.name());
+            if caller.is_local(node) {
+                let local = |Caller { broker, context }| async move {
+                    let results =
+                        delete_records(&broker, &context, vec![(name, vec![(index, offset)])], TIMEOUT_MS);
+                    Ok(only(only(results.await)?.1)?.1.map(drop)?)
+                };
+                return caller.run(local).await;
+            }
+            let partitions = vec![DeleteRecordsPartition { partition_index: index, offset }];
+            let request = DeleteRecordsRequest {
+                topics: vec![DeleteRecordsTopic { name, partitions }],
+                timeout_ms: TIMEOUT_MS,
+            };
+            let topic = only(caller.send(node, &request, 2).await?.topics)?;
+            ServiceError::check(only(topic.partitions)?.error_code, None)
+        };
+        caller
+            .route(RouteTarget::Leader(&topic.info, index), attempt)
+            .await
+            .map_err(|error| error.of(format_args!("{}-{index}", topic.name())))?;
+    }
+    Ok(())
+}
