@@ -49,7 +49,7 @@ use alluvium_service::{
     launch::{Ephemeral, Sockets},
     limits::Limits,
     metrics::{self, Metrics},
-    operations::monitoring::operator::Operator,
+    operations::{monitoring::operator::Operator, queues},
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -314,8 +314,7 @@ async fn serve(
         .resolve_default("http.listen", http.as_ref().map(|it| it.address().to_string()).unwrap_or_default());
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
-    let broker = Arc::new(broker);
-    broker.start();
+    let broker = alluvium_service::startup::start(broker);
     let operator = Operator::new(&broker, &node);
     admin_thread.runtime.spawn(operator.monitor(advertised_url));
     let kafka = KafkaBroker::new(&broker);
@@ -449,9 +448,9 @@ async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     loop {
         let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
         while tokio::time::timeout_at(due, tokio::time::sleep(QUEUE_TRIM_INTERVAL)).await.is_ok() {
-            broker.trim_large_queues(now_ms()).await;
+            queues::trim_large_queues(&broker, now_ms()).await;
         }
-        broker.prepare_retention().await;
+        queues::prepare_retention(&broker).await;
         node.retention(now_ms(), producers).await;
     }
 }

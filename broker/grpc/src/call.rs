@@ -45,7 +45,7 @@ impl User {
         if self.broker.stopping.is_set() {
             return Err(Code::Unavailable.because("the broker is stopping"));
         }
-        match self.context.is_deleted(&self.broker)
+        match self.broker.has_deleted(&self.context)
             || self.expires_ms.is_some_and(|it| self.broker.clock.now_ms() >= it)
         {
             true => Err(Code::Unauthenticated.because("the token has expired, or the user was deleted")),

@@ -66,7 +66,7 @@ impl User {
     /// not expired.
     pub(super) fn may_continue(&self) -> bool {
         !self.broker.stopping.is_set()
-            && !self.context.is_deleted(&self.broker)
+            && !self.broker.has_deleted(&self.context)
             && self.expires_ms.is_none_or(|end| self.broker.clock.now_ms() < end)
     }
 }

@@ -6,7 +6,7 @@ use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
     operations::{
-        read::{Positions, format_cursor, locate},
+        read::{self, Positions, format_cursor, locate},
         topics::{self, Check, TopicSpec, find},
     },
 };
@@ -14,13 +14,14 @@ use axum::{Json, http::StatusCode};
 use replication::PartitionName;
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     Reply, User,
     body::Sent,
+    failure::HttpError,
+    openapi::routes,
+    parameters::Path,
     settings::{Values, values_of},
 };
-use crate::parameters::Path;
-use crate::{failure::HttpError, openapi::routes};
 
 routes! {
     get "/v1/topics" => list_topics,
@@ -115,7 +116,7 @@ pub(super) struct Partition {
 pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
     let topic = find(caller, name, false).await?;
     let all = topics::describe(caller, name).await?.partitions;
-    let offsets = |end| caller.offsets(&topic, (0..all.len() as i32).collect(), end);
+    let offsets = |end| read::offsets(caller, &topic, (0..all.len() as i32).collect(), end);
     let (starts, ends) = (offsets(START).await, offsets(END).await);
     let partitions = all.into_iter().map(|it| Partition {
         partition: it.index,

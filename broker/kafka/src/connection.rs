@@ -611,7 +611,7 @@ impl Connection {
 
     /// Fails if the client's user was deleted.
     fn check_user(&self) -> Result<(), Close> {
-        match self.context.is_deleted(&self.broker) {
+        match self.broker.has_deleted(&self.context) {
             true => Err(Close::Authentication(format!(
                 "the user {:?} was deleted",
                 self.context.principal.name()

@@ -9,9 +9,9 @@ pub mod output;
 
 use std::{ops::Deref, sync::Arc};
 
-use alluvium_service::broker::Broker;
+use alluvium_service::{broker::Broker, rpc::serve_peers};
 
-use crate::api::{fetch::session::Sessions, metadata::cache::MetadataResponseCache};
+use self::api::{fetch::session::Sessions, metadata::cache::MetadataResponseCache};
 
 /// The broker, with the caches that all its Kafka listeners share.
 pub struct KafkaBroker {
@@ -31,7 +31,7 @@ impl KafkaBroker {
             metadata_response_cache: MetadataResponseCache::default(),
         });
         let weak = Arc::downgrade(&kafka);
-        broker.serve_peers(move |context, frame| Some(api::handle_frame(weak.upgrade()?, context, frame)));
+        serve_peers(broker, move |context, frame| Some(api::handle_frame(weak.upgrade()?, context, frame)));
         kafka
     }
 }

@@ -79,7 +79,7 @@ impl Client {
 
     pub(crate) fn check_user(&self) -> Result<(), Reason> {
         let Caller { broker, context } = &self.caller;
-        match context.is_deleted(broker) || self.expires_ms.is_some_and(|it| broker.clock.now_ms() >= it) {
+        match broker.has_deleted(context) || self.expires_ms.is_some_and(|it| broker.clock.now_ms() >= it) {
             true => Err(Code::NotAuthorized.because("the token has expired, or the user was deleted")),
             false => Ok(()),
         }

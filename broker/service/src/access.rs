@@ -27,6 +27,11 @@ use replication::metadata::access::{
 
 use crate::{broker::Broker, context::Context, error::HasErrorCode};
 
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(quotas::Quotas::new(broker.config.security.quota_burst));
+    broker.set_state(connections::ByUser::default());
+}
+
 pub type Resource<'a> = (ResourceType, &'a str);
 pub const CLUSTER: Resource<'static> = (ResourceType::Cluster, authorizer::CLUSTER);
 

@@ -23,6 +23,7 @@ pub(crate) mod copies;
 pub(crate) mod dead_letters;
 pub(crate) mod depth;
 pub(crate) mod error;
+mod owner;
 mod rates;
 pub(crate) mod reader;
 pub(crate) mod replies;
@@ -32,15 +33,36 @@ pub(crate) mod topology;
 
 use std::sync::{Arc, Mutex};
 
+use prometheus::IntCounter;
 use replication::metadata::{MetadataImage, definitions::Definitions};
 
 use self::{
     rates::Rates,
     topology::{Binding, Name, Topology},
 };
-use crate::{broker::Broker, lock};
+use crate::{append::batcher::LengthCheck, broker::Broker, groups::GroupUser, lock};
 
-#[derive(Default)]
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Amqp {
+        decoded: Default::default(),
+        sessions: Default::default(),
+        replies: Default::default(),
+        exchange_rates: Default::default(),
+        binding_rates: Default::default(),
+        controller: Default::default(),
+        routed: broker
+            .metrics
+            .counter("alluvium_amqp_routed_total", "AMQP messages that were routed to at least one queue"),
+        unroutable: broker
+            .metrics
+            .counter("alluvium_amqp_unroutable_total", "AMQP messages that matched no queue"),
+    });
+    broker.extend::<dyn GroupUser>(&owner::AmqpQueues);
+    broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
+    broker.add_task("AMQP sessions", sessions::watch);
+    broker.add_task("AMQP cleanup", cleanup::run);
+}
+
 pub(crate) struct Amqp {
     /// The definitions that were decoded last, and the result.
     decoded: Mutex<(Definitions, Arc<Topology>)>,
@@ -49,6 +71,8 @@ pub(crate) struct Amqp {
     pub(crate) exchange_rates: Rates<Name>,
     pub(crate) binding_rates: Rates<Arc<Binding>>,
     controller: controller::State,
+    routed: IntCounter,
+    unroutable: IntCounter,
 }
 
 impl Amqp {
@@ -63,6 +87,6 @@ impl Amqp {
 }
 
 /// This node's view, which may be stale. `sessions::current_topology` returns one that is not.
-pub(crate) fn topology(broker: &Broker) -> Arc<Topology> {
-    broker.amqp.topology_of(&broker.node.metadata())
+pub(crate) fn known_topology(broker: &Broker) -> Arc<Topology> {
+    broker.state::<Amqp>().topology_of(&broker.node.metadata())
 }

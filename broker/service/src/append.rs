@@ -4,3 +4,10 @@ pub mod api;
 pub(crate) mod batcher;
 pub(crate) mod delivery_headers;
 pub(crate) mod shared_batches;
+
+use crate::broker::Broker;
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(batcher::Batcher::default());
+    broker.set_state(shared_batches::SharedBatches::default());
+}

@@ -1,40 +1,27 @@
 //! The state that all modules share.
 
 pub(crate) mod options;
-mod tasks;
+mod registry;
 
-use std::{
-    collections::HashSet,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use alluvium_config::Config;
 use alluvium_protocol::Str;
+use alluvium_tracing::Exporter;
 pub use options::node_options;
 use replication::{Node, metadata::BrokerInfo};
 
+use self::registry::Registry;
 pub use crate::context::Context;
 use crate::{
-    access::quotas::Quotas,
-    amqp::Amqp,
-    clock::Clock,
-    groups::Groups,
-    keys::Keys,
-    limits::Limits,
-    memory::{Budget, state::StateMemory},
-    metrics::Metrics,
-    monitoring::Monitor,
-    partitions::Partitions,
-    queues::Queues,
-    schemas::Schemas,
+    clock::Clock, limits::Limits, memory::Budget, metrics::Metrics, partitions::Partitions,
     stopping::Stopping,
-    transactions::Transactions,
 };
 
-/// State shared by all request handlers. There is one per server.
+/// There is one per server. The state of a single module is found with `Broker::state`.
 pub struct Broker {
     pub config: Config,
     /// Wall and monotonic time.
@@ -44,52 +31,23 @@ pub struct Broker {
     /// Looks up partitions by topic name or topic ID.
     pub(crate) partitions: Partitions,
     pub metrics: Metrics,
-    /// The history and status that the console shows.
-    pub(crate) monitor: Monitor,
     /// Limits the memory used by client requests and responses.
     pub budget: Budget,
-    /// Limits the memory used by coordinator state.
-    pub(crate) state_memory: StateMemory,
-    /// Limits the memory used by the replicas' producer state.
-    pub(crate) producer_memory: StateMemory,
-    /// Connections of each authenticated user.
-    pub(crate) user_connections: crate::access::connections::ByUser,
-    /// Allows only one topic creation at a time. The mutex is locked before the check against OS resource limits, and
-    /// held until the new topics exist. Otherwise concurrent creations could together exceed the limits.
-    pub(crate) creations: tokio::sync::Mutex<()>,
-    /// The topics that a request to this node is creating.
-    pub(crate) claimed_creations: Mutex<HashSet<String>>,
     /// Operating system resource limits.
     pub limits: Limits,
     /// The advertised address of each listener, in configuration order.
     pub endpoints: Vec<Endpoint>,
     /// The shutdown signal.
     pub stopping: Arc<Stopping>,
-    /// The consumer groups that this node coordinates.
-    pub(crate) groups: Groups,
-    /// The share group (queue) state of the partitions that this node leads.
-    pub(crate) queues: Queues,
-    /// The key indexes of the partitions that this node leads.
-    pub(crate) keys: Keys,
-    /// The state that the AMQP connections of this node share.
-    pub(crate) amqp: Amqp,
-    pub(crate) mqtt: crate::mqtt::Mqtt,
-    /// The appends of AMQP and MQTT that are on their way.
-    pub(crate) lanes: crate::append::batcher::Lanes,
-    pub(crate) shared_batches: crate::append::shared_batches::SharedBatches,
-    pub(crate) schemas: Schemas,
-    /// The transactions that this node coordinates.
-    pub(crate) transactions: Transactions,
     /// Counts the calls of [`Broker::worker`].
     next_worker: AtomicUsize,
-    /// Tracks client quota usage.
-    pub(crate) quotas: Quotas,
+    registry: Registry,
     /// Set with `otlp.endpoint`.
     pub(crate) exporter: Option<alluvium_tracing::Exporter>,
 }
 
 impl Broker {
-    /// Creates the shared state. `node` must already be running.
+    /// Creates the shared state. `node` must already be running. `startup::start` completes it.
     pub fn new(
         config: Config,
         clock: Clock,
@@ -103,24 +61,9 @@ impl Broker {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             exporter: self::options::exporter(&config, &metrics),
             metrics,
-            monitor: Monitor::default(),
             budget: Budget::new(crate::limits::memory_budget(&config)),
-            mqtt: crate::mqtt::Mqtt::new(crate::limits::memory_budget(&config)),
-            state_memory: StateMemory::new(crate::limits::coordinator_memory(&config)),
-            producer_memory: StateMemory::new(crate::limits::coordinator_memory(&config) / 2),
-            user_connections: Default::default(),
-            creations: tokio::sync::Mutex::default(),
-            claimed_creations: Mutex::default(),
-            groups: Groups::new(&config, &node),
-            queues: Queues::default(),
-            keys: Keys::default(),
-            amqp: Amqp::default(),
-            lanes: Default::default(),
-            shared_batches: Default::default(),
-            schemas: Schemas::default(),
-            transactions: Transactions::new(&config),
             next_worker: AtomicUsize::new(0),
-            quotas: Quotas::new(config.security.quota_burst),
+            registry: Registry::default(),
             config,
             clock,
             node,
@@ -128,6 +71,20 @@ impl Broker {
             endpoints,
             stopping,
         }
+    }
+
+    /// Whether the client's user or access key has been deleted since it authenticated.
+    pub fn has_deleted(&self, client: &Context) -> bool {
+        client.stored_user.as_ref().is_some_and(|user| {
+            let access = &self.node.metadata().access;
+            user.is_deleted(access)
+                || client.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
+        })
+    }
+
+    /// Sends the spans that are still buffered, and blocks for at most half a second.
+    pub fn stop_tracing(&self) {
+        self.exporter.iter().for_each(Exporter::stop);
     }
 
     /// A runtime for an operation that did not arrive on a Kafka connection. The workers take turns.

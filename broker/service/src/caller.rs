@@ -47,7 +47,7 @@ impl Caller {
         T: Send + 'static,
         F: Future<Output = Result<T, ServiceError>> + Send + 'static,
     {
-        if self.context.is_deleted(&self.broker) {
+        if self.broker.has_deleted(&self.context) {
             return Err(ErrorCode::ClusterAuthorizationFailed.into());
         }
         tasks::run_on(self.broker.worker(), operation(self.clone()))

@@ -7,8 +7,6 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use alluvium_protocol::Str;
 use alluvium_security::{Principal, StoredUser};
 
-use crate::broker::Broker;
-
 /// The header fields and connection details of a request.
 #[derive(Clone, Debug)]
 pub struct Context {
@@ -52,15 +50,6 @@ impl Context {
             true => self.peer.ip().to_string(),
             false => self.principal.as_str().to_owned(),
         }
-    }
-
-    /// Whether the client's user or access key has been deleted since it authenticated.
-    pub fn is_deleted(&self, broker: &Broker) -> bool {
-        self.stored_user.as_ref().is_some_and(|user| {
-            let access = &broker.node.metadata().access;
-            user.is_deleted(access)
-                || self.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
-        })
     }
 
     /// The context of a connection that has sent nothing yet.

@@ -13,7 +13,7 @@
 //! `COMMIT_TIMEOUT`, but the state is kept, because the append may still commit.
 //!
 //! The state is valid for one leader epoch. It is discarded as soon as that epoch ends, and a new leader loads it without
-//! waiting for a request (`groups::follow_cluster`).
+//! waiting for a request (`kinds::follow_cluster`).
 //!
 //! The log's size is limited by *rewrites* instead of compaction. When the log grows beyond `rewrite_above`, the
 //! coordinator appends a snapshot of its live state as ordinary records. Once the whole snapshot is committed, the
@@ -23,6 +23,7 @@
 //! Invariants: records are appended in operation order (under the same lock); no response exposes uncommitted state;
 //! only one task at a time loads a partition.
 
+pub(crate) mod kinds;
 mod load;
 pub(crate) mod memory;
 
@@ -52,7 +53,10 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, clock::Clock, context::Context, partitions::Lookup, tasks};
+use crate::{
+    broker::Broker, clock::Clock, context::Context, limits::coordinator_memory, memory::state::StateMemory,
+    partitions::Lookup, tasks,
+};
 
 /// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);
@@ -74,6 +78,13 @@ const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
 /// Delay before reloading after the coordinator's task panics. It is long because every panic is logged.
 const PANIC_DELAY: Duration = Duration::from_secs(10);
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(memory::CoordinatorMemory(StateMemory::new(coordinator_memory(&broker.config))));
+    if broker.config.peers.is_some() {
+        broker.add_task("coordinator loading", kinds::follow_cluster);
+    }
+}
 
 /// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory. They
 /// return records that describe their changes, which the coordinator runtime (`Host`) appends to the log. Replaying

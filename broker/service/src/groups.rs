@@ -22,10 +22,11 @@ use consumer_groups::{
     Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, Token,
     request::{OffsetCommit, Rebalance},
 };
+use futures_util::future::BoxFuture;
 use log_store::config::LogConfig;
 use replication::{
     Node,
-    metadata::{MetadataError, MetadataImage},
+    metadata::{MetadataError, TopicInfo},
 };
 use uuid::Uuid;
 
@@ -35,7 +36,7 @@ use crate::{
     clock::entropy,
     configs::group_settings::NodeCatalog,
     context::Context,
-    coordinators::{Coordinators, Host, Rejection, StateMachine},
+    coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
     error::HasErrorCode,
 };
 
@@ -46,6 +47,27 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 const RECORD_OVERHEAD: usize = 80;
 /// Maximum overhead of storing one batch in a write-ahead log file.
 const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Groups::new(&broker.config, &broker.node));
+    broker.extend::<dyn CoordinatorKind>(&GroupCoordinators);
+    if broker.config.peers.is_some() {
+        broker.add_task("offsets of deleted topics", forget_deleted_topics);
+    }
+}
+
+/// A module that keeps state of its own for groups.
+pub(crate) trait GroupUser: Sync {
+    /// Whether clients may not delete the group.
+    fn needs(&self, _: &Broker, _group: &str) -> bool {
+        false
+    }
+
+    /// Runs on the coordinator, before it responds to the deletion.
+    fn deleted<'a>(&self, _: &'a Arc<Broker>, _group: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+}
 
 /// The consumer groups that this node coordinates.
 #[derive(Debug)]
@@ -137,11 +159,6 @@ impl Groups {
             * (consumer_groups::ENTRY_BYTES + group_id.len())
             * partitions.max(1);
         Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
-    }
-
-    /// The estimated memory used by all groups, in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.coordinators.sum(|it| it.coordinator.memory())
     }
 
     /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
@@ -262,16 +279,6 @@ impl Groups {
         }
     }
 
-    /// Leaves the offsets of a topic that no known record has deleted to [`forget_deleted_topics`].
-    fn topic_missing(&self, broker: &Broker, id: Uuid) {
-        for host in self.coordinators.all(broker) {
-            host.change(|groups, _| {
-                groups.unknown_topics.insert(id);
-                Outcome::default()
-            });
-        }
-    }
-
     /// The committed offsets of all groups and queues. The lag fields are left at zero.
     pub(crate) fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
         let (mut commits, image) = (Vec::new(), broker.node.metadata());
@@ -345,34 +352,29 @@ impl Groups {
     }
 }
 
-/// How often to check for leadership changes and deleted topics.
-const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(200);
+struct GroupCoordinators;
 
-/// Starts a coordinator when this broker becomes leader of the coordinator's partition. Also removes a topic's
-/// committed offsets when the topic is deleted through another broker.
-pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
-    let mut seen = (0, Arc::<MetadataImage>::default());
-    while let Some(broker) = broker.upgrade() {
-        let now = (broker.node.leaders_version(), broker.node.metadata());
-        if !Arc::ptr_eq(&seen.1, &now.1) {
-            let gone =
-                seen.1.topics_by_id.values().filter(|topic| !now.1.topics_by_id.contains_key(&topic.id));
-            for topic in gone {
-                if now.1.has_deleted(topic.id) {
-                    broker.groups.topic_deleted(&broker, &topic.name, topic.id);
-                    broker.transactions.topic_deleted(topic.id);
-                } else {
-                    broker.groups.topic_missing(&broker, topic.id);
-                }
-            }
+impl CoordinatorKind for GroupCoordinators {
+    fn memory(&self, broker: &Broker) -> usize {
+        broker.state::<Groups>().coordinators.sum(|it| it.coordinator.memory())
+    }
+
+    fn load(&self, broker: &Broker) {
+        broker.state::<Groups>().load(broker);
+    }
+
+    fn topic_deleted(&self, broker: &Broker, topic: &TopicInfo) {
+        broker.state::<Groups>().topic_deleted(broker, &topic.name, topic.id);
+    }
+
+    /// Leaves the topic's offsets to [`forget_deleted_topics`].
+    fn topic_missing(&self, broker: &Broker, topic: &TopicInfo) {
+        for host in broker.state::<Groups>().coordinators.all(broker) {
+            host.change(|groups, _| {
+                groups.unknown_topics.insert(topic.id);
+                Outcome::default()
+            });
         }
-        if now.0 != seen.0 {
-            broker.groups.load(&broker);
-            broker.transactions.load(&broker);
-        }
-        seen = now;
-        drop(broker);
-        tokio::time::sleep(METADATA_POLL_INTERVAL).await;
     }
 }
 
@@ -383,7 +385,7 @@ pub(crate) async fn forget_deleted_topics(broker: Weak<Broker>) {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let Some(broker) = broker.upgrade() else { return };
         let mut pending = Vec::new();
-        for host in broker.groups.coordinators.all(&broker) {
+        for host in broker.state::<Groups>().coordinators.all(&broker) {
             let mut unknown = BTreeSet::new();
             host.read(|groups| unknown.clone_from(&groups.unknown_topics));
             pending.extend((!unknown.is_empty()).then_some((host, unknown)));
@@ -559,11 +561,11 @@ pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCo
     }
     match crate::topics::create_with_defaults(broker, CONSUMER_OFFSETS).await {
         Ok(_) => {
-            broker.groups.load(broker);
+            broker.state::<Groups>().load(broker);
             Ok(())
         }
         Err(error) => {
-            broker.groups.creation_failed(&error);
+            broker.state::<Groups>().creation_failed(&error);
             Err((ErrorCode::CoordinatorNotAvailable, error.to_string()))
         }
     }

@@ -21,6 +21,8 @@ pub(crate) mod schedules;
 pub(crate) mod store;
 pub(crate) mod transitions;
 
+use crate::broker::Broker;
+
 pub(crate) const MAX_ID_BYTES: usize = 255;
 
 /// Checks that a job's ID can be a segment of a URL's path.
@@ -35,4 +37,8 @@ pub(crate) fn check_id(id: &[u8]) -> Result<(), String> {
         Ok(_) => return Ok(()),
     };
     Err(format!("a job's ID {reason}"))
+}
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.add_task("schedules", schedules::run);
 }

@@ -40,6 +40,11 @@ use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic, tasks}
 /// How often a replica looks for newly sealed segments.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Keys::default());
+    broker.add_task("key files", build_files);
+}
+
 /// The indexes that are loaded on this node.
 #[derive(Default)]
 pub(crate) struct Keys {
@@ -70,7 +75,7 @@ impl Keys {
         let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
         tasks::spawn_on(indexed.partition.runtime(), async move {
             writer::serve(&broker, &own).await;
-            lock(&broker.keys.loaded).retain(|_, it| !Arc::ptr_eq(it, &own));
+            lock(&broker.state::<Keys>().loaded).retain(|_, it| !Arc::ptr_eq(it, &own));
         });
         Ok(indexed)
     }
@@ -95,8 +100,8 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
         if !broker.node.metadata().features.levels.contains_key(JOBS) {
             continue;
         }
-        let loaded = lock(&broker.keys.loaded).clone();
-        broker.metrics.key_index_bytes.set(broker.keys.memory.used() as i64);
+        let loaded = lock(&broker.state::<Keys>().loaded).clone();
+        broker.metrics.key_index_bytes.set(broker.state::<Keys>().memory.used() as i64);
         let mut replicas = Vec::new();
         for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
             let indexes =

@@ -43,10 +43,6 @@ pub struct Metrics {
     pub retained_bytes: IntGaugeVec,
     /// The memory of the loaded key indexes.
     pub key_index_bytes: IntGauge,
-    /// AMQP messages that were routed to at least one queue.
-    pub amqp_routed: IntCounter,
-    /// AMQP messages that matched no queue.
-    pub amqp_unroutable: IntCounter,
     /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
     /// gRPC calls that have ended, by status code.
@@ -54,12 +50,6 @@ pub struct Metrics {
     /// SQS requests, by action and error.
     pub sqs_requests: IntCounterVec,
     pub mqtt_connections: IntGauge,
-    /// MQTT messages that were published to this broker.
-    pub(crate) mqtt_published: IntCounter,
-    /// MQTT messages that this broker sent to subscribers.
-    pub(crate) mqtt_delivered: IntCounter,
-    /// Offsets that retention deleted before an MQTT session had read them.
-    pub(crate) mqtt_expired: IntCounter,
     /// Spans, by whether they were exported or why not.
     pub(crate) spans: IntCounterVec,
     /// Closed connections, by reason.
@@ -198,14 +188,6 @@ impl Metrics {
             )?,
             retained_bytes,
             key_index_bytes: gauge("alluvium_key_index_bytes", "Estimated memory of the loaded key indexes")?,
-            amqp_routed: counter(
-                "alluvium_amqp_routed_total",
-                "AMQP messages that were routed to at least one queue",
-            )?,
-            amqp_unroutable: counter(
-                "alluvium_amqp_unroutable_total",
-                "AMQP messages that matched no queue",
-            )?,
             http_requests: counters(
                 "alluvium_http_requests_total",
                 "HTTP requests received on http.listen",
@@ -225,18 +207,6 @@ impl Metrics {
             mqtt_connections: gauge(
                 "alluvium_mqtt_connections",
                 "MQTT clients that are connected to this broker",
-            )?,
-            mqtt_published: counter(
-                "alluvium_mqtt_published_total",
-                "MQTT messages that clients published to this broker",
-            )?,
-            mqtt_delivered: counter(
-                "alluvium_mqtt_delivered_total",
-                "MQTT messages that this broker sent to subscribers",
-            )?,
-            mqtt_expired: counter(
-                "alluvium_mqtt_expired_total",
-                "Offsets deleted by retention before an MQTT session had read them",
             )?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
@@ -260,6 +230,13 @@ impl Metrics {
             last_scrape: Mutex::new((Instant::now(), Duration::ZERO)),
             registry,
         })
+    }
+
+    /// Adds a counter that belongs to one module.
+    pub(crate) fn counter(&self, name: &str, help: &str) -> IntCounter {
+        let counter = IntCounter::new(name, help).expect("the metric's name is valid");
+        self.registry.register(Box::new(counter.clone())).expect("the metric's name is unique");
+        counter
     }
 
     /// Records the throttle time imposed after a request to `api`.

@@ -28,6 +28,11 @@ use self::{
     report::TopicLag,
     snapshot::Snapshot,
 };
+use crate::broker::Broker;
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Monitor::default());
+}
 
 #[derive(Default)]
 pub(crate) struct Monitor {

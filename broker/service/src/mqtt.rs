@@ -19,7 +19,29 @@ pub(crate) mod logs;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 
-use crate::{broker::Broker, memory::Budget};
+use prometheus::IntCounter;
+
+use crate::{broker::Broker, limits::memory_budget, memory::Budget};
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Mqtt {
+        connections: Default::default(),
+        hub: Default::default(),
+        retained: Default::default(),
+        member_budget: Budget::new(memory_budget(&broker.config)),
+        published: broker
+            .metrics
+            .counter("alluvium_mqtt_published_total", "MQTT messages that clients published to this broker"),
+        delivered: broker
+            .metrics
+            .counter("alluvium_mqtt_delivered_total", "MQTT messages that this broker sent to subscribers"),
+        expired: broker.metrics.counter(
+            "alluvium_mqtt_expired_total",
+            "Offsets deleted by retention before an MQTT session had read them",
+        ),
+    });
+    broker.add_task("MQTT sessions", coordinator::run);
+}
 
 pub(crate) struct Mqtt {
     pub(crate) connections: connections::Connections,
@@ -28,17 +50,9 @@ pub(crate) struct Mqtt {
     /// For the tasks of shared subscriptions. They last as long as their connections, so in the requests' budget they would make
     /// deliveries wait for memory that is never released.
     pub(crate) member_budget: Budget,
-}
-
-impl Mqtt {
-    pub(crate) fn new(member_bytes: usize) -> Self {
-        Self {
-            connections: Default::default(),
-            hub: Default::default(),
-            retained: Default::default(),
-            member_budget: Budget::new(member_bytes),
-        }
-    }
+    published: IntCounter,
+    delivered: IntCounter,
+    expired: IntCounter,
 }
 
 /// The share group of a shared subscription has its name, `$share/GROUP/FILTER`.

@@ -85,6 +85,11 @@ impl Topic {
         topic_names::is_internal(&self.info.name)
     }
 
+    /// Whether the topic keeps the unfinished records of the share group that has its name.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.config.has_jobs || self.config.awaited_groups.iter().any(|group| **group == **self.name())
+    }
+
     pub(crate) fn required_in_sync(&self, index: i32) -> RequiredInSync {
         let assigned = self.info.partitions.get(index as usize).map_or(1, Vec::len);
         let replicas = assigned - self.info.moving(index).0.len();

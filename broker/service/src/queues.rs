@@ -47,7 +47,7 @@ use consumer_groups::{
     assigned::PartitionId,
     share::queue::{AckType, FetchLimit, RecordMeta, locks::LockTerms, receipts::Settlement},
 };
-use futures_util::future::{Either, select_all};
+use futures_util::future::{BoxFuture, Either, select_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
@@ -58,11 +58,13 @@ use self::{
     sessions::Sessions,
 };
 use crate::{
+    admission::queue_length::QueueLength,
     broker::Broker,
     clock::entropy,
     configs::group_settings::Reset,
     context::Context,
     error::ServiceError,
+    groups::GroupUser,
     lock,
     memory::Budget,
     partitions::{Lookup, TopicCounters},
@@ -73,6 +75,21 @@ use crate::{
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size. A single batch may exceed it.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Queues::default());
+    broker.extend::<dyn GroupUser>(&LoadedQueues);
+    broker.extend::<dyn QueueLength>(&length::NamedQueues);
+    broker.add_task("named queues", named::keep_loaded);
+}
+
+struct LoadedQueues;
+
+impl GroupUser for LoadedQueues {
+    fn deleted<'a>(&self, broker: &'a Arc<Broker>, group: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(calls::notify_leaders(broker, group))
+    }
+}
 
 /// A consumer's acknowledgements, in offset order.
 pub type AckRanges = Vec<(RangeInclusive<i64>, AckType)>;

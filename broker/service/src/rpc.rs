@@ -4,3 +4,5 @@ mod inbound;
 pub(crate) mod kafka;
 pub(crate) mod record;
 pub(crate) mod routing;
+
+pub use inbound::serve_peers;

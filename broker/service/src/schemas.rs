@@ -18,18 +18,18 @@ mod writer;
 
 use std::sync::Arc;
 
-use alluvium_protocol::ErrorCode;
 use alluvium_schemas::registry::Image;
-use uuid::Uuid;
 
 use self::{follower::Follower, threads::Threads};
 pub(crate) use self::{
     follower::{current, current_within},
     writer::change,
 };
-use crate::{broker::Broker, error::ServiceError, partitions::Topic};
+use crate::{broker::Broker, error::ServiceError, partitions::Topic, topics::ownership::registry_topic};
 
-pub(crate) const OWNED: &str = "the topic belongs to the schema registry (schema.registry.owner)";
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Schemas::default());
+}
 
 #[derive(Default)]
 pub(crate) struct Schemas {
@@ -50,26 +50,10 @@ impl Schemas {
     }
 }
 
-pub(crate) fn topic_name(broker: &Broker) -> &str {
-    &broker.config.values["kafkastore.topic"].0
-}
-
 /// The registry's topic. A missing one is confirmed with the controller.
 pub(crate) async fn topic(broker: &Broker) -> Result<Option<Arc<Topic>>, ServiceError> {
-    if broker.partitions.topic(topic_name(broker)).is_none() {
+    if broker.partitions.topic(registry_topic(broker)).is_none() {
         broker.node.confirmed_metadata().await?;
     }
-    Ok(broker.partitions.topic(topic_name(broker)))
-}
-
-/// Under another name, the topic is a mirror's copy with the settings of the original.
-pub(crate) fn is_owned(broker: &Broker, topic: &Topic) -> bool {
-    topic.config.schemas.is_owned && **topic.name() == *topic_name(broker)
-}
-
-pub(crate) fn require_unowned(broker: &Broker, topic: Uuid) -> Result<(), ServiceError> {
-    match broker.partitions.topic_by_id(topic).is_some_and(|it| is_owned(broker, &it)) {
-        true => Err(ServiceError::new(ErrorCode::PolicyViolation, OWNED)),
-        false => Ok(()),
-    }
+    Ok(broker.partitions.topic(registry_topic(broker)))
 }

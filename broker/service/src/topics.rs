@@ -1,8 +1,13 @@
-//! Topic name validation, internal topics, replica placement and topic creation.
+//! Topics: replica placement and creation, also on the broker's own behalf.
 
 pub mod api;
+pub(crate) mod ownership;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 use alluvium_protocol::{
@@ -23,6 +28,19 @@ use crate::{
 
 /// Maximum number of partitions created by one request, as in Kafka.
 pub(crate) const MAX_PARTITIONS: i64 = 10_000;
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Creations::default());
+}
+
+#[derive(Default)]
+struct Creations {
+    /// Held from the check against the operating system's limits until the new partitions exist. Otherwise concurrent
+    /// creations could together exceed the limits.
+    limits: tokio::sync::Mutex<()>,
+    /// The topics that a request to this node is creating.
+    claimed: Mutex<HashSet<String>>,
+}
 
 /// A broker that can receive new replicas: (node ID, rack).
 pub(crate) type Candidate = (i32, Option<String>);
@@ -78,7 +96,7 @@ pub(crate) async fn create_within_limits(
     topics: Vec<NewTopic>,
     validate_only: bool,
 ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
-    let _guard = broker.creations.lock().await;
+    let _guard = broker.state::<Creations>().limits.lock().await;
     let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
     match check_limits(broker, topics.iter().flat_map(|new| &new.partitions), is_offsets) {
         Ok(()) => broker.node.create_topics(topics, validate_only).await,
@@ -98,7 +116,7 @@ pub(crate) async fn add_partitions_within_limits(
     added: Vec<Vec<i32>>,
     is_pinned: bool,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
-    let _guard = broker.creations.lock().await;
+    let _guard = broker.state::<Creations>().limits.lock().await;
     check_limits(broker, added.iter(), false)?;
     broker.node.add_partitions(topic, total, added, is_pinned).await
 }

@@ -3,17 +3,10 @@
 use std::time::SystemTime;
 
 use alluvium_formats::records::json::ProducedRecord;
-use alluvium_tracing::{Exporter, Kind, Parent, Span};
+use alluvium_tracing::{Kind, Parent, Span};
 
 pub use crate::context::trace::RequestTrace;
 use crate::{broker::Broker, clock::entropy, error::ServiceError};
-
-impl Broker {
-    /// Sends the spans that are still buffered, and blocks for at most half a second.
-    pub fn stop_tracing(&self) {
-        self.exporter.iter().for_each(Exporter::stop);
-    }
-}
 
 /// Spans are compared with those of other machines, so they use the system's clock.
 pub(crate) fn now_ns() -> u64 {

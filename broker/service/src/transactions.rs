@@ -31,6 +31,7 @@ use consumer_groups::{
 };
 use futures_util::future::try_join_all;
 use log_store::coverage;
+use replication::metadata::TopicInfo;
 use tokio::task::JoinHandle;
 pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
@@ -38,9 +39,32 @@ pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 use crate::{
     broker::Broker,
     context::Context,
-    coordinators::{Coordinators, Host, Rejection, StateMachine},
+    coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
     feature_levels, lock, tasks, topics,
 };
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Transactions::new(&broker.config));
+    broker.extend::<dyn CoordinatorKind>(&TransactionCoordinators);
+    broker.add_task("transaction markers", watch);
+}
+
+struct TransactionCoordinators;
+
+impl CoordinatorKind for TransactionCoordinators {
+    fn memory(&self, broker: &Broker) -> usize {
+        broker.state::<Transactions>().coordinators.sum(Machine::memory)
+    }
+
+    fn load(&self, broker: &Broker) {
+        broker.state::<Transactions>().load(broker);
+    }
+
+    /// Stops the coordinators if the deleted topic is `__transaction_state`.
+    fn topic_deleted(&self, broker: &Broker, topic: &TopicInfo) {
+        broker.state::<Transactions>().coordinators.end_of(topic.id);
+    }
+}
 
 type Machine = consumer_groups::transactions::Transactions;
 
@@ -115,11 +139,6 @@ impl Transactions {
         Ok(self.coordinators.admit(broker, context, id, |it| it.growth(id))?)
     }
 
-    /// The estimated memory used by all transactional IDs, in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.coordinators.sum(Machine::memory)
-    }
-
     /// Submits a request to every coordinator on this node. Partitions that are still loading yield an error.
     pub(crate) async fn submit_to_all(
         &self,
@@ -143,11 +162,6 @@ impl Transactions {
         Ok(())
     }
 
-    /// Stops the coordinators if the deleted topic is `__transaction_state`.
-    pub(crate) fn topic_deleted(&self, id: uuid::Uuid) {
-        self.coordinators.end_of(id);
-    }
-
     /// Starts loading the `__transaction_state` partitions that this node leads.
     pub(crate) fn load(&self, broker: &Broker) {
         drop(self.coordinators.all(broker));
@@ -166,7 +180,7 @@ impl Transactions {
         }
         let broker = Arc::clone(broker);
         tasks::spawn_on(&broker.worker().clone(), async move {
-            let this = &broker.transactions;
+            let this = broker.state::<Transactions>();
             let mut next = Some(decision);
             loop {
                 if let Some(decision) = next
@@ -262,7 +276,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         waiting.retain(|(_, task)| !task.is_finished());
-        for host in broker.transactions.coordinators.all(&broker) {
+        for host in broker.state::<Transactions>().coordinators.all(&broker) {
             let mut has_decided = false;
             host.read(|machine| has_decided = machine.has_decided());
             if !has_decided || waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host)) {
@@ -274,9 +288,9 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             let broker = Arc::clone(&broker);
             let task = tasks::spawn(async move {
                 if let Ok(Response::Decided(decided)) = response.await {
-                    decided
-                        .into_iter()
-                        .for_each(|decision| broker.transactions.spawn_marker_writes(&broker, decision));
+                    decided.into_iter().for_each(|decision| {
+                        broker.state::<Transactions>().spawn_marker_writes(&broker, decision)
+                    });
                 }
             });
             waiting.push((Arc::downgrade(&host), task));

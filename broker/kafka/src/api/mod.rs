@@ -323,7 +323,7 @@ pub fn names() -> Vec<&'static str> {
 /// Handles a request forwarded by another node and returns the complete response frame, or empty bytes if there is no
 /// response.
 pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
-    if context.is_deleted(&broker) {
+    if broker.has_deleted(&context) {
         return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
     let completions = Arc::default();

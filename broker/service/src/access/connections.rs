@@ -98,7 +98,8 @@ impl Drop for ConnectionSlot {
 }
 
 /// Connection counts per authenticated user.
-pub type ByUser = Mutex<HashMap<String, usize>>;
+#[derive(Default)]
+pub(super) struct ByUser(Mutex<HashMap<String, usize>>);
 
 /// The share of a broker-wide limit that a single user may use: 90%.
 pub fn per_user_limit(max: usize) -> usize {
@@ -122,7 +123,7 @@ impl UserConnectionSlot {
             .config
             .max_connections
             .min(usize::try_from(broker.limits.connections()).unwrap_or(usize::MAX));
-        let mut counts = lock(&broker.user_connections);
+        let mut counts = lock(&broker.state::<ByUser>().0);
         let count = counts.entry(user.as_str().to_owned()).or_default();
         if *count >= per_user_limit(all) {
             return Err(format!(
@@ -137,7 +138,7 @@ impl UserConnectionSlot {
 
 impl Drop for UserConnectionSlot {
     fn drop(&mut self) {
-        let mut counts = lock(&self.broker.user_connections);
+        let mut counts = lock(&self.broker.state::<ByUser>().0);
         if counts.get_mut(&self.user).is_some_and(|count| {
             *count -= 1;
             *count == 0

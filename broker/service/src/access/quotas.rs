@@ -77,7 +77,7 @@ impl<'a> TokenBucket<'a> {
         if access.quotas.is_empty() || context.is_forwarded {
             return None;
         }
-        broker.quotas.find(access, context.principal.name(), &context.client_id, quota)
+        broker.state::<Quotas>().find(access, context.principal.name(), &context.client_id, quota)
     }
 
     /// The token bucket for new connections from an IP address, if it has a quota.
@@ -86,13 +86,13 @@ impl<'a> TokenBucket<'a> {
         let of = |ip| (Entity { ip, ..Entity::default() }, Quota::Connection);
         let key = of(Part::Named(address.to_string().into()));
         let rate = quotas.get(&key).or_else(|| quotas.get(&of(Part::Default)))?.value();
-        Some(Self { quotas: &broker.quotas, key, rate })
+        Some(Self { quotas: broker.state::<Quotas>(), key, rate })
     }
 
     /// The broker-wide token bucket for new connections, if `max.connection.creation.rate` is set.
     fn of_listeners(broker: &'a Broker) -> Option<Self> {
         let rate = broker.config.security.connection_rate?;
-        Some(Self { quotas: &broker.quotas, key: (Entity::default(), Quota::Connection), rate })
+        Some(Self { quotas: broker.state::<Quotas>(), key: (Entity::default(), Quota::Connection), rate })
     }
 
     /// The number of tokens in a full bucket.

@@ -11,10 +11,9 @@ use replication::metadata::access::{
 use uuid::Uuid;
 
 use super::{
-    AccessCheck, CLUSTER, Resource,
+    AccessCheck, CLUSTER,
     quotas::{TokenBucket, throttle_time_ms},
 };
-use crate::configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings};
 
 impl AccessCheck<'_> {
     /// Requires WRITE on the topic.
@@ -61,30 +60,6 @@ impl AccessCheck<'_> {
     pub(crate) fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
         let topic = self.broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
         self.require(Read, (Topic, &topic.info.name))
-    }
-
-    /// Authorizes a config change. Setting a share group's dead-letter topic also requires READ on the group and WRITE
-    /// on that topic, because the broker will write records there on the client's behalf. Enabling
-    /// `errors.deadletterqueue.copy.record.enable` also requires READ on the group.
-    pub(crate) fn alters<'a>(
-        &self,
-        resource: Resource<'_>,
-        changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
-    ) -> Result<(), ErrorCode> {
-        self.require(AlterConfigs, resource)?;
-        let image = self.broker.node.metadata();
-        let now = GroupSettings::of(&self.broker.config, &image, resource.1).without_redrive();
-        for (name, value) in changes.filter(|_| resource.0 == Group) {
-            let value = value.unwrap_or_default().trim();
-            if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
-                self.require(Operation::Read, resource)?;
-                self.require(Operation::Write, (Topic, value))?;
-            }
-            if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
-                self.require(Operation::Read, resource)?;
-            }
-        }
-        Ok(())
     }
 
     /// Authorizes an ACL request. Without an authorizer it fails with SECURITY_DISABLED, so that clients do not assume

@@ -22,7 +22,7 @@ use std::{
 use alluvium_security::log_limit::LineLimit;
 use replication::Partition;
 
-use crate::{broker::Broker, context::Context};
+use crate::{broker::Broker, context::Context, memory::state::StateMemory};
 
 /// Estimated memory per producer entry. It includes the overhead of a half-full hash table, and the copy of the entry
 /// in a snapshot.
@@ -33,6 +33,8 @@ const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
+
+pub(super) struct ProducerMemory(pub(super) StateMemory);
 
 /// A set of local replicas that share a producer state limit.
 struct Pool {
@@ -58,7 +60,8 @@ fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
 /// contains all local replicas. There is also a pool for each limit that this node enforces as a partition leader (see
 /// `quota`).
 fn pools(broker: &Broker) -> Vec<Pool> {
-    let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
+    let (limit, nodes) =
+        (broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
     partitions.retain(|(.., it)| it.producer_count() > 0);
     let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
@@ -88,12 +91,12 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     if producer < 0 || partition.knows_producer(producer) {
         return true;
     }
-    let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
+    let (limit, nodes) = (broker.state::<ProducerMemory>().0.limit(), broker.node.metadata().brokers.len());
     // Conservatively charge the new producer's entry as if it counted against the smallest quota. The next measurement
     // of memory usage replaces this estimate.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || (usage(broker) * limit as f64) as usize;
-    if broker.producer_memory.try_add(&context.user_or_address(), weight, count) {
+    if broker.state::<ProducerMemory>().0.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
@@ -141,7 +144,7 @@ fn expire_marker_only(broker: &Broker) {
     let replicas = broker.node.partitions().into_iter().map(|(.., it)| it);
     expire_idle(
         replicas.filter(|it| it.marker_only_producers() > 0).collect(),
-        broker.producer_memory.limit() / ENTRY_BYTES / 4,
+        broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES / 4,
         |it| it.marker_only_producers(),
         |it, _| it.expire_marker_only_producers(),
     );

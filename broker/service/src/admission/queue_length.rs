@@ -1,8 +1,10 @@
 //! `share.max.records`, the length limit of a named queue. It applies to each partition.
 
+use std::sync::Arc;
+
 use alluvium_protocol::ErrorCode;
 
-use crate::{broker::Broker, configs::group_settings::GroupSettings, error::ServiceError};
+use crate::{broker::Broker, configs::group_settings::GroupSettings, error::ServiceError, partitions::Topic};
 
 pub(crate) fn limit(broker: &Broker, group: &str) -> Option<u64> {
     let image = broker.node.metadata();
@@ -21,4 +23,19 @@ pub(crate) fn check(queue: &str, limit: Option<u64>, length: u64, added: u64) ->
         )),
         None => Ok(()),
     }
+}
+
+pub(crate) trait QueueLength: Sync {
+    /// The unfinished records of the topic's named queue, in a partition that this node leads.
+    fn measure(&self, broker: &Arc<Broker>, topic: &Topic, index: i32) -> Result<u64, ServiceError>;
+}
+
+/// Checks the limit of a topic's named queue, if it has one. With `jobs.enable`, the key index does that.
+pub(crate) fn admit(broker: &Arc<Broker>, topic: &Topic, index: i32, added: u64) -> Result<(), ServiceError> {
+    if topic.config.has_jobs || !topic.has_queue() {
+        return Ok(());
+    }
+    let Some(limit) = limit(broker, topic.name()) else { return Ok(()) };
+    let mut queues = broker.extensions::<dyn QueueLength>().iter();
+    queues.try_for_each(|it| check(topic.name(), Some(limit), it.measure(broker, topic, index)?, added))
 }

@@ -14,20 +14,19 @@ pub use listing::{ListedBinding, ListedExchange, list_exchanges};
 pub use publish::Publication;
 use tokio::sync::watch;
 
+use super::{
+    Amqp,
+    changes::{Change, not_found},
+    sessions::{self, CUT_OFF_TIMEOUT, Token, current_topology},
+    topology::{Queue, Topology},
+};
 pub use crate::amqp::{
     error::{AmqpError, ReplyCode},
     reader::{Delivery, Position, Taken, Verdict},
     replies::{Mailbox, REPLY_QUEUE},
     topology::{Binding, Destination, Exchange, Name},
 };
-use crate::{
-    amqp::{
-        changes::{Change, not_found},
-        sessions::{self, CUT_OFF_TIMEOUT, Token, current_topology},
-        topology::{Queue, Topology},
-    },
-    caller::Caller,
-};
+use crate::caller::Caller;
 
 /// A connection to a virtual host. Its exclusive queues end with it.
 pub struct Session {
@@ -51,10 +50,10 @@ impl Session {
     /// Fails if the connection must end. Call this about once a second.
     pub fn check(&self) -> Result<(), AmqpError> {
         let Caller { broker, context } = &self.caller;
-        if context.is_deleted(broker) {
+        if broker.has_deleted(context) {
             return Err(ReplyCode::ConnectionForced.because("the user was deleted"));
         }
-        if broker.amqp.sessions.is_confirmed_within(CUT_OFF_TIMEOUT) {
+        if broker.state::<Amqp>().sessions.is_confirmed_within(CUT_OFF_TIMEOUT) {
             Ok(())
         } else {
             Err(sessions::cut_off())
@@ -63,7 +62,7 @@ impl Session {
 
     /// Signals when `Subscription::state` may have changed.
     pub fn changes(&self) -> watch::Receiver<()> {
-        self.caller.broker.amqp.sessions.changes.subscribe()
+        self.caller.broker.state::<Amqp>().sessions.changes.subscribe()
     }
 
     pub fn name(&self, name: &str) -> Name {

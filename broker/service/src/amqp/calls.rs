@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
+    Amqp,
     changes::Change,
     cleanup,
     controller::{self, NewQueue},
@@ -14,8 +15,13 @@ use super::{
     topology::Owner,
 };
 use crate::{
-    broker::Broker, caller::Caller, error::ServiceError, groups::api as groups, queues::calls::done,
-    rpc::record::WireRecord, tasks,
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    groups::{Groups, api as groups},
+    queues::calls::done,
+    rpc::record::WireRecord,
+    tasks,
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -65,7 +71,7 @@ impl AmqpCall {
             Self::Apply { offset } => sessions::apply(broker, offset).await.map(done),
             Self::DeleteGroup { group, topic_id } => {
                 let image = broker.node.confirmed_metadata().await?;
-                let is_unused = broker.groups.execute(broker, &group, |groups, _, _| {
+                let is_unused = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
                     let progress =
                         groups.ledger_for(&group, false).map(|it| it.progress_by_partition(&group));
                     Ok(progress.is_ok_and(|it| {
@@ -87,13 +93,15 @@ impl AmqpCall {
                 let gone = Vec::from_iter(sessions::is_gone(broker, owner).then_some(owner));
                 controller::commit(broker, |plan, _| plan.apply(Change::Release(gone))).await.map(with_offset)
             }
-            Self::Rates => Ok(done(broker.amqp.exchange_rates.all())),
+            Self::Rates => Ok(done(broker.state::<Amqp>().exchange_rates.all())),
             Self::BindingRates => {
-                let all = broker.amqp.binding_rates.all();
+                let all = broker.state::<Amqp>().binding_rates.all();
                 Ok(done(Vec::from_iter(all.iter().map(|(binding, rate)| (&**binding, rate)))))
             }
-            Self::HasMailbox(id) => Ok(done(broker.amqp.replies.has(id))),
-            Self::Reply { id, record } => Ok(done(broker.amqp.replies.deliver(broker, id, record))),
+            Self::HasMailbox(id) => Ok(done(broker.state::<Amqp>().replies.has(id))),
+            Self::Reply { id, record } => {
+                Ok(done(broker.state::<Amqp>().replies.deliver(broker, id, record)))
+            }
         }
     }
 }

@@ -11,10 +11,11 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    Amqp,
     changes::Change,
     controller::{commit, try_delete_loose_topic},
+    known_topology,
     sessions::NODE_TIMEOUT,
-    topology,
 };
 use crate::{broker::Broker, lock};
 
@@ -33,11 +34,11 @@ pub(crate) async fn run(broker: Weak<Broker>) {
             clean(&broker, &mut silent_since).await;
         } else {
             silent_since.clear();
-            lock(&broker.amqp.controller.used).clear();
+            lock(&broker.state::<Amqp>().controller.used).clear();
         }
         let pause = if is_used { INTERVAL } else { 8 * INTERVAL };
         tokio::select! {
-            _ = timeout(pause, broker.amqp.controller.changed.notified()) => {}
+            _ = timeout(pause, broker.state::<Amqp>().controller.changed.notified()) => {}
             () = broker.stopping.wait() => return,
         }
     }
@@ -54,13 +55,13 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
         })
         .await;
     }
-    let loose = Vec::from_iter(topology(broker).loose_topics.keys().cloned());
+    let loose = Vec::from_iter(known_topology(broker).loose_topics.keys().cloned());
     let delete = |topic: String| async move { _ = try_delete_loose_topic(broker, &topic).await };
     stream::iter(loose).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
 }
 
 fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
-    let topology = topology(broker);
+    let topology = known_topology(broker);
     let mut silent = BTreeSet::from_iter(topology.owned.keys().map(|it| it.node));
     silent.retain(|node| !broker.node.is_alive(*node));
     silent_since.retain(|node, _| silent.contains(node));
@@ -74,12 +75,13 @@ fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> O
 
 /// Restarts the time after which a queue expires. A consumer that ends before the next round counts as lasting until then.
 pub(super) fn touch(broker: &Broker, topic_id: uuid::Uuid) {
-    lock(&broker.amqp.controller.used).insert(topic_id, Instant::now() + INTERVAL);
+    lock(&broker.state::<Amqp>().controller.used).insert(topic_id, Instant::now() + INTERVAL);
 }
 
 fn ended_queues(broker: &Broker) -> Vec<Change> {
     let (image, now) = (broker.node.metadata(), Instant::now());
-    let (topology, mut used) = (broker.amqp.topology_of(&image), lock(&broker.amqp.controller.used));
+    let (topology, mut used) =
+        (broker.state::<Amqp>().topology_of(&image), lock(&broker.state::<Amqp>().controller.used));
     used.retain(|id, _| image.topics_by_id.contains_key(id));
     let ended = topology.queues.values().filter_map(|queue| {
         let topic_id = queue.storage.topic_id;

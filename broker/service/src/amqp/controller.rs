@@ -16,6 +16,7 @@ use tokio::{sync::Notify, time::Instant};
 use uuid::Uuid;
 
 use super::{
+    Amqp,
     calls::AmqpCall,
     changes::Plan,
     error::{AmqpError, ReplyCode::*},
@@ -25,6 +26,7 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
+    feature_levels,
     queues::{
         api::{AWAITED_GROUPS, QUEUE_TOPIC},
         calls::Call,
@@ -66,14 +68,14 @@ pub(super) async fn commit<T: Send + 'static>(
     let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
     let own = Arc::clone(broker);
     let planned = broker.node.change_definitions(move |image| {
-        let mut plan = Plan::new(&own.amqp.topology_of(image), image.next_offset);
+        let mut plan = Plan::new(&own.state::<Amqp>().topology_of(image), image.next_offset);
         match change(&mut plan, image).and_then(|result| check_limits(&plan, image).map(|()| result)) {
             Ok(result) => (plan.edits, Ok(result)),
             Err(error) => (Vec::new(), Err(error)),
         }
     });
     let result = planned.await.map_err(feature_levels::error_for_broker);
-    broker.amqp.controller.changed.notify_one();
+    broker.state::<Amqp>().controller.changed.notify_one();
     result
 }
 
@@ -125,7 +127,7 @@ fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<I
 
 pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Changed {
     for topic in topic_names(&new) {
-        let _lock = broker.amqp.controller.topic_lock(&topic).lock().await;
+        let _lock = broker.state::<Amqp>().controller.topic_lock(&topic).lock().await;
         delete_loose_topic(broker, &topic).await?;
         let (own, name) = (new.clone(), topic.clone());
         let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
@@ -203,14 +205,16 @@ async fn create_topic(broker: &Arc<Broker>, name: &str) -> Result<Uuid, ServiceE
 
 /// Deletes a loose topic, unless a declaration holds its lock.
 pub(super) async fn try_delete_loose_topic(broker: &Arc<Broker>, topic: &str) -> Result<(), ServiceError> {
-    let Ok(_lock) = broker.amqp.controller.topic_lock(topic).try_lock() else { return Ok(()) };
+    let Ok(_lock) = broker.state::<Amqp>().controller.topic_lock(topic).try_lock() else { return Ok(()) };
     delete_loose_topic(broker, topic).await
 }
 
 /// Deletes a topic and its share group if it is loose. The caller holds its lock.
 async fn delete_loose_topic(broker: &Arc<Broker>, name: &str) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
-    let Some(id) = broker.amqp.topology_of(&image).loose_topics.get(name).copied() else { return Ok(()) };
+    let Some(id) = broker.state::<Amqp>().topology_of(&image).loose_topics.get(name).copied() else {
+        return Ok(());
+    };
     // If the ID is unknown, a Kafka client may have created a topic of this name first.
     let own = image.topics.get(name).filter(|topic| {
         let has_own_configs =

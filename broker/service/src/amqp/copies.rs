@@ -12,6 +12,7 @@ use super::{
     arguments::MAX_TTL_MS,
     depth::depth,
     error::{AmqpError, ReplyCode::PreconditionFailed},
+    known_topology,
     topology::{Queue, Topology},
 };
 use crate::{
@@ -75,7 +76,7 @@ pub(crate) async fn overflow(
     topic: &Topic,
     records: &[ProducedRecord],
 ) -> Result<Vec<usize>, ServiceError> {
-    let queue = super::topology(broker)
+    let queue = known_topology(broker)
         .by_topic
         .get(&**topic.name())
         .filter(|it| it.options.rejects_overflow)

@@ -9,7 +9,7 @@ use alluvium_formats::amqp::message::Message;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::calls::AmqpCall;
+use super::{Amqp, calls::AmqpCall};
 use crate::{broker::Broker, lock, memory::Share, queues::calls::Call, rpc::record::WireRecord};
 
 /// The pseudo-queue that a client consumes. An address is this name, the node and a random number, separated by dots.
@@ -42,7 +42,7 @@ pub struct Mailbox {
 impl Mailbox {
     pub(crate) fn open(broker: &Arc<Broker>) -> Self {
         let (id, (sender, replies)) = (Uuid::new_v4().as_u128(), mpsc::channel(MAX_WAITING));
-        lock(&broker.amqp.replies.0).insert(id, sender);
+        lock(&broker.state::<Amqp>().replies.0).insert(id, sender);
         Self { broker: Arc::clone(broker), id, replies }
     }
 
@@ -58,7 +58,7 @@ impl Mailbox {
 
 impl Drop for Mailbox {
     fn drop(&mut self) {
-        lock(&self.broker.amqp.replies.0).remove(&self.id);
+        lock(&self.broker.state::<Amqp>().replies.0).remove(&self.id);
     }
 }
 

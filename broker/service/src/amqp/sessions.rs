@@ -18,10 +18,11 @@ use tokio::{
 };
 
 use super::{
+    Amqp,
     calls::AmqpCall,
     changes::{Change, Plan},
     error::{AmqpError, ReplyCode},
-    topology,
+    known_topology,
     topology::{Owner, Topology},
 };
 use crate::{
@@ -56,14 +57,14 @@ pub(crate) struct Token {
 impl Token {
     pub(crate) fn new(broker: &Arc<Broker>) -> Self {
         let id = entropy();
-        lock(&broker.amqp.sessions.alive).insert(id);
+        lock(&broker.state::<Amqp>().sessions.alive).insert(id);
         Self { broker: Arc::clone(broker), owner: Owner { node: broker.config.node_id, id } }
     }
 }
 
 impl Drop for Token {
     fn drop(&mut self) {
-        lock(&self.broker.amqp.sessions.alive).remove(&self.owner.id);
+        lock(&self.broker.state::<Amqp>().sessions.alive).remove(&self.owner.id);
     }
 }
 
@@ -71,7 +72,7 @@ impl Drop for Token {
 /// only the controller's opinion counts: this node may itself be cut off, or have been paused.
 pub(crate) fn is_gone(broker: &Broker, Owner { node, id }: Owner) -> bool {
     match node == broker.config.node_id {
-        true => !lock(&broker.amqp.sessions.alive).contains(&id),
+        true => !lock(&broker.state::<Amqp>().sessions.alive).contains(&id),
         false => {
             broker.node.ended_ago(node).is_some()
                 || broker.node.last_heard_ago(node).is_some_and(|it| it > NODE_TIMEOUT)
@@ -102,7 +103,7 @@ pub(crate) fn cut_off() -> AmqpError {
 
 /// The topology, including every change that has been answered on any node.
 pub(crate) async fn current_topology(broker: &Broker) -> Result<Arc<Topology>, AmqpError> {
-    let sessions = &broker.amqp.sessions;
+    let sessions = &broker.state::<Amqp>().sessions;
     if !sessions.is_confirmed_within(LEASE) {
         let confirmed = async {
             while sessions.confirm(broker, LEASE).await.is_err() {
@@ -111,7 +112,7 @@ pub(crate) async fn current_topology(broker: &Broker) -> Result<Arc<Topology>, A
         };
         Box::pin(timeout(CUT_OFF_TIMEOUT, confirmed)).await.map_err(|_| cut_off())?;
     }
-    Ok(topology(broker))
+    Ok(known_topology(broker))
 }
 
 /// Makes a change. One that fails or changes nothing needs no request to the controller.
@@ -155,7 +156,7 @@ pub(super) async fn apply(broker: &Broker, offset: i64) -> Result<(), ServiceErr
             _ => retries.back_off(ErrorCode::RequestTimedOut.into()).await?,
         }
     }
-    broker.amqp.sessions.changes.send_replace(());
+    broker.state::<Amqp>().sessions.changes.send_replace(());
     Ok(())
 }
 
@@ -165,11 +166,11 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         sleep(RENEW_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        let sessions = &broker.amqp.sessions;
+        let sessions = &broker.state::<Amqp>().sessions;
         if !lock(&sessions.alive).is_empty() {
             let _ = timeout(LEASE, sessions.confirm(&broker, RENEW_INTERVAL / 2)).await;
         }
-        let (topology, node) = (topology(&broker), broker.config.node_id);
+        let (topology, node) = (known_topology(&broker), broker.config.node_id);
         if !Arc::ptr_eq(&std::mem::replace(&mut known, Arc::clone(&topology)), &topology) {
             sessions.changes.send_replace(());
         }

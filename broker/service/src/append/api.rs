@@ -1,7 +1,7 @@
 //! Appends records to topics.
 //!
 //! ```text
-//! append: validate, partition, pack -> Caller::produce: route, retry -> Submission -> PendingAppend
+//! append: validate, partition, pack -> produce: route, retry -> Submission -> PendingAppend
 //! ```
 //! Small requests first try to share a batch (`shared_batches`).
 //! A front end whose clients build batches and find the leader themselves starts at `Submission`. It is synchronous,
@@ -58,43 +58,42 @@ pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
     WithinQuota(())
 }
 
-impl Caller {
-    /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch. Charges no quota.
-    pub(crate) async fn produce(
-        &self,
-        topic: &TopicInfo,
-        index: i32,
-        batch: &RecordBatch,
-    ) -> Result<i64, ServiceError> {
-        self.produce_within(RetryBackoff::new(), topic, index, batch).await
-    }
+/// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch. Charges no quota.
+pub(crate) async fn produce(
+    caller: &Caller,
+    topic: &TopicInfo,
+    index: i32,
+    batch: &RecordBatch,
+) -> Result<i64, ServiceError> {
+    produce_within(caller, RetryBackoff::new(), topic, index, batch).await
+}
 
-    async fn produce_within(
-        &self,
-        retries: RetryBackoff,
-        topic: &TopicInfo,
-        index: i32,
-        batch: &RecordBatch,
-    ) -> Result<i64, ServiceError> {
-        let bytes = &batch.to_bytes();
-        self.route_within(retries, RouteTarget::Leader(topic, index), |node| {
-            self.produce_on(node, topic.id, index, bytes.clone())
+async fn produce_within(
+    caller: &Caller,
+    retries: RetryBackoff,
+    topic: &TopicInfo,
+    index: i32,
+    batch: &RecordBatch,
+) -> Result<i64, ServiceError> {
+    let bytes = &batch.to_bytes();
+    caller
+        .route_within(retries, RouteTarget::Leader(topic, index), |node| {
+            produce_on(caller, node, topic.id, index, bytes.clone())
         })
         .await
-    }
+}
 
-    /// One attempt of `produce`.
-    pub(super) async fn produce_on(
-        &self,
-        node: i32,
-        topic: Uuid,
-        index: i32,
-        batch: Bytes,
-    ) -> Result<i64, ServiceError> {
-        match self.is_local(node) {
-            true => self.forwarded().run(|caller| produce_locally(caller, topic, index, batch)).await,
-            false => remote::produce(self, node, topic, index, batch).await,
-        }
+/// One attempt of `produce`.
+pub(super) async fn produce_on(
+    caller: &Caller,
+    node: i32,
+    topic: Uuid,
+    index: i32,
+    batch: Bytes,
+) -> Result<i64, ServiceError> {
+    match caller.is_local(node) {
+        true => caller.forwarded().run(|caller| produce_locally(caller, topic, index, batch)).await,
+        false => remote::produce(caller, node, topic, index, batch).await,
     }
 }
 

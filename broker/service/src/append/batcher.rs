@@ -1,5 +1,5 @@
-//! Appends the messages of AMQP and MQTT. A lane serves one partition, for all connections of this node, and has one batch in flight.
-//! What arrives meanwhile forms the next batch. Each lane is an idempotent producer, so its retries add no duplicates.
+//! Appends the single messages of all connections of this node in batches. Each partition has a writer with one batch in flight,
+//! and what arrives meanwhile forms the next. A writer is an idempotent producer, so its retries add no duplicates.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -10,23 +10,36 @@ use std::{
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
+use futures_util::future::BoxFuture;
 use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
 use tokio::{
     sync::{Notify, SetOnce},
     time::{sleep, timeout},
 };
 
+use super::api::produce;
 use crate::{
-    amqp::copies::overflow, broker::Broker, caller::Caller, clock::entropy, error::ServiceError, lock,
-    partitions::Topic, traces::Appending,
+    broker::Broker, caller::Caller, clock::entropy, error::ServiceError, lock, partitions::Topic,
+    traces::Appending,
 };
 
 /// A message is read with its whole batch, so batches are kept small.
 const BATCH_BYTES: usize = 128 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a lane that waits for disk space looks again.
+/// How often a writer that waits for disk space looks again.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A limit on the records that a topic takes from the batcher, whichever protocol they come from.
+pub(crate) trait LengthCheck: Sync {
+    /// The positions of the records that there is no room for.
+    fn overflow<'a>(
+        &self,
+        broker: &'a Arc<Broker>,
+        topic: &'a Topic,
+        records: &'a [ProducedRecord],
+    ) -> BoxFuture<'a, Result<Vec<usize>, ServiceError>>;
+}
 
 #[derive(Default)]
 struct Outcome {
@@ -45,13 +58,13 @@ struct Batch {
 }
 
 #[derive(Default)]
-struct Lane {
+struct Writer {
     waiting: VecDeque<Batch>,
     arrived: Arc<Notify>,
 }
 
 #[derive(Default)]
-pub(crate) struct Lanes(Mutex<HashMap<PartitionId, Lane>>);
+pub(crate) struct Batcher(Mutex<HashMap<PartitionId, Writer>>);
 
 /// A record that is on its way into its partition.
 pub(crate) struct Ticket {
@@ -89,25 +102,25 @@ pub(crate) fn append(
     protocol: &'static str,
     records: impl IntoIterator<Item = (Arc<Topic>, i32, ProducedRecord)>,
 ) -> Vec<Ticket> {
-    let mut lanes = lock(&broker.lanes.0);
+    let mut writers = lock(&broker.state::<Batcher>().0);
     let tickets = records.into_iter().map(|(topic, index, record)| {
         let id = (topic.id(), index);
-        let lane = lanes.entry(id).or_insert_with(|| {
-            let lane = Lane::default();
+        let writer = writers.entry(id).or_insert_with(|| {
+            let writer = Writer::default();
             // On the thread of a local replica, an append needs no wakeup.
             let replica = broker.partitions.replica(&topic, index).ok();
             let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
-            crate::tasks::spawn_on(runtime, serve(Arc::clone(broker), id, Arc::clone(&lane.arrived)));
-            lane
+            crate::tasks::spawn_on(runtime, serve(Arc::clone(broker), id, Arc::clone(&writer.arrived)));
+            writer
         });
-        lane.push(record, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
+        writer.push(record, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
             Appending::begin(broker, protocol)
         })
     });
     tickets.collect()
 }
 
-impl Lane {
+impl Writer {
     fn push(
         &mut self,
         record: ProducedRecord,
@@ -151,14 +164,14 @@ impl Producer {
     }
 }
 
-/// Runs a lane until it is idle.
+/// Runs a writer until it is idle.
 async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
-    let (mut producer, mut is_idle, lanes) = (Producer::new(), false, &broker.lanes.0);
+    let (mut producer, mut is_idle, writers) = (Producer::new(), false, &broker.state::<Batcher>().0);
     loop {
         let next = {
-            let mut lanes = lock(lanes);
-            match lanes.get_mut(&id).and_then(|lane| lane.waiting.pop_front()) {
-                None if is_idle => return drop(lanes.remove(&id)),
+            let mut writers = lock(writers);
+            match writers.get_mut(&id).and_then(|writer| writer.waiting.pop_front()) {
+                None if is_idle => return drop(writers.remove(&id)),
                 next => next,
             }
         };
@@ -181,7 +194,7 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
         }
         if result.as_ref().is_err_and(|it| it.error.is_retriable()) {
             // The partition is unavailable. Each of the waiting batches would otherwise wait for its own timeout.
-            let waiting = lock(lanes).get_mut(&id).map(|lane| std::mem::take(&mut lane.waiting));
+            let waiting = lock(writers).get_mut(&id).map(|writer| std::mem::take(&mut writer.waiting));
             waiting.into_iter().flatten().for_each(|batch| _ = batch.outcome.rejected.set(result.clone()));
         }
         (_, is_idle) = (outcome.rejected.set(result), false);
@@ -198,7 +211,11 @@ async fn write(
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
     wait_for_space(broker, (topic_id, index), outcome).await?;
-    let rejected = overflow(broker, &topic, records).await?;
+    let mut rejected = Vec::new();
+    for check in broker.extensions::<dyn LengthCheck>() {
+        rejected.extend(check.overflow(broker, &topic, records).await?);
+    }
+    rejected.sort_unstable();
     let fitting = records.iter().enumerate().filter(|(at, _)| rejected.binary_search(at).is_err());
     let fitting = Vec::from_iter(fitting.map(|(_, record)| record));
     if !fitting.is_empty() {
@@ -212,7 +229,7 @@ async fn write(
             // An attempt that is given up may still be stored. The next one has the same sequence number.
             tokio::select! {
                 biased;
-                produced = caller.produce(&topic.info, index, &batch) => {
+                produced = produce(&caller, &topic.info, index, &batch) => {
                     let results = (0..).zip(fitting).map(|(at, record)| (record, index, produced.as_ref().map(|first| first + at)));
                     appending.inspect(|it| it.end(broker, topic.name(), results));
                     return produced.map(|_| rejected);
@@ -235,8 +252,8 @@ async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> 
             ));
         }
         let _ = outcome.blocked.set(());
-        if let Some(lane) = lock(&broker.lanes.0).get(&id) {
-            lane.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
+        if let Some(writer) = lock(&broker.state::<Batcher>().0).get(&id) {
+            writer.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
         }
         sleep(SPACE_INTERVAL).await;
     }

@@ -19,6 +19,7 @@ use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
 use tokio::{sync::oneshot, time::timeout};
 
+use super::api::produce_on;
 use crate::{
     caller::Caller,
     lock,
@@ -74,7 +75,7 @@ pub(super) async fn append(
         && !topic.config.has_key_index
         && !topic.config.waits_for_groups()
         && !context.is_broker_request
-        && !context.is_deleted(broker);
+        && !broker.has_deleted(context);
     if !may_share {
         return None;
     }
@@ -88,7 +89,7 @@ pub(super) async fn append(
     let request =
         Request { records: positions.iter().map(|at| records[*at].clone()).collect(), first_offset };
     {
-        let mut pipelines = lock(&broker.shared_batches.0);
+        let mut pipelines = lock(&broker.state::<SharedBatches>().0);
         let Pipeline { waiting, turn } = pipelines.entry(source.clone()).or_default();
         if waiting.is_empty() {
             tokio::spawn(send(caller.clone(), Arc::clone(&topic.info), source, Arc::clone(turn)).boxed());
@@ -100,7 +101,7 @@ pub(super) async fn append(
 
 /// Appends the waiting requests when it is their turn.
 async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<tokio::sync::Mutex<()>>) {
-    let pipelines = &caller.broker.shared_batches.0;
+    let pipelines = &caller.broker.state::<SharedBatches>().0;
     let held = timeout(MAX_WAIT, turn.lock()).await;
     let mut waiting =
         lock(pipelines).get_mut(&source).map(|it| std::mem::take(&mut it.waiting)).unwrap_or_default();
@@ -123,7 +124,7 @@ async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Ve
     let Ok(node) = RouteTarget::Leader(topic, index).node(&caller.broker).await else { return };
     let now_ms = caller.broker.clock.now_ms();
     let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms)[0].to_bytes();
-    let Ok(mut offset) = caller.produce_on(node, topic.id, index, batch).await else { return };
+    let Ok(mut offset) = produce_on(caller, node, topic.id, index, batch).await else { return };
     if let Some(topic) = caller.broker.partitions.topic_by_id(topic.id) {
         // The leader has counted one request.
         TopicCounters::add(&topic.counters.produce_requests, requests.len() as u64 - 1);

@@ -11,6 +11,7 @@ mod overrides;
 mod remote;
 
 use alluvium_protocol::{ErrorCode, Str};
+pub(crate) use alter::authorize_changes;
 pub use alter::{ConfigValues, alter, alter_configs, replace_configs};
 pub use changes::{ChangeKind, ConfigChange};
 pub use describe::{DescribeOptions, describe, describe_configs};

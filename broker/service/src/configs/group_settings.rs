@@ -303,8 +303,8 @@ impl Reset {
 /// Gives group coordinators access to topic metadata and group settings.
 #[derive(Debug)]
 pub(crate) struct NodeCatalog {
-    pub(super) node: Weak<Node>,
-    pub(super) config: Config,
+    pub(crate) node: Weak<Node>,
+    pub(crate) config: Config,
 }
 
 impl NodeCatalog {

@@ -7,19 +7,21 @@
 use alluvium_security::log_limit::LineLimit;
 
 use super::Rejection;
-use crate::{broker::Broker, context::Context};
+use crate::{broker::Broker, context::Context, memory::state::StateMemory};
+
+pub(super) struct CoordinatorMemory(pub(super) StateMemory);
 
 /// Checks whether a client may add `bytes` of coordinator state.
 pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Rejection> {
     static LINES: LineLimit = LineLimit::new(5);
-    let count = || broker.groups.memory() + broker.transactions.memory();
-    if bytes == 0 || broker.state_memory.try_add(&context.user_or_address(), bytes, count) {
+    let count = || super::kinds::all(broker).map(|it| it.memory(broker)).sum();
+    if bytes == 0 || broker.state::<CoordinatorMemory>().0.try_add(&context.user_or_address(), bytes, count) {
         return Ok(());
     }
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(
             user = ?context.user_or_address(),
-            limit = broker.state_memory.limit,
+            limit = broker.state::<CoordinatorMemory>().0.limit(),
             suppressed,
             "rejected a new group, member, offset or transaction: the coordinators' memory, or this user's share of \
              it, is exhausted. Delete unused groups, or raise queued.max.request.bytes and the memory limit"

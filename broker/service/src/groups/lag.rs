@@ -8,6 +8,7 @@ use std::{
 
 use replication::Partition;
 
+use super::Groups;
 use crate::{broker::Broker, partitions::Lookup};
 
 /// A snapshot of one group's lag on one partition.
@@ -72,13 +73,13 @@ pub(crate) struct Lags {
 /// The lag of every group and queue on every partition with a committed offset. Coordinators are locked only while their offsets
 /// are copied.
 pub(crate) async fn lags(broker: &Broker) -> Lags {
-    let mut lags = broker.groups.commits(broker);
+    let mut lags = broker.state::<Groups>().commits(broker);
     // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
     // committed offset.
     let ends =
         ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
     let now_ms = broker.clock.now_ms();
-    let mut history = broker.groups.ends.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut history = broker.state::<Groups>().ends.0.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = std::mem::take(&mut *history);
     let mut unknown = Vec::new();
     lags.retain_mut(|lag| {

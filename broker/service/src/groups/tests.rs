@@ -42,8 +42,13 @@ fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
         let stopping = Arc::new(Stopping::default());
         let metrics = Metrics::new(&[], fsync_seconds).expect("metrics");
         let mut broker = Broker::new(config, clock, node, Vec::new(), limits, stopping, metrics);
-        broker.groups.load_timeout = timeout;
-        broker.groups.coordinators.panic_delay = Duration::from_millis(10);
+        topics::register(&mut broker);
+        crate::coordinators::register(&mut broker);
+        register(&mut broker);
+        let mut groups = Groups::new(&broker.config, &broker.node);
+        groups.load_timeout = timeout;
+        groups.coordinators.panic_delay = Duration::from_millis(10);
+        broker.set_state(groups);
         let broker = Arc::new(broker);
         test(&broker).await;
         broker.node.shutdown().await;
@@ -210,7 +215,7 @@ fn a_loading_coordinator_reports_load_in_progress() {
         }
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         // Force a loaded coordinator to reload. The reload starts after a delay.
-        let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
+        let host = broker.state::<Groups>().coordinators.of(broker, "g").expect("the coordinator");
         host.wait_until_loaded(LOAD_TIMEOUT).await;
         host.end();
         for (api, code) in codes(broker).await {
@@ -240,7 +245,7 @@ fn requests_wait_for_a_load() {
 fn record_limit_follows_max_message_bytes() {
     with_broker(LOAD_TIMEOUT, async |broker| {
         let topic = topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
-        let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
+        let host = broker.state::<Groups>().coordinators.of(broker, "g").expect("the coordinator");
         host.wait_until_loaded(LOAD_TIMEOUT).await;
         let limit = || {
             let mut limit = 0;
@@ -272,7 +277,7 @@ fn a_coordinator_that_panics_is_loaded_again() {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         until("a commit", async || commit(broker, 7).await == 0).await;
-        let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
+        let host = broker.state::<Groups>().coordinators.of(broker, "g").expect("the coordinator");
         let changing = Arc::clone(&host);
         let changed = tokio::spawn(async move { changing.change(|_, _| panic!("planted")) });
         assert!(changed.await.is_err_and(|error| error.is_panic()));
@@ -296,7 +301,7 @@ fn a_failed_append_discards_the_state() {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         until("a commit", async || commit(broker, 7).await == 0).await;
-        let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
+        let host = broker.state::<Groups>().coordinators.of(broker, "g").expect("the coordinator");
         let fails = async {
             let commit = committing(broker.partitions.topic("t").expect("the topic").info.id, 9);
             host.change(|groups, now_ms| {
@@ -324,7 +329,7 @@ fn a_topic_does_not_inherit_offsets() {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         assert_eq!(commit(broker, 7).await, 0);
         assert_eq!(fetch(broker).await, (0, Some(7)));
-        let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
+        let host = broker.state::<Groups>().coordinators.of(broker, "g").expect("the coordinator");
         host.change(|groups, now_ms| {
             let of_another = Request::OffsetCommit(committing(Uuid::from_u128(1), 9));
             groups.coordinator.handle(of_another, Token(0), 0, now_ms)
@@ -340,12 +345,12 @@ fn a_topic_does_not_inherit_offsets() {
 fn coordinators_stop_when_their_topic_is_deleted() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
-        broker.groups.load(broker);
-        assert_eq!(broker.groups.coordinators.len(), 50);
+        broker.state::<Groups>().load(broker);
+        assert_eq!(broker.state::<Groups>().coordinators.len(), 50);
         let topics = vec![TopicRef::named(CONSUMER_OFFSETS.into())];
         assert!(
             delete_topics(broker, &client(), topics, MutationOptions::default()).await.results[0].1.is_ok()
         );
-        until("an end of the coordinators", async || broker.groups.coordinators.len() == 0).await;
+        until("an end of the coordinators", async || broker.state::<Groups>().coordinators.len() == 0).await;
     });
 }

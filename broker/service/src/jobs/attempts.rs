@@ -36,11 +36,11 @@ use super::{
 use crate::{
     broker::Broker,
     error::ServiceError,
-    keys::index::IndexedPartition,
+    keys::{Keys, index::IndexedPartition},
     lock,
     partitions::local_log,
     queues::{
-        AckRanges, AcquiredBatches,
+        AckRanges, AcquiredBatches, Queues,
         driver::{Rejection, Report},
         hosted::HostedQueue,
         reading,
@@ -119,7 +119,7 @@ fn detached<T: Send + 'static, F: Future<Output = Result<T, ServiceError>> + Sen
 
 impl HostedQueue {
     pub(crate) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
-        let indexed = broker.keys.open(broker, self.id())?;
+        let indexed = broker.state::<Keys>().open(broker, self.id())?;
         if indexed.epoch == self.epoch { Ok(indexed) } else { Err(ErrorCode::NotLeaderOrFollower.into()) }
     }
 
@@ -499,7 +499,7 @@ fn read_jobs(
 }
 
 fn loaded(broker: &Broker, partition: &Partition) -> Option<Arc<HostedQueue>> {
-    let by_group = lock(&broker.queues.by_group);
+    let by_group = lock(&broker.state::<Queues>().by_group);
     by_group.get(&**partition.topic())?.get(&(partition.topic_id(), partition.index())).cloned()
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     broker::Broker,
     error::ServiceError,
-    keys::{entry::Term, index::IndexedPartition},
+    keys::{Keys, entry::Term, index::IndexedPartition},
     queues::calls::done,
     rpc::routing::REQUEST_TIMEOUT,
 };
@@ -49,7 +49,7 @@ impl JobCall {
         broker: &Arc<Broker>,
         partition: PartitionId,
     ) -> Result<Bytes, ServiceError> {
-        let indexed = broker.keys.open(broker, partition)?;
+        let indexed = broker.state::<Keys>().open(broker, partition)?;
         match self {
             Self::Get { id, wait } => read(broker, &indexed, id, Action::Wait(wait)).await.map(done),
             Self::Cancel { id } => read(broker, &indexed, id, Action::Cancel).await.map(done),

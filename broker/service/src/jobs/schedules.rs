@@ -171,7 +171,7 @@ fn catch_up_ms(topic: &Topic) -> i64 {
 }
 
 async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -> Result<(), ServiceError> {
-    let context = context_of(&stored.creator).filter(|it| !it.is_deleted(broker));
+    let context = context_of(&stored.creator).filter(|it| !broker.has_deleted(it));
     let mut context = context.ok_or_else(|| {
         ServiceError::new(
             ErrorCode::TopicAuthorizationFailed,
@@ -206,10 +206,8 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         }
         if is_set_back || image.catalog != catalog {
             catalog = image.catalog.clone();
-            let entries = catalog
-                .iter()
-                .filter(|(_, name, _)| *name != crate::sqs::definition::ENTRY)
-                .filter_map(|(topic, name, value)| {
+            let entries =
+                catalog.iter().filter(|(_, name, _)| is_schedule(name)).filter_map(|(topic, name, value)| {
                     let known = followed.remove(&(topic, name.to_owned())).filter(|it| it.value == value);
                     Some(((topic, name.to_owned()), known.or_else(|| Followed::new(value))?))
                 });
@@ -228,6 +226,11 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         drop((broker, image));
         tokio::time::sleep(Duration::from_millis(pause_ms.unsigned_abs())).await;
     }
+}
+
+/// The catalog entries of other features begin with a slash, which a schedule's name cannot contain.
+fn is_schedule(entry: &str) -> bool {
+    !entry.starts_with('/')
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Keys,
     entry::{self, Term},
     produce::append_records,
 };
@@ -49,7 +50,7 @@ impl KeyCall {
                 append_records(broker, (&topic, id.1), &records).await.map(done)
             }
             Self::Read { key, from, limit, mut max_bytes } => {
-                let indexed = broker.keys.open(broker, id)?;
+                let indexed = broker.state::<Keys>().open(broker, id)?;
                 indexed.synchronize().await?;
                 let hash = indexed.hash(Term::Key(&key));
                 let last = indexed.last(&[hash]).await?[0].map_or(-1, |it| it.offset);

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::index::IndexedPartition;
+use super::{Keys, index::IndexedPartition};
 use crate::{broker::Broker, error::ServiceError, lock};
 
 /// An active segment whose entries take less than this is not rolled, so that segments do not become tiny.
@@ -42,7 +42,7 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>) -> Self {
-        broker.keys.memory.indexes.fetch_add(1, Relaxed);
+        broker.state::<Keys>().memory.indexes.fetch_add(1, Relaxed);
         Self { broker: Arc::clone(broker), indexed: Arc::clone(indexed), held: Mutex::new(0) }
     }
 
@@ -51,7 +51,7 @@ impl Account {
     }
 
     fn is_above_limit(&self) -> bool {
-        self.broker.keys.memory.used() > self.limit()
+        self.broker.state::<Keys>().memory.used() > self.limit()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -62,7 +62,7 @@ impl Account {
     /// Moves the entries of newly sealed segments into files. Seals the active segment too if memory requires it. Blocks.
     pub(super) fn reduce(&self) -> Result<(), ServiceError> {
         let tail_bytes = self.refresh()?;
-        let share = self.limit() / 2 / self.broker.keys.memory.indexes.load(Relaxed).max(1);
+        let share = self.limit() / 2 / self.broker.state::<Keys>().memory.indexes.load(Relaxed).max(1);
         if self.is_above_limit()
             && tail_bytes > share.max(MIN_SHARE)
             && self.indexed.partition.has_disk_space()
@@ -82,7 +82,7 @@ impl Account {
     }
 
     fn set(&self, bytes: usize) {
-        let (used, mut held) = (&self.broker.keys.memory.used, lock(&self.held));
+        let (used, mut held) = (&self.broker.state::<Keys>().memory.used, lock(&self.held));
         used.fetch_add(bytes, Relaxed);
         used.fetch_sub(std::mem::replace(&mut held, bytes), Relaxed);
     }
@@ -91,6 +91,6 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         self.set(0);
-        self.broker.keys.memory.indexes.fetch_sub(1, Relaxed);
+        self.broker.state::<Keys>().memory.indexes.fetch_sub(1, Relaxed);
     }
 }

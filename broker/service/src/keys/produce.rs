@@ -13,15 +13,16 @@ use replication::{Appended, Completion, ReplicationError};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Keys,
     checks::{self, Check, Conflict},
     inbox::{Content, Decision, Duplicate},
     index::IndexedPartition,
 };
 use crate::{
+    admission::queue_length,
     broker::Broker,
     error::{AppendError, ServiceError},
     partitions::{Topic, TopicCounters},
-    queues::length,
 };
 
 /// A job is delivered with its whole batch, so batches of jobs are kept small.
@@ -48,7 +49,7 @@ pub(crate) fn admit(
     let Validated::Whole(batch) = batch else { return Err(too_large()) };
     Ok(Admitted {
         checks: checks::of_batch(topic, index, batch)?,
-        indexed: broker.keys.open(broker, (topic.id(), index))?,
+        indexed: broker.state::<Keys>().open(broker, (topic.id(), index))?,
     })
 }
 
@@ -139,8 +140,8 @@ pub(super) async fn append_records(
             format!("the records of a conditional append must fit into max.message.bytes={max_bytes}");
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }
-    length::admit(broker, topic, index, unique.len() as u64)?;
-    let (indexed, mut placed) = (broker.keys.open(broker, (topic.id(), index))?, Vec::new());
+    queue_length::admit(broker, topic, index, unique.len() as u64)?;
+    let (indexed, mut placed) = (broker.state::<Keys>().open(broker, (topic.id(), index))?, Vec::new());
     for together in chunks.chunks(if in_parallel { 64 } else { 1 }) {
         let appends =
             Vec::from_iter(together.iter().map(|chunk| append_chunk(broker, topic, &indexed, chunk)));

@@ -13,7 +13,7 @@ use crate::lock;
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateMemory {
-    pub(crate) limit: usize,
+    limit: usize,
     usage: Mutex<Usage>,
 }
 

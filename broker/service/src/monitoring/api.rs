@@ -15,6 +15,7 @@ pub use status::{
     BrokerStatus, Brokers, GroupStatus, Groups, Retention, brokers, groups, retention, topic, topics,
 };
 
+use super::{Monitor, calls};
 pub use crate::monitoring::{
     events::{Event, EventKind},
     history::Traffic,
@@ -26,14 +27,13 @@ use crate::{
     broker::Broker,
     caller::Caller,
     lock,
-    monitoring::calls,
 };
 
 /// The recent events of all nodes, newest first.
 pub fn events(caller: &Caller) -> Vec<Event> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
-    let mut events = Vec::from_iter(lock(&caller.broker.monitor.history).events.iter().cloned());
+    let mut events = Vec::from_iter(lock(&caller.broker.state::<Monitor>().history).events.iter().cloned());
     events.retain_mut(|event| match &mut event.kind {
         EventKind::Rebalance { group, .. } => access.is_allowed(Describe, (Group, group)),
         EventKind::Replicas { partitions, .. } => {
@@ -51,12 +51,12 @@ pub fn events(caller: &Caller) -> Vec<Event> {
 
 /// The URL at which browsers reach this broker's HTTP port.
 pub fn own_url(broker: &Broker) -> Option<&str> {
-    broker.monitor.http_url.get().map(String::as_str)
+    broker.state::<Monitor>().http_url.get().map(String::as_str)
 }
 
 /// The HTTP URLs of the other brokers, with their node IDs. Like a broker's Kafka address, they are not secret.
 pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
-    let (image, history) = (broker.node.metadata(), lock(&broker.monitor.history));
+    let (image, history) = (broker.node.metadata(), lock(&broker.state::<Monitor>().history));
     let urls = history.sources.iter().filter(|(node, _)| **node != broker.config.node_id);
     let urls = urls.filter_map(|(node, source)| {
         let (url, peer) = (source.http_url.as_ref()?, image.brokers.get(node)?.peer.as_ref()?);
@@ -82,7 +82,7 @@ fn is_loopback(address: &str) -> bool {
 /// Asks the peers for their URLs if one is not known yet, as in the first seconds of a cluster.
 pub async fn discover_peers(broker: &Broker) {
     let peers = calls::live_peers(broker);
-    if !peers.iter().all(|node| lock(&broker.monitor.history).sources.contains_key(node)) {
+    if !peers.iter().all(|node| lock(&broker.state::<Monitor>().history).sources.contains_key(node)) {
         calls::pull(broker, false).await;
     }
 }

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
+    Monitor,
     history::{History, STEP_MS, Sample, SampleId},
     report,
 };
@@ -49,7 +50,7 @@ impl Call {
     }
 
     pub(crate) async fn respond(self, broker: Arc<Broker>) -> Bytes {
-        let monitor = &broker.monitor;
+        let monitor = broker.state::<Monitor>();
         match self {
             Self::Samples { after } => {
                 let samples =
@@ -58,7 +59,7 @@ impl Call {
                 encode(&Samples { samples, http_url: monitor.http_url.get().cloned(), since_ms })
             }
             Self::History => {
-                let history = move || encode(&*lock(&broker.monitor.history));
+                let history = move || encode(&*lock(&broker.state::<Monitor>().history));
                 run_cancellable(history).await.unwrap_or_default()
             }
             Self::Report => report::local(&broker).await.as_ref().map(encode).unwrap_or_default(),
@@ -78,7 +79,7 @@ pub(crate) fn live_peers(broker: &Broker) -> Vec<i32> {
 /// Adds the peers' new samples to the history. If `is_starting`, which means that the outbox still holds all of this
 /// node's samples, a longer history of a peer replaces this node's.
 pub(crate) async fn pull(broker: &Broker, is_starting: bool) {
-    let history = &broker.monitor.history;
+    let history = &broker.state::<Monitor>().history;
     let pulls = live_peers(broker).into_iter().map(|peer| async move {
         let after = lock(history).sources.get(&peer).map(|it| it.last).unwrap_or_default();
         let Samples { samples, http_url, since_ms } = Call::Samples { after }.send(broker, peer).await?;
@@ -93,7 +94,9 @@ pub(crate) async fn pull(broker: &Broker, is_starting: bool) {
         && let Some(mut copy) = Call::History.send::<History>(broker, peer).await
     {
         let mut history = lock(history);
-        lock(&broker.monitor.outbox).iter().for_each(|sample| copy.add(broker.config.node_id, sample));
+        lock(&broker.state::<Monitor>().outbox)
+            .iter()
+            .for_each(|sample| copy.add(broker.config.node_id, sample));
         copy.sources.entry(peer).or_default().http_url =
             history.sources.remove(&peer).and_then(|it| it.http_url);
         *history = copy;

@@ -6,8 +6,8 @@ use consumer_groups::request::{ListGroups, ListedGroup, Request, Response};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::history::Traffic;
-use crate::{broker::Broker, lock, tasks::blocking::run_cancellable};
+use super::{Monitor, history::Traffic};
+use crate::{broker::Broker, groups::Groups, lock, tasks::blocking::run_cancellable};
 
 /// The approximate size up to which a report lists groups, those with the largest lag first.
 const MAX_GROUP_BYTES: usize = 2 << 20;
@@ -59,7 +59,9 @@ pub(crate) struct TopicLag {
 /// Returns `None` if the broker is shutting down.
 pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
     let (mut listed, mut is_complete) = (Vec::new(), true);
-    for response in broker.groups.submit_to_all(broker, Request::ListGroups(ListGroups::default())).await {
+    for response in
+        broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(ListGroups::default())).await
+    {
         match response {
             Ok(Response::ListGroups(groups)) => listed.extend(groups),
             _ => is_complete = false,
@@ -70,13 +72,13 @@ pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
 }
 
 fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report {
-    let latest = lock(&broker.monitor.latest).clone();
+    let latest = lock(&broker.state::<Monitor>().latest).clone();
     let mut replicas: HashMap<Uuid, Vec<Replica>> = HashMap::new();
     for (topic, partition, replica) in broker.node.partitions() {
         let offsets = replica.offsets().ok().map(|it| it.log_start..it.high_watermark);
         replicas.entry(topic.id).or_default().push(Replica { partition, bytes: replica.size(), offsets });
     }
-    let members: HashMap<_, _> = broker.groups.members(broker).into_iter().collect();
+    let members: HashMap<_, _> = broker.state::<Groups>().members(broker).into_iter().collect();
     let lags = |group: &ListedGroup| latest.lags.get(&group.group_id).map_or(&[][..], Vec::as_slice);
     let (mut sorted, mut bytes) = (Vec::from_iter(listed), 0);
     sorted.sort_by_cached_key(|it| Reverse(lags(it).iter().map(|it| it.lag).fold(0, i64::saturating_add)));

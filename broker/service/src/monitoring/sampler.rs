@@ -11,12 +11,17 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{
-    calls,
+    Monitor, calls,
     events::{Event, EventKind},
     history::{GroupLoad, MAX_SERIES, Point, STEP_MS, Sample, SampleId, Traffic},
     report::TopicLag,
 };
-use crate::{broker::Broker, clock::entropy, groups::lag, lock};
+use crate::{
+    broker::Broker,
+    clock::entropy,
+    groups::{Groups, lag},
+    lock,
+};
 
 /// A peer that is unreachable for longer than this many intervals misses samples.
 pub(super) const OUTBOX_SAMPLES: usize = 30;
@@ -46,7 +51,8 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
         let mut sample = sampler.sample(&broker, now_ms + wait_ms - STEP_MS).await;
         {
-            let (mut history, mut outbox) = (lock(&broker.monitor.history), lock(&broker.monitor.outbox));
+            let (mut history, mut outbox) =
+                (lock(&broker.state::<Monitor>().history), lock(&broker.state::<Monitor>().outbox));
             history.add(broker.config.node_id, &sample);
             history.age(broker.clock.now_ms());
             // To a broker that is cut off, all others seem down. They must not take its word for that.
@@ -102,7 +108,7 @@ impl Sampler {
             is_cut_off: false,
             was_paused: false,
         };
-        lock(&broker.monitor.history).since_ms.get_or_insert(sampler.started_ms);
+        lock(&broker.state::<Monitor>().history).since_ms.get_or_insert(sampler.started_ms);
         sampler.measure_traffic(broker);
         sampler
     }
@@ -150,7 +156,7 @@ impl Sampler {
                 topics.extend(all.last().filter(|_| !topic.is_internal()));
             }
         }
-        lock(&broker.monitor.latest).traffic = Arc::new(all);
+        lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all);
         let total = topics.iter().map(|(_, traffic)| *traffic).sum();
         Point { steps: 1, nodes: vec![(broker.config.node_id, total)], topics, ..Point::default() }
     }
@@ -197,7 +203,7 @@ impl Sampler {
         }
         loads.sort_by(|a, b| b.1.rank().total_cmp(&a.1.rank()));
         self.groups = loads.into_iter().take(MAX_SERIES).map(|(group, it)| (group.to_string(), it)).collect();
-        lock(&broker.monitor.latest).lags = Arc::new(by_group);
+        lock(&broker.state::<Monitor>().latest).lags = Arc::new(by_group);
     }
 
     fn cluster_events(&mut self, broker: &Broker) -> Vec<Event> {
@@ -245,7 +251,7 @@ impl Sampler {
     fn rebalances(&mut self, broker: &Broker) -> Vec<Event> {
         let now_ms = broker.clock.now_ms();
         let new = std::mem::replace(&mut self.rebalances_until_ms, now_ms)..now_ms;
-        let rebalances = broker.groups.rebalances(broker, new).into_iter();
+        let rebalances = broker.state::<Groups>().rebalances(broker, new).into_iter();
         let events = rebalances.filter(|(group, _)| group.len() <= MAX_TEXT_BYTES).map(|(group, it)| {
             let cause = it.cause.to_string();
             let cause = cause[..cause.floor_char_boundary(MAX_TEXT_BYTES)].to_owned();

@@ -19,7 +19,10 @@ use replication::{Assessment, Offsets};
 use self::families::Families;
 use crate::{
     broker::Broker,
-    groups::lag::{GroupLag, lags},
+    groups::{
+        Groups,
+        lag::{GroupLag, lags},
+    },
     health,
     partitions::Lookup,
 };
@@ -199,7 +202,7 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, budget: &
         let help = "Lower bound on the age of the group's oldest unconsumed record";
         families.add("alluvium_consumer_group_lag_seconds", "gauge", help, &labels, behind_ms / 1000);
     }
-    for (group, members) in broker.groups.members(broker) {
+    for (group, members) in broker.state::<Groups>().members(broker) {
         let labels = [("consumergroup", &*group)];
         families.add("kafka_consumergroup_members", "gauge", "Members of a group", &labels, members);
     }

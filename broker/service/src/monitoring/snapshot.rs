@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{
+    Monitor,
     calls::{Call, live_peers},
     history::Traffic,
     report::{self, Report},
@@ -85,7 +86,7 @@ pub struct ReplicaStatus {
 
 pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, ServiceError> {
     let arrived = Instant::now();
-    let mut cached = broker.monitor.snapshot.lock().await;
+    let mut cached = broker.state::<Monitor>().snapshot.lock().await;
     let is_fresh = |it: &&Arc<Snapshot>| {
         it.taken >= arrived
             || arrived - it.taken < it.max_age(broker) && Arc::ptr_eq(&it.image, &broker.node.metadata())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{connections::Roll, logs::Query};
+use super::{Mqtt, connections::Roll, logs::Query};
 use crate::{broker::Broker, error::ServiceError, queues::calls::done};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -23,10 +23,10 @@ impl MqttCall {
         match self {
             Self::Read(query) => query.run(broker).await.map(done),
             Self::TakeOver { connection } => {
-                broker.mqtt.connections.take_over(connection).await;
+                broker.state::<Mqtt>().connections.take_over(connection).await;
                 Ok(done(()))
             }
-            Self::Roll(roll) => Ok(done(broker.mqtt.connections.compare(roll))),
+            Self::Roll(roll) => Ok(done(broker.state::<Mqtt>().connections.compare(roll))),
         }
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use uuid::Uuid;
 
+use super::Mqtt;
 use crate::{broker::Broker, clock::entropy, lock};
 
 /// Why the broker ends a connection.
@@ -56,14 +57,14 @@ pub(crate) struct Registration {
 impl Registration {
     pub(crate) fn new(broker: &Arc<Broker>) -> Self {
         let (id, connection) = (entropy(), Arc::default());
-        lock(&broker.mqtt.connections.by_id).insert(id, Arc::clone(&connection));
+        lock(&broker.state::<Mqtt>().connections.by_id).insert(id, Arc::clone(&connection));
         Self { broker: Arc::clone(broker), id, connection }
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        lock(&self.broker.mqtt.connections.by_id).remove(&self.id);
+        lock(&self.broker.state::<Mqtt>().connections.by_id).remove(&self.id);
         let _ = self.connection.released.set(());
     }
 }

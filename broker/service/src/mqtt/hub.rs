@@ -17,6 +17,7 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
+    Mqtt,
     connections::{Connection, Eviction},
     logs::{Entry, Query},
 };
@@ -251,7 +252,7 @@ impl Hub {
 
 /// Runs while the node has subscriptions.
 async fn tail(broker: Arc<Broker>, topic: Uuid) {
-    let hub = &broker.mqtt.hub;
+    let hub = &broker.state::<Mqtt>().hub;
     loop {
         let from = {
             let state = &mut *lock(&hub.state);
@@ -263,7 +264,7 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
         match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).send(&broker).await
         {
             Ok(chunk) if chunk.next >= from => {
-                broker.metrics.mqtt_expired.inc_by((chunk.start - from).max(0).unsigned_abs());
+                broker.state::<Mqtt>().expired.inc_by((chunk.start - from).max(0).unsigned_abs());
                 let mut work = 0;
                 for entry in chunk.records.into_iter().filter_map(Entry::of) {
                     work += 1 + hub.dispatch(&entry);

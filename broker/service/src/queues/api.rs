@@ -32,6 +32,7 @@ pub use super::driver::Report;
 pub use super::{
     counts::Counted,
     offsets::{SharePartition, ShareTopic},
+    retention::{prepare_retention, trim_large_queues},
 };
 pub use crate::{
     configs::group_settings::{DEAD_LETTERS, RESET},

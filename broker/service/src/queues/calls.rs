@@ -29,13 +29,14 @@ use replication::{Partition, metadata::features::QUEUES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{AckRanges, Consumer, ShareConsumer, counts, driver::Report};
+use super::{AckRanges, Consumer, Queues, ShareConsumer, counts, driver::Report};
 use crate::{
     amqp::calls::AmqpCall,
     broker::Broker,
     caller::Caller,
     configs::group_settings::Reset,
     error::ServiceError,
+    groups::Groups,
     jobs::calls::{Action, JobCall},
     keys::calls::KeyCall,
     mqtt::calls::MqttCall,
@@ -360,7 +361,8 @@ impl Call {
     }
 
     async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Bytes, ServiceError> {
-        let Broker { groups, queues, .. } = &**broker;
+        let groups = broker.state::<Groups>();
+        let queues = broker.state::<Queues>();
         let consumer = Consumer { user, unset: HTTP_DEFAULT_RESET };
         match self {
             Self::Load { group, partition, lease, start } => {
@@ -529,7 +531,7 @@ async fn open(
     lease: Lease,
     log_start: i64,
 ) -> Result<Option<Progress>, ServiceError> {
-    let opened = broker.groups.execute(broker, group, |groups, _, outcome| {
+    let opened = broker.state::<Groups>().execute(broker, group, |groups, _, outcome| {
         if !groups.ledger().has_begun(group, partition.0) {
             return Ok(None);
         }

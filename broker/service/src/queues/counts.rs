@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
-    Absent, Consumer,
+    Absent, Consumer, Queues,
     calls::Call,
     hosted::{HostedQueue, will_scan},
     reading,
@@ -56,7 +56,7 @@ pub(super) async fn local(
     group: &str,
     partitions: Vec<PartitionId>,
 ) -> Vec<(i32, Counted)> {
-    let open = |id: &PartitionId| broker.queues.open(broker, group, *id, Absent::Load).ok()?;
+    let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Load).ok()?;
     let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOAD_TIMEOUT);
     for queue in &queues {
         while queue.is_behind(broker) && Instant::now() < end {
@@ -94,7 +94,7 @@ pub(super) async fn depth(
     consumer: Consumer<'_>,
 ) -> Result<Depth, ServiceError> {
     let hosted = broker
-        .queues
+        .state::<Queues>()
         .open(broker, group, id, Absent::Begin(consumer))?
         .ok_or(ErrorCode::NotLeaderOrFollower)?;
     hosted.loaded(broker).await?;
@@ -121,8 +121,11 @@ pub(super) async fn depth(
 /// into memory. Returns `None` if nothing more can be scanned now.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
-        let offsets =
-            hosted.partition.offsets().ok().filter(|_| broker.queues.memory.is_usage_low(broker))?;
+        let offsets = hosted
+            .partition
+            .offsets()
+            .ok()
+            .filter(|_| broker.state::<Queues>().memory.is_usage_low(broker))?;
         let scan = hosted.change(broker, |queue, settings, now_ms| {
             let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
             Some(reading::Scan {
@@ -136,7 +139,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
         scan.ok()??
     };
     next()?;
-    let guard = Arc::clone(&broker.queues.counting).lock_owned().await;
+    let guard = Arc::clone(&broker.state::<Queues>().counting).lock_owned().await;
     let scan = next()?;
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
     // This task keeps running if the caller times out. It holds the `counting` mutex until the scan finishes, and

@@ -15,7 +15,10 @@ use replication::Isolation;
 use super::{hosted::HostedQueue, settings::Settings};
 use crate::{
     amqp,
-    append::delivery_headers::{self, DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE},
+    append::{
+        api::produce,
+        delivery_headers::{self, DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE},
+    },
     broker::Broker,
     caller::Caller,
     configs::group_settings::takes_dead_letters,
@@ -85,7 +88,7 @@ pub(super) async fn write(
     let index = queue.id().1 % topic.info.partitions.len() as i32;
     let mut written = 0;
     for batch in records::pack(dead_letters.iter(), max_bytes, None, broker.clock.now_ms()) {
-        match Caller::of(broker).produce(&topic.info, index, &batch).await {
+        match produce(&Caller::of(broker), &topic.info, index, &batch).await {
             Ok(_) => written += batch.record_count() as usize,
             Err(error) if written == 0 => return Err(error),
             Err(_) => break,

@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::{
-    AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, ShareConsumer,
+    AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, Queues, ShareConsumer,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
@@ -146,8 +146,9 @@ impl HostedQueue {
             dead_lettering: Notify::new(),
             stored: watch::Sender::new(Ok(0)),
         });
-        broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
-        let (unset, ticket) = consumer.map(|it| (it.unset, broker.queues.memory.ticket(it.user))).unzip();
+        broker.state::<Queues>().memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
+        let (unset, ticket) =
+            consumer.map(|it| (it.unset, broker.state::<Queues>().memory.ticket(it.user))).unzip();
         let is_subscription = lock(&hosted.state).settings.mqtt_filter.is_some();
         let unset = unset.map(|it| if is_subscription { Reset::Latest } else { it });
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
@@ -164,8 +165,8 @@ impl HostedQueue {
                 // Keep the failed queue registered briefly, so that consumers see why it failed to load.
                 sleep(STORE_DELAY).await;
             }
-            broker.queues.remove(&this);
-            broker.queues.memory.set(&mut lock(&this.held), 0);
+            broker.state::<Queues>().remove(&this);
+            broker.state::<Queues>().memory.set(&mut lock(&this.held), 0);
             drop(ticket);
         });
         hosted
@@ -511,8 +512,12 @@ impl HostedQueue {
                 });
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
-                let wanted =
-                    broker.queues.memory.allow(broker, &mut lock(&self.held), (queue, settings), wanted);
+                let wanted = broker.state::<Queues>().memory.allow(
+                    broker,
+                    &mut lock(&self.held),
+                    (queue, settings),
+                    wanted,
+                );
                 let scan = wanted.map(|range| reading::Scan {
                     unfinished: queue.unfinished(&range),
                     range,
@@ -727,7 +732,8 @@ pub(super) fn will_scan(
     log_end: i64,
     now_ms: i64,
 ) -> bool {
-    queue.wanted(log_end, now_ms).is_some() && broker.queues.memory.may_scan(broker, queue, settings)
+    queue.wanted(log_end, now_ms).is_some()
+        && broker.state::<Queues>().memory.may_scan(broker, queue, settings)
 }
 
 /// The retriable error returned for a queue that has stopped.

@@ -12,15 +12,17 @@ use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
 use replication::metadata::features::{JOBS, QUEUES};
 
-use super::{Absent, Consumer, calls::Call, hosted::HostedQueue};
+use super::{Absent, Consumer, Queues, calls::Call, hosted::HostedQueue};
 use crate::{
     admission::queue_length,
+    amqp::Amqp,
     broker::Broker,
     caller::{Caller, START},
     configs::group_settings::{GroupSettings, Reset},
     error::ServiceError,
     feature_levels,
     partitions::Topic,
+    read::api::leader_offsets,
     rpc::routing::RouteTarget,
     sqs::definition::{self, ENTRY},
 };
@@ -29,10 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An SQS queue without consumers is loaded once in this many checks, so that the space of its expired messages is freed.
 const SQS_CHECKS: u64 = 900;
 
-pub(crate) fn has_queue(topic: &Topic) -> bool {
-    topic.config.has_jobs || topic.config.awaited_groups.iter().any(|group| **group == **topic.name())
-}
-
 /// Loads a named queue on the broker's own behalf, and keeps it loaded for a while.
 pub(super) fn open(
     broker: &Arc<Broker>,
@@ -40,7 +38,8 @@ pub(super) fn open(
     index: i32,
 ) -> Result<Arc<HostedQueue>, ServiceError> {
     let consumer = Consumer { user: &Principal::anonymous(), unset: Reset::Earliest };
-    let queue = broker.queues.open(broker, topic.name(), (topic.id(), index), Absent::Begin(consumer))?;
+    let queue =
+        broker.state::<Queues>().open(broker, topic.name(), (topic.id(), index), Absent::Begin(consumer))?;
     Ok(queue.inspect(|it| it.touch()).ok_or(ErrorCode::NotLeaderOrFollower)?)
 }
 
@@ -67,7 +66,7 @@ pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result
     feature_levels::raise(broker, (QUEUES, 1)).await?;
     let (group, indexes) = (topic.name(), Vec::from_iter(0..topic.partition_count() as i32));
     // A partition that is missing from `starts` begins at its first record too.
-    let mut starts = Caller::of(broker).list_offsets(&topic.info, indexes, START, false).await;
+    let mut starts = leader_offsets(&Caller::of(broker), &topic.info, indexes, START, false).await;
     starts.entry(0).or_insert(0);
     let begin = Call::Begin { group: group.to_string(), topic: topic.id(), starts };
     begin.send_with_retries(broker, RouteTarget::Coordinator(group)).await.map_err(|error| {
@@ -102,7 +101,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
-        let topology = broker.amqp.topology_of(&image);
+        let topology = broker.state::<Amqp>().topology_of(&image);
         let has_work = |topic: &Topic| {
             let ttl_ms = || {
                 GroupSettings::of(&broker.config, &image, topic.name()).number::<i64>("share.record.ttl.ms")
@@ -112,7 +111,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
                 || definition::dead_letter_queue(&image, topic.name()).is_some()
                 || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), ENTRY).is_some()
                 || options.is_some_and(|it| it.works_alone())
-                || has_queue(topic) && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
+                || topic.has_queue() && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {
             // A queue that cannot be loaded now is tried again in the next round.

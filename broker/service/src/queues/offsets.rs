@@ -10,11 +10,13 @@ use consumer_groups::share::ledger::ShareProgressSummary;
 use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 
+use super::counts;
 use crate::{
     broker::Broker,
     caller::{Caller, END, START},
     error::ServiceError,
-    queues::counts,
+    groups::Groups,
+    read::api::leader_offsets,
 };
 
 pub struct ShareTopic {
@@ -49,7 +51,7 @@ pub(crate) async fn describe(
     requested: Option<Vec<(Str, Vec<i32>)>>,
     with_counts: bool,
 ) -> Result<Vec<ShareTopic>, ServiceError> {
-    let stored = broker.groups.execute(broker, group, |groups, _, _| {
+    let stored = broker.state::<Groups>().execute(broker, group, |groups, _, _| {
         let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
         let topics = BTreeSet::from_iter(states.keys().map(|(topic, _)| *topic));
         Ok((states, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))
@@ -58,7 +60,7 @@ pub(crate) async fn describe(
         (stored.await?, broker.node.metadata(), Caller::of(broker));
     for topic in initialized.iter().filter_map(|id| image.topics_by_id.get(id)) {
         let added = (0..topic.partitions.len() as i32).filter(|it| !states.contains_key(&(topic.id, *it)));
-        for (index, start) in caller.list_offsets(topic, added.collect(), START, false).await {
+        for (index, start) in leader_offsets(&caller, topic, added.collect(), START, false).await {
             states.insert(
                 (topic.id, index),
                 ShareProgressSummary { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
@@ -77,7 +79,8 @@ pub(crate) async fn describe(
     let topics = stream::iter(requested).map(|(name, partitions)| async move {
         let (mut topic_id, mut ends, mut counted) = Default::default();
         if let Some(topic) = image.topics.get(&*name) {
-            (topic_id, ends) = (topic.id, caller.list_offsets(topic, partitions.clone(), END, false).await);
+            (topic_id, ends) =
+                (topic.id, leader_offsets(caller, topic, partitions.clone(), END, false).await);
             if with_counts && initialized.contains(&topic.id) {
                 counted = counts::of(broker, group, topic, partitions.clone()).await;
             }

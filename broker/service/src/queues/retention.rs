@@ -20,34 +20,29 @@ use crate::{
 /// The number of topics whose groups are asked for their progress at once.
 const CONCURRENT_TOPICS: usize = 32;
 
-impl Broker {
-    /// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
-    pub async fn prepare_retention(self: &Arc<Self>) {
-        let held = keep_unfinished(self, led(self, |topic| topic.config.waits_for_groups())).await;
-        self.metrics.retained_bytes.reset();
-        for (topic, bytes) in held {
-            self.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
-        }
+/// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
+pub async fn prepare_retention(broker: &Arc<Broker>) {
+    let held = keep_unfinished(broker, led(broker, |topic| topic.config.waits_for_groups())).await;
+    broker.metrics.retained_bytes.reset();
+    for (topic, bytes) in held {
+        broker.metrics.retained_bytes.with_label_values(&[&**topic.name()]).set(bytes as i64);
     }
+}
 
-    /// Applies retention to the queues that exceed `retention.bytes` by a segment. A busy queue could otherwise fill
-    /// the disk with finished records between two retention checks. Do not run this during such a check.
-    pub async fn trim_large_queues(self: &Arc<Self>, now_ms: i64) {
-        let mut topics =
-            led(self, |topic| topic.config.waits_for_groups() && topic.config.retention_bytes.is_some());
-        topics.retain(|(topic, indexes)| {
-            let max =
-                topic.config.retention_bytes.unwrap_or_default().saturating_add(topic.config.segment_bytes);
-            indexes
-                .iter()
-                .any(|index| self.partitions.replica(topic, *index).is_ok_and(|it| it.size_from(0) > max))
-        });
-        if !topics.is_empty() {
-            let held = keep_unfinished(self, topics).await;
-            self.node
-                .retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms)
-                .await;
-        }
+/// Applies retention to the queues that exceed `retention.bytes` by a segment. A busy queue could otherwise fill
+/// the disk with finished records between two retention checks. Do not run this during such a check.
+pub async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
+    let mut topics =
+        led(broker, |topic| topic.config.waits_for_groups() && topic.config.retention_bytes.is_some());
+    topics.retain(|(topic, indexes)| {
+        let max = topic.config.retention_bytes.unwrap_or_default().saturating_add(topic.config.segment_bytes);
+        indexes
+            .iter()
+            .any(|index| broker.partitions.replica(topic, *index).is_ok_and(|it| it.size_from(0) > max))
+    });
+    if !topics.is_empty() {
+        let held = keep_unfinished(broker, topics).await;
+        broker.node.retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms).await;
     }
 }
 

@@ -10,7 +10,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 
-use super::{ShareConsumer, lock};
+use super::{Queues, ShareConsumer, lock};
 use crate::{
     access::connections::per_user_limit, broker::Broker, configs::group_settings::GroupSettings,
     context::Context,
@@ -65,7 +65,7 @@ impl Sessions {
                 .insert(consumer.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
             // The client has reconnected, so release the records that were acquired over its old connection.
             if before.is_some_and(|it| it.connection != connection) {
-                broker.queues.abandon(broker, consumer);
+                broker.state::<Queues>().abandon(broker, consumer);
             }
         }
         let session = sessions.get_mut(consumer).ok_or(ErrorCode::ShareSessionNotFound)?;
@@ -85,7 +85,7 @@ impl Sessions {
             _ => return Ok(partitions),
         };
         sessions.remove(consumer);
-        broker.queues.abandon(broker, consumer);
+        broker.state::<Queues>().abandon(broker, consumer);
         Err(error)
     }
 
@@ -98,7 +98,7 @@ impl Sessions {
     pub(crate) fn release_unless_reopened(&self, broker: &Broker, consumer: &ShareConsumer) {
         let sessions = lock(&self.0);
         if !sessions.contains_key(consumer) {
-            broker.queues.abandon(broker, consumer);
+            broker.state::<Queues>().abandon(broker, consumer);
         }
     }
 
@@ -107,7 +107,7 @@ impl Sessions {
     pub(super) fn end_of(&self, broker: &Broker, context: &Context) {
         let mut sessions = lock(&self.0);
         for (consumer, _) in sessions.extract_if(|_, it| it.connection == (context.peer, context.listener)) {
-            broker.queues.abandon(broker, &consumer);
+            broker.state::<Queues>().abandon(broker, &consumer);
         }
     }
 }

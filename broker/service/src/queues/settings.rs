@@ -9,7 +9,7 @@ use consumer_groups::share::{
 use replication::{Isolation, metadata::MetadataImage};
 
 use crate::{
-    amqp,
+    amqp::{self, Amqp},
     broker::Broker,
     configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind},
     sqs::definition::Definition,
@@ -60,7 +60,13 @@ impl Settings {
         let settings = if group == topic { settings } else { settings.without_redrive() };
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let reads_committed = settings.text("share.isolation.level") == "read_committed";
-        let amqp = broker.amqp.topology_of(&image).by_topic.get(topic).filter(|_| group == topic).cloned();
+        let amqp = broker
+            .state::<Amqp>()
+            .topology_of(&image)
+            .by_topic
+            .get(topic)
+            .filter(|_| group == topic)
+            .cloned();
         let mut own = Self {
             amqp,
             sqs: None,

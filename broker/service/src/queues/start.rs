@@ -13,6 +13,7 @@ use crate::{
     caller::{Caller, END, START},
     configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
     error::ServiceError,
+    read::api::leader_offsets,
     rpc::routing::{RetryBackoff, RouteTarget},
 };
 
@@ -118,7 +119,7 @@ async fn starts(
         if is_older { vec![replica.index()] } else { (0..topic.partitions.len() as i32).collect() };
     let caller = Caller::of(broker);
     loop {
-        let offsets = |at| caller.list_offsets(topic, all.clone(), at, reads_committed);
+        let offsets = |at| leader_offsets(&caller, topic, all.clone(), at, reads_committed);
         let starts = match reset {
             Reset::Earliest => offsets(START).await,
             Reset::Latest => offsets(END).await,

@@ -1,7 +1,7 @@
 //! Reads records and looks up offsets.
 //!
 //! `fetch`, `list_offsets` and `epoch_end_offsets` read only this node's replicas. `Cursor`, `locate` and
-//! `Caller::offsets` build on those functions, and can reach a partition leader on any node.
+//! `offsets` build on those functions, and can reach a partition leader on any node.
 
 mod cursor;
 mod epochs;
@@ -21,6 +21,8 @@ pub use offsets::{
 };
 pub use positions::{Positions, format_cursor, locate};
 use replication::Isolation;
+pub(crate) use routed::leader_offsets;
+pub use routed::offsets;
 
 use crate::broker::{Broker, BrokerAddress};
 pub use crate::partitions::{Topic, TopicKey};

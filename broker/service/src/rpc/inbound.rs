@@ -22,44 +22,42 @@ use replication::Cancellation;
 use super::kafka::context_of;
 use crate::{broker::Broker, context::Context, monitoring, queues::calls::Call};
 
-impl Broker {
-    /// Installs the handler of forwarded Kafka requests. `handler` gets the identity of the original client, and
-    /// returns the response frame, or `None` if the Kafka server has stopped.
-    pub fn serve_peers<F: Future<Output = Bytes> + Send>(
-        self: &Arc<Self>,
-        handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,
-    ) {
-        if self.config.peers.is_none() {
-            return;
-        }
-        let broker = Arc::downgrade(self);
-        self.node.set_client_handler(Arc::new(move |frame, cancellation| {
-            let (broker, handler) = (broker.upgrade(), handler.clone());
-            Box::pin(async move {
-                let broker = broker?;
-                if let Some((call, user)) = Call::in_frame(&frame) {
-                    let cancellation = call.is_cancellable().then_some(cancellation);
-                    return Some(unless_cancelled(cancellation, call.respond(broker, user)).await);
-                }
-                if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
-                    return Some(call.respond(broker).await);
-                }
-                let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
-                let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
-                    return Some(Bytes::new());
-                };
-                let key = key_and_version(&frame).map(|(key, _)| key);
-                // ElectLeaders is forwarded only for unclean elections, which need the controller.
-                let needs_controller = |key| is_controller_api(key) || key == ElectLeadersRequest::KEY;
-                let _guard = match key.is_some_and(needs_controller) {
-                    true => Some(broker.node.controller_guard().await?),
-                    false => None,
-                };
-                let cancellation = (key == Some(FetchRequest::KEY)).then_some(cancellation);
-                Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
-            })
-        }));
+/// Installs the handler of forwarded Kafka requests. `handler` gets the identity of the original client, and
+/// returns the response frame, or `None` if the Kafka server has stopped.
+pub fn serve_peers<F: Future<Output = Bytes> + Send>(
+    broker: &Arc<Broker>,
+    handler: impl Fn(Context, Bytes) -> Option<F> + Clone + Send + Sync + 'static,
+) {
+    if broker.config.peers.is_none() {
+        return;
     }
+    let weak = Arc::downgrade(broker);
+    broker.node.set_client_handler(Arc::new(move |frame, cancellation| {
+        let (broker, handler) = (weak.upgrade(), handler.clone());
+        Box::pin(async move {
+            let broker = broker?;
+            if let Some((call, user)) = Call::in_frame(&frame) {
+                let cancellation = call.is_cancellable().then_some(cancellation);
+                return Some(unless_cancelled(cancellation, call.respond(broker, user)).await);
+            }
+            if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
+                return Some(call.respond(broker).await);
+            }
+            let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
+            let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+                return Some(Bytes::new());
+            };
+            let key = key_and_version(&frame).map(|(key, _)| key);
+            // ElectLeaders is forwarded only for unclean elections, which need the controller.
+            let needs_controller = |key| is_controller_api(key) || key == ElectLeadersRequest::KEY;
+            let _guard = match key.is_some_and(needs_controller) {
+                true => Some(broker.node.controller_guard().await?),
+                false => None,
+            };
+            let cancellation = (key == Some(FetchRequest::KEY)).then_some(cancellation);
+            Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
+        })
+    }));
 }
 
 /// Ends a read early, with an empty response. Otherwise the long polls that clients abandon on other nodes would pile up

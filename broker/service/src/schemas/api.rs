@@ -20,12 +20,14 @@ use alluvium_schemas::{
 };
 use replication::metadata::access::acl::{Operation, ResourceType};
 
+use super::Schemas;
 pub use crate::schemas::decoding::decode;
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},
     caller::Caller,
     error::ServiceError,
     schemas,
+    topics::ownership,
 };
 
 /// Limits for one call of `encode`.
@@ -89,7 +91,7 @@ pub fn authorize_subject(caller: &Caller, subject: &str) -> Result<(), ServiceEr
 }
 
 pub fn is_registry_topic(caller: &Caller, topic: &str) -> bool {
-    topic == schemas::topic_name(&caller.broker)
+    topic == ownership::registry_topic(&caller.broker)
 }
 
 /// Makes a change, which every node shows once this returns.
@@ -131,7 +133,7 @@ impl<'a> Registry<'a> {
     /// What this node has in memory, which may be behind.
     pub fn known(caller: &'a Caller) -> Self {
         let access = AccessCheck::new(&caller.broker, &caller.context);
-        Self { caller, access, image: caller.broker.schemas.known().unwrap_or_default() }
+        Self { caller, access, image: caller.broker.state::<Schemas>().known().unwrap_or_default() }
     }
 
     /// A schema that this node knows needs no leader.
@@ -212,7 +214,7 @@ impl<'a> Registry<'a> {
         let broker = &self.caller.broker;
         let is_foreign = broker
             .partitions
-            .topic(schemas::topic_name(broker))
+            .topic(ownership::registry_topic(broker))
             .is_some_and(|it| !it.config.schemas.is_owned);
         Ok((
             if is_foreign { Mode::ReadOnly } else { self.image.mode(subject) },
@@ -267,7 +269,7 @@ pub async fn run<T: Send + 'static>(
     caller: &Caller,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    caller.broker.schemas.parsing.run(work).await
+    caller.broker.state::<Schemas>().parsing.run(work).await
 }
 
 /// `wanted` is a schema ID, or `latest` for the latest version of `subject`.

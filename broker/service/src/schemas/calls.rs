@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{follower, writer};
+use super::{Schemas, follower, writer};
 use crate::{broker::Broker, error::ServiceError, queues::calls::done};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl SchemaCall {
                 follower::read(broker, topic, (offset, epoch), confirms).await.map(done)
             }
             Self::Write { topic, change } => writer::write(broker, topic, change).await.map(done),
-            Self::CatchUp if broker.schemas.known().is_none() => Ok(done(())),
+            Self::CatchUp if broker.state::<Schemas>().known().is_none() => Ok(done(())),
             Self::CatchUp => follower::current(broker).await.map(|_| done(())),
         }
     }

@@ -11,7 +11,7 @@ use alluvium_schemas::{Decoder, JsonStyle, Notes, wire::SchemaKey};
 use bytes::Bytes;
 use log_store::{RecordBatch, batch::record::Record};
 
-use super::api::Registry;
+use super::{Schemas, api::Registry};
 use crate::{caller::Caller, error::ServiceError, partitions::local_log::corrupt};
 
 /// The different schemas that one batch can use.
@@ -63,7 +63,7 @@ pub(crate) async fn fold<S: Send + 'static>(
         });
         read.map(|()| (state, stopped_at)).map_err(corrupt)
     };
-    caller.broker.schemas.decoding.run(decode).await?
+    caller.broker.state::<Schemas>().decoding.run(decode).await?
 }
 
 async fn look_up(
@@ -108,7 +108,7 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
             }
             decoded
         };
-        caller.broker.schemas.decoding.run(decode).await
+        caller.broker.state::<Schemas>().decoding.run(decode).await
     };
     let (mut decoded, reason) = match decoded.await {
         Ok(decoded) => (

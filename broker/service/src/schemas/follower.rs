@@ -19,7 +19,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::{calls::SchemaCall, writer::OWN_RECORD};
+use super::{Schemas, calls::SchemaCall, writer::OWN_RECORD};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -27,6 +27,7 @@ use crate::{
     queues::calls::Call,
     rpc::routing::{RetryBackoff, RouteTarget},
     tasks::{self, blocking::run_cancellable},
+    topics::ownership::registry_topic,
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -97,13 +98,13 @@ pub(crate) async fn current_within(
     };
     let result = timeout(limit, attempts).await.unwrap_or_else(|_| Err(last));
     result.map_err(|it| {
-        it.of(format_args!("the schema registry's topic '{}' is unavailable", super::topic_name(broker)))
+        it.of(format_args!("the schema registry's topic '{}' is unavailable", registry_topic(broker)))
     })
 }
 
 /// One attempt. Callers that arrive during a read share the next one.
 pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc<Loaded>, ServiceError> {
-    let (asked, follower) = (Instant::now(), &broker.schemas.follower);
+    let (asked, follower) = (Instant::now(), &broker.state::<Schemas>().follower);
     let mut last = Arc::clone(&follower.reading).lock_owned().await;
     if let Some((_, result)) = last.as_ref().filter(|(started, _)| *started > asked) {
         result.clone()?;
@@ -123,13 +124,10 @@ pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc
 }
 
 async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> {
-    let (slot, mut loaded) = (&broker.schemas.follower.loaded, Loaded::default());
+    let (slot, mut loaded) = (&broker.state::<Schemas>().follower.loaded, Loaded::default());
     let before = slot.load_full();
-    let topic = if confirms {
-        super::topic(broker).await?
-    } else {
-        broker.partitions.topic(super::topic_name(broker))
-    };
+    let topic =
+        if confirms { super::topic(broker).await? } else { broker.partitions.topic(registry_topic(broker)) };
     if let Some(topic) = topic {
         let empty = || Loaded { topic: topic.id(), ..Loaded::default() };
         let known = before.as_deref().filter(|it| it.topic == topic.id()).cloned();
@@ -141,7 +139,7 @@ async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> 
     let skipped = loaded.image.skipped.saturating_sub(before.as_ref().map_or(0, |it| it.image.skipped));
     if skipped > 0 {
         tracing::warn!(
-            topic = super::topic_name(broker),
+            topic = registry_topic(broker),
             skipped,
             "skipped schema records that are unreadable or reuse an ID"
         );
@@ -176,7 +174,12 @@ async fn extend(
         let has_gap;
         (loaded, has_gap) = match batches.is_empty() {
             true => (Loaded { offset: end, ..loaded }, end > loaded.offset),
-            false => broker.schemas.loading.run(move || apply(loaded, batches)).await?.map_err(corrupt)?,
+            false => broker
+                .state::<Schemas>()
+                .loading
+                .run(move || apply(loaded, batches))
+                .await?
+                .map_err(corrupt)?,
         };
         loaded.epoch = epoch;
         if has_gap && !allows_gaps {

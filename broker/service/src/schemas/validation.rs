@@ -19,6 +19,7 @@ use log_store::{
     config::{SchemaRules, SubjectStrategy},
 };
 
+use super::Schemas;
 use crate::{
     broker::Broker,
     error::{AppendError, ServiceError},
@@ -157,7 +158,8 @@ fn prefix_of(data: Option<&[u8]>, is_validated: bool) -> u64 {
 
 /// Whether a batch is valid by what this node has in memory. Looks only at IDs, so it may run on a thread that serves clients.
 pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch) -> bool {
-    let Some(image) = broker.schemas.known().filter(|_| !topic.config.schemas.validates_payload) else {
+    let Some(image) = broker.state::<Schemas>().known().filter(|_| !topic.config.schemas.validates_payload)
+    else {
         return false;
     };
     let (mut checker, validates) = (Checker::new(image, topic, false), topic.config.schemas.validates());
@@ -183,7 +185,7 @@ async fn check(
 ) -> Result<(), AppendError> {
     let run = async |image| {
         let (mut checker, visit) = (Checker::new(image, topic, true), visit.clone());
-        let checked = broker.schemas.validating.run(move || {
+        let checked = broker.state::<Schemas>().validating.run(move || {
             checker.started = Instant::now();
             visit(&mut checker).map(|()| (checker.invalid, checker.may_be_stale))
         });
@@ -192,7 +194,7 @@ async fn check(
             .map_err(|it| AppendError::new(it.error, it.reason))?
             .map_err(|it| AppendError::new(ErrorCode::InvalidRecord, it))
     };
-    let (mut invalid, may_be_stale) = run(broker.schemas.known().unwrap_or_default()).await?;
+    let (mut invalid, may_be_stale) = run(broker.state::<Schemas>().known().unwrap_or_default()).await?;
     if may_be_stale {
         let current = super::current_within(broker, LOOKUP_TIMEOUT).await;
         invalid =

@@ -10,7 +10,7 @@ use replication::{Acks, Completion, ReplicationError, metadata::features::SCHEMA
 use tokio::{sync::oneshot, time::timeout};
 use uuid::Uuid;
 
-use super::{calls::SchemaCall, follower, topic_name};
+use super::{Schemas, calls::SchemaCall, follower};
 use crate::{
     admission::replicas::check_writable,
     broker::Broker,
@@ -21,7 +21,8 @@ use crate::{
     partitions::Topic,
     queues::calls::Call,
     rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
-    tasks, topics,
+    tasks,
+    topics::{self, ownership::registry_topic},
 };
 
 /// The header of the records that this registry writes.
@@ -37,7 +38,7 @@ async fn decide(
     image: Arc<Image>,
     change: Change,
 ) -> Result<Result<Decision, RegistryError>, ServiceError> {
-    broker.schemas.parsing.run(move || image.decide(&change)).await
+    broker.state::<Schemas>().parsing.run(move || image.decide(&change)).await
 }
 
 /// Has the leader make a change. `image` must be current.
@@ -87,7 +88,7 @@ async fn owned_topic(
     broker: &Arc<Broker>,
     adopts: bool,
 ) -> Result<Result<Arc<Topic>, RegistryError>, ServiceError> {
-    let (name, retries) = (topic_name(broker), RetryBackoff::new());
+    let (name, retries) = (registry_topic(broker), RetryBackoff::new());
     if let Some(topic) =
         broker.partitions.topic(name).filter(|it| it.config.schemas.is_owned && it.partition_count() == 1)
     {
@@ -130,7 +131,8 @@ fn require_owned(topic: &Topic) -> Result<(), RegistryError> {
 
 /// Serves `SchemaCall::Write` on the leader.
 pub(super) async fn write(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {
-    let turn = timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.schemas.writing).lock_owned()).await;
+    let turn =
+        timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.state::<Schemas>().writing).lock_owned()).await;
     let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
     // The task keeps its turn until the append has ended, even if the caller gives up.
     let written = tasks::spawn(async move {
@@ -149,7 +151,7 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
     if let Err(error) = require_owned(&topic) {
         return Ok(Err(error));
     }
-    if **topic.name() != *topic_name(broker) {
+    if **topic.name() != *registry_topic(broker) {
         return Err(ServiceError::new(
             ErrorCode::InvalidConfig,
             "kafkastore.topic differs between the nodes",

@@ -20,7 +20,7 @@ use consumer_groups::transactions::{Request, Response};
 use replication::{Partition, ProducerPosition};
 use tokio::time::Instant;
 
-use super::markers::End;
+use super::{Transactions, markers::End};
 use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 
 /// How long to wait for coordinators that are loading or being elected.
@@ -74,7 +74,7 @@ async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Op
 async fn is_live_here(broker: &Broker, led: Led, partition: &Partition, producer_id: i64) -> Option<bool> {
     let mut is_live = false;
     for (index, _) in led {
-        let host = broker.transactions.coordinators.at(broker, index).ok()?;
+        let host = broker.state::<Transactions>().coordinators.at(broker, index).ok()?;
         let Response::List(listed) = host.submit_linearizable(Request::List, |_| false).await.ok()? else {
             return None;
         };

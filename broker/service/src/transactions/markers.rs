@@ -13,8 +13,10 @@ use log_store::Marker;
 use replication::{Completion, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
-use super::hanging;
-use crate::{broker::Broker, error::HasErrorCode, partitions::Lookup, rpc::kafka::forward_to_node};
+use super::{Transactions, hanging};
+use crate::{
+    broker::Broker, error::HasErrorCode, groups::Groups, partitions::Lookup, rpc::kafka::forward_to_node,
+};
 
 /// The initial and maximum backoff between attempts to write markers.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
@@ -52,7 +54,7 @@ pub(crate) async fn write_all(
     coordinates: impl Fn() -> bool,
 ) -> bool {
     let marker = Marker { commits: decision.commits, coordinator_epoch };
-    let number = if decision.bumps { 0 } else { broker.transactions.fence.next_number() };
+    let number = if decision.bumps { 0 } else { broker.state::<Transactions>().fence.next_number() };
     let mut end = End {
         producer: decision.producer,
         marker,
@@ -215,10 +217,10 @@ async fn write(
         Sender::Operator => Some(hanging::check(broker, &partition, end).await?),
     };
     let position = position.as_ref();
-    let fence = &broker.transactions.fence;
+    let fence = &broker.state::<Transactions>().fence;
     let led = (&*partition, leader_epoch);
     if name == CONSUMER_OFFSETS {
-        let host = broker.groups.loaded_host(broker, index).await?;
+        let host = broker.state::<Groups>().loaded_host(broker, index).await?;
         let ended = fence.unless_stale(led, end, |_| {
             host.end_transaction(end.producer, end.marker, end.bumped, position)
         })?;

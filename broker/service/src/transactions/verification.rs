@@ -18,6 +18,7 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
+use super::Transactions;
 use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 
 /// How long a partition leader keeps retrying after CONCURRENT_TRANSACTIONS. That error means that the producer's
@@ -105,7 +106,7 @@ pub(crate) async fn add(
     partitions: Partitions,
 ) -> Result<(), ErrorCode> {
     let add = Request::Add { id: Arc::from(id), producer, partitions, bumps: false };
-    let added = match broker.transactions.submit(broker, id, add).await {
+    let added = match broker.state::<Transactions>().submit(broker, id, add).await {
         Ok(Response::Add(added)) => added,
         Ok(other) => unreachable!("unexpected response to Add: {other:?}"),
         Err(error) => Err(error),
@@ -126,7 +127,7 @@ pub(crate) async fn verify_or_add_locally(
         VerificationMode::VerifyOnly => Request::Find { id: owned, producer, partitions },
         VerificationMode::Add => Request::Add { id: owned, producer, partitions, bumps: true },
     };
-    match broker.transactions.submit(broker, id, request).await? {
+    match broker.state::<Transactions>().submit(broker, id, request).await? {
         Response::Add(added) => added.map(|()| BTreeMap::new()),
         Response::Find(missing) => missing,
         other => unreachable!("unexpected response to Add or Find: {other:?}"),

@@ -13,9 +13,9 @@ use crate::{
     amqp::{
         changes::Change,
         depth::depth,
+        known_topology,
         reader::{MAX_TAKE_BYTES, Member},
         sessions::{self, Token},
-        topology,
     },
     memory::Share,
     rpc::routing::RetryBackoff,
@@ -33,7 +33,7 @@ impl Drop for Reader {
 impl Reader {
     /// False once the queue is deleted, even if another one has its name.
     pub fn exists(&self) -> bool {
-        let (topology, own) = (topology(&self.0.caller.broker), &self.0.queue);
+        let (topology, own) = (known_topology(&self.0.caller.broker), &self.0.queue);
         topology.queues.get(&own.name).is_some_and(|it| it == own)
     }
 
@@ -64,7 +64,7 @@ impl Reader {
         if !byte_rate::charge(caller, Quota::Fetch, 0).is_zero() {
             return Ok(Taken::default());
         }
-        let sharing = topology(&caller.broker).consumer_count(&queue.name);
+        let sharing = known_topology(&caller.broker).consumer_count(&queue.name);
         let sharing = if queue.options.has_single_active_consumer { 1 } else { sharing };
         let mut taken = match self.0.take(limit, sharing).await {
             Ok(taken) => taken,
@@ -114,7 +114,7 @@ pub enum SubscriptionState {
 impl Subscription {
     pub fn state(&self) -> SubscriptionState {
         let Member { caller, queue, .. } = &*self.reader.0;
-        let (topology, own) = (topology(&caller.broker), self.token.owner);
+        let (topology, own) = (known_topology(&caller.broker), self.token.owner);
         let Some(all) = topology.consumers.get(&queue.name).filter(|it| it.contains_key(&own)) else {
             return SubscriptionState::Cancelled;
         };

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{Binding, Destination, Exchange, Name, access::may_describe};
 use crate::{
     access::AccessCheck,
-    amqp::{calls::AmqpCall, topology::BUILT_IN},
+    amqp::{Amqp, calls::AmqpCall, topology::BUILT_IN},
     broker::Broker,
     caller::Caller,
     queues::calls::Call,
@@ -60,7 +60,7 @@ pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedEx
         rates::<Binding>(broker, AmqpCall::BindingRates)
     );
     let image = broker.node.metadata();
-    let (topology, access) = (broker.amqp.topology_of(&image), AccessCheck::new(broker, context));
+    let (topology, access) = (broker.state::<Amqp>().topology_of(&image), AccessCheck::new(broker, context));
     let used = topology
         .outbound
         .keys()

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     access::byte_rate,
     amqp::{
+        Amqp,
         arguments::{DELAYED, MAX_TTL_MS},
         changes::not_found,
         copies, replies,
@@ -134,10 +135,10 @@ impl Session {
             (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)),
         )?;
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
-        if is_routed { &broker.metrics.amqp_routed } else { &broker.metrics.amqp_unroutable }.inc();
-        broker.amqp.exchange_rates.count([&name]);
+        if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
+        broker.state::<Amqp>().exchange_rates.count([&name]);
         if !bindings.is_empty() {
-            broker.amqp.binding_rates.count(bindings);
+            broker.state::<Amqp>().binding_rates.count(bindings);
         }
         Ok(Publication { is_routed, tickets, _copies: copies })
     }

@@ -17,7 +17,7 @@ use futures_util::{FutureExt, future::join_all};
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
-use super::{WithinQuota, authorize_append, keyed, validation::validate_record};
+use super::{WithinQuota, authorize_append, keyed, produce_within, validation::validate_record};
 use crate::{
     access::byte_rate::charge, append::shared_batches, caller::Caller, context::trace::INHERITED_BYTES,
     error::ServiceError, keys::checks::Conflict, partitions::Topic, rpc::routing::RetryBackoff,
@@ -132,7 +132,7 @@ async fn validate_and_append(
                 };
                 first = match shared {
                     Some(offset) => Ok(offset),
-                    None => caller.produce_within(retries, &topic.info, index, &batch).boxed().await,
+                    None => produce_within(caller, retries, &topic.info, index, &batch).boxed().await,
                 };
             }
             offsets.extend(

@@ -29,15 +29,15 @@ use super::{
 };
 use crate::{
     access::{AccessCheck, quotas::TokenBucket},
-    admission::{producer_memory, replicas::check_writable},
+    admission::{producer_memory, queue_length, replicas::check_writable},
     broker::Broker,
     context::Context,
     error::{AppendError, ServiceError},
     keys::produce::{self, Admitted},
     partitions::{Topic, TopicCounters, TopicKey},
-    queues::length,
-    schemas::{self, validation},
+    schemas::validation,
     tasks,
+    topics::ownership::{self, OWNED},
 };
 
 /// A practically infinite timeout for acks=0 and acks=1. As in Kafka, only acks=all requests can time out. With acks=0
@@ -199,8 +199,8 @@ impl<'a> Submission<'a> {
         if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
             return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
         }
-        if schemas::is_owned(self.broker, topic) {
-            return reject(ErrorCode::PolicyViolation, schemas::OWNED);
+        if ownership::is_owned(self.broker, topic) {
+            return reject(ErrorCode::PolicyViolation, OWNED);
         }
         let partition = match self.broker.partitions.replica(topic, index) {
             Ok(partition) => partition,
@@ -247,7 +247,7 @@ impl<'a> Submission<'a> {
     ) -> Result<Option<Admitted>, ServiceError> {
         let (header, index) = (batch.header(), partition.index());
         if !partition.is_duplicate(&header) {
-            length::admit(self.broker, topic, index, header.record_count.unsigned_abs().into())?;
+            queue_length::admit(self.broker, topic, index, header.record_count.unsigned_abs().into())?;
         }
         topic.config.has_key_index.then(|| produce::admit(self.broker, topic, index, batch)).transpose()
     }

@@ -2,8 +2,14 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::Str;
-use replication::metadata::Configs;
+use alluvium_protocol::{ErrorCode, Str};
+use replication::metadata::{
+    Configs,
+    access::acl::{
+        Operation::{self, *},
+        ResourceType::{Group, Topic},
+    },
+};
 
 use super::{
     ConfigChange, ConfigResource, ResourceKind,
@@ -12,10 +18,10 @@ use super::{
     remote,
 };
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, Resource},
     broker::Broker,
     caller::Caller,
-    configs::group_settings::COPIES_RECORDS,
+    configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
     context::Context,
     error::ServiceError,
     items::{Results, occurrences, single, split_denied, truncated, with_api},
@@ -57,7 +63,7 @@ pub async fn alter_configs(
 ) -> Results<ConfigResource> {
     let access = AccessCheck::new(broker, context);
     let authorize = |(resource, changes): &Alteration| {
-        access.alters(resource.acl_resource(), changes.iter().map(new_value))
+        authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::alter(&resources, validate_only);
@@ -83,7 +89,7 @@ pub async fn replace_configs(
     let authorize = |(resource, changes): &Alteration| {
         // An omitted setting is reset to its default, so the omission must be authorized as a change.
         let omitted = changes.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
-        access.alters(resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
+        authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let request = || remote::replace(&resources, validate_only);
@@ -123,4 +129,28 @@ async fn alter_locally(
         results.push((resource.clone(), result.await));
     }
     results
+}
+
+/// Authorizes a config change. Setting a share group's dead-letter topic also requires READ on the group and WRITE
+/// on that topic, because the broker will write records there on the client's behalf. Enabling
+/// `errors.deadletterqueue.copy.record.enable` also requires READ on the group.
+pub(crate) fn authorize_changes<'a>(
+    access: &AccessCheck<'_>,
+    resource: Resource<'_>,
+    changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+) -> Result<(), ErrorCode> {
+    access.require(AlterConfigs, resource)?;
+    let image = access.broker.node.metadata();
+    let now = GroupSettings::of(&access.broker.config, &image, resource.1).without_redrive();
+    for (name, value) in changes.filter(|_| resource.0 == Group) {
+        let value = value.unwrap_or_default().trim();
+        if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
+            access.require(Operation::Read, resource)?;
+            access.require(Operation::Write, (Topic, value))?;
+        }
+        if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
+            access.require(Operation::Read, resource)?;
+        }
+    }
+    Ok(())
 }

@@ -26,7 +26,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::{HasErrorCode, ServiceError},
-    queues::calls::notify_leaders,
+    groups::{GroupUser, Groups},
 };
 
 /// Bit set of all group operations: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS.
@@ -52,7 +52,7 @@ pub struct AssignedGroup {
 pub async fn list(broker: &Broker, context: &Context, filter: ListGroups) -> (Vec<ListedGroup>, ErrorCode) {
     let access = AccessCheck::new(broker, context);
     let (mut groups, mut code) = (Vec::new(), ErrorCode::None);
-    for response in broker.groups.submit_to_all(broker, Request::ListGroups(filter)).await {
+    for response in broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(filter)).await {
         match response {
             Ok(Response::ListGroups(listed)) => groups.extend(listed),
             Ok(other) => unreachable!("unexpected response to ListGroups: {other:?}"),
@@ -77,7 +77,7 @@ pub async fn describe_classic(
     let mut groups = Vec::new();
     for group_id in group_ids {
         let request = Request::DescribeGroup(Arc::from(&*group_id));
-        let result = match broker.groups.submit(broker, &group_id, request).await {
+        let result = match broker.state::<Groups>().submit(broker, &group_id, request).await {
             Ok(Response::DescribeGroup(description)) => Ok(description),
             Ok(other) => unreachable!("unexpected response to DescribeGroup: {other:?}"),
             Err(GroupError::NotCoordinator) if !has_offsets_topic(broker) => Ok(None),
@@ -103,7 +103,7 @@ pub async fn describe_assigned(
     let (group_ids, denied) = authorize_describe(&access, group_ids);
     let (mut groups, image) = (Vec::new(), broker.node.metadata());
     for group_id in group_ids {
-        let description = broker.groups.execute(broker, &group_id, |groups, now_ms, _| {
+        let description = broker.state::<Groups>().execute(broker, &group_id, |groups, now_ms, _| {
             groups.expire_consumers(now_ms);
             groups.describe(&group_id, kind)
         });
@@ -125,10 +125,8 @@ pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>
     let (group_ids, denied) = authorize_each(group_ids, |id| access.require(Delete, (Group, id)));
     let mut results = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        // An AMQP queue would deliver its acknowledged messages again. Its group is deleted together with the queue.
-        let code = match !context.is_broker_request
-            && crate::amqp::topology(broker).by_topic.contains_key(&*group_id)
-        {
+        let is_needed = || broker.extensions::<dyn GroupUser>().iter().any(|it| it.needs(broker, &group_id));
+        let code = match !context.is_broker_request && is_needed() {
             true => ErrorCode::NonEmptyGroup,
             false => code_of(&delete_group(broker, &group_id).await),
         };
@@ -142,11 +140,14 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
     if !has_offsets_topic(broker) {
         return Err(GroupError::GroupNotFound);
     }
-    match broker.groups.submit(broker, group_id, Request::DeleteGroup(Arc::from(group_id))).await? {
+    match broker.state::<Groups>().submit(broker, group_id, Request::DeleteGroup(Arc::from(group_id))).await?
+    {
         Response::DeleteGroup(result) => result?,
         other => unreachable!("unexpected response to DeleteGroup: {other:?}"),
     }
-    notify_leaders(broker, group_id).await;
+    for user in broker.extensions::<dyn GroupUser>() {
+        user.deleted(broker, group_id).await;
+    }
     Ok(())
 }
 

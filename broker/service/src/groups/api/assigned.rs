@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::client_host;
 use crate::{
     access::AccessCheck, broker::Broker, caller::Caller, context::Context, coordinators::memory,
-    error::ServiceError, feature_levels, partitions::Topic, tasks::blocking::Workers,
+    error::ServiceError, feature_levels, groups::Groups, partitions::Topic, tasks::blocking::Workers,
 };
 
 /// A member's heartbeat before validation. A field that is `None` has not changed since the member's last heartbeat.
@@ -81,7 +81,7 @@ async fn apply(
         match &pattern {
             None if kind == Kind::Consumer && update.epoch > 0 => {
                 broker
-                    .groups
+                    .state::<Groups>()
                     .execute(broker, group, |groups, now_ms, _| {
                         Ok(groups.pattern_to_match(group, member, now_ms))
                     })
@@ -119,7 +119,7 @@ async fn apply(
     };
     memory::admit(broker, context, heartbeat.growth()).map_err(consumer_groups::GroupError::from)?;
     let response = broker
-        .groups
+        .state::<Groups>()
         .execute(broker, group, |groups, now_ms, outcome| groups.heartbeat(heartbeat, now_ms, outcome));
     Ok(response.await?)
 }

@@ -12,7 +12,7 @@ use super::{
     OperationError::{self, Denied, Failed},
     client_host, code_of,
 };
-use crate::{access::AccessCheck, broker::Broker, context::Context, error::HasErrorCode};
+use crate::{access::AccessCheck, broker::Broker, context::Context, error::HasErrorCode, groups::Groups};
 
 /// Returns when the join phase of the rebalance completes. The client ID and host are taken from `context`.
 pub async fn join(
@@ -25,7 +25,11 @@ pub async fn join(
     join.client_id = Arc::from(&*context.client_id);
     join.client_host = client_host(context).into();
     join.reason = join.reason.as_deref().map(truncate_reason);
-    match broker.groups.admit_and_submit(broker, context, &group_id, Request::JoinGroup(join)).await {
+    match broker
+        .state::<Groups>()
+        .admit_and_submit(broker, context, &group_id, Request::JoinGroup(join))
+        .await
+    {
         Ok(Response::JoinGroup(Ok(joined))) => Ok(joined),
         Ok(Response::JoinGroup(Err(error))) | Err(error) => Err(Failed(error)),
         Ok(other) => unreachable!("unexpected response to JoinGroup: {other:?}"),
@@ -36,7 +40,11 @@ pub async fn join(
 pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result<SyncedGroup, ErrorCode> {
     let group_id = Arc::clone(&sync.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id)?;
-    match broker.groups.admit_and_submit(broker, context, &group_id, Request::SyncGroup(sync)).await {
+    match broker
+        .state::<Groups>()
+        .admit_and_submit(broker, context, &group_id, Request::SyncGroup(sync))
+        .await
+    {
         Ok(Response::SyncGroup(Ok(synced))) => Ok(synced),
         Ok(Response::SyncGroup(Err(error))) | Err(error) => Err(error.code()),
         Ok(other) => unreachable!("unexpected response to SyncGroup: {other:?}"),
@@ -47,7 +55,7 @@ pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result
 pub async fn heartbeat(broker: &Broker, context: &Context, heartbeat: Heartbeat) -> Result<(), ErrorCode> {
     let group_id = Arc::clone(&heartbeat.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id)?;
-    match broker.groups.submit(broker, &group_id, Request::Heartbeat(heartbeat)).await {
+    match broker.state::<Groups>().submit(broker, &group_id, Request::Heartbeat(heartbeat)).await {
         Ok(Response::Heartbeat(Ok(()))) | Err(GroupError::Loading) => Ok(()),
         Ok(Response::Heartbeat(Err(error))) | Err(error) => Err(error.code()),
         Ok(other) => unreachable!("unexpected response to Heartbeat: {other:?}"),
@@ -65,7 +73,7 @@ pub async fn leave(
     for member in &mut leave.members {
         member.reason = member.reason.as_deref().map(truncate_reason);
     }
-    match broker.groups.submit(broker, &group_id, Request::LeaveGroup(leave)).await {
+    match broker.state::<Groups>().submit(broker, &group_id, Request::LeaveGroup(leave)).await {
         Ok(Response::LeaveGroup(Ok(results))) => Ok(results.iter().map(code_of).collect()),
         Ok(Response::LeaveGroup(Err(error))) | Err(error) => Err(error.code()),
         Ok(other) => unreachable!("unexpected response to LeaveGroup: {other:?}"),

@@ -25,6 +25,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
+    groups::Groups,
     partitions::Lookup,
 };
 
@@ -88,7 +89,7 @@ pub(super) async fn commit_as_of(
         retention_ms: commit.retention_ms,
         offsets,
     });
-    match broker.groups.admit_and_submit(broker, context, &commit.group_id, request).await {
+    match broker.state::<Groups>().admit_and_submit(broker, context, &commit.group_id, request).await {
         Ok(Response::OffsetCommit(Ok(results))) => complete(&mut errors, results.iter().map(code_of)),
         Ok(Response::OffsetCommit(Err(error))) | Err(error) => {
             complete(&mut errors, std::iter::repeat(error.code()))
@@ -110,7 +111,7 @@ pub async fn delete_offsets(
     let (mut errors, offsets) =
         resolve(&access, topics, |index| *index, |topic, index| (Arc::clone(&topic.name), index));
     let request = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
-    match broker.groups.submit(broker, group_id, request).await {
+    match broker.state::<Groups>().submit(broker, group_id, request).await {
         Ok(Response::OffsetDelete(Ok(results))) => {
             complete(&mut errors, results.iter().map(code_of));
             Ok(errors)

@@ -18,6 +18,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
+    groups::Groups,
 };
 
 pub struct OffsetQuery<Topic = Str> {
@@ -109,14 +110,14 @@ async fn read(
         .map(|topics| topics.iter().map(|(name, indexes)| (Arc::from(&**name), indexes.clone())).collect());
     let request =
         Request::OffsetFetch(OffsetFetch { group_id: Arc::from(group_id), topics, report_unstable });
-    let (mut stored, unstable) = match broker.groups.submit(broker, group_id, request).await? {
+    let (mut stored, unstable) = match broker.state::<Groups>().submit(broker, group_id, request).await? {
         Response::OffsetFetch(stored, unstable) => (stored, unstable),
         other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
     };
     drop_offsets_of_recreated_topics(broker, &mut stored);
     if let Some((member, epoch)) = &query.member {
         broker
-            .groups
+            .state::<Groups>()
             .execute(broker, group_id, |groups, _, _| groups.check_fetch(group_id, member, *epoch))
             .await?;
     }

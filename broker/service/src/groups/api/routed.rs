@@ -15,6 +15,7 @@ use crate::{
     caller::{Caller, END, only},
     error::ServiceError,
     items::truncated,
+    read::api::leader_offsets,
     rpc::routing::{RetryBackoff, RouteTarget},
 };
 
@@ -197,7 +198,7 @@ pub async fn lag(caller: &Caller, group: &str) -> Result<Vec<PartitionLag>, Serv
     let mut partitions = Vec::new();
     for (topic, commits) in committed(caller, group).await? {
         let Some(known) = caller.broker.partitions.topic(&topic) else { continue };
-        let ends = caller.list_offsets(&known.info, commits.keys().copied().collect(), END, false).await;
+        let ends = leader_offsets(caller, &known.info, commits.keys().copied().collect(), END, false).await;
         for (partition, (committed, _)) in commits {
             let lag = ends.get(&partition).map(|end| (end - committed).max(0));
             partitions.push(PartitionLag { topic: topic.clone(), partition, committed, lag });

@@ -9,7 +9,10 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     lock,
-    monitoring::history::{COARSE_STEP_MS, FINE_MS, GroupLoad, Point, RETAINED_MS, STEP_MS, Traffic},
+    monitoring::{
+        Monitor,
+        history::{COARSE_STEP_MS, FINE_MS, GroupLoad, Point, RETAINED_MS, STEP_MS, Traffic},
+    },
     topics::api::find,
 };
 
@@ -67,7 +70,7 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
         }
     };
     let (start_ms, until_ms, by_time) = {
-        let history = lock(&broker.monitor.history);
+        let history = lock(&broker.state::<Monitor>().history);
         let nodes = history.sources.keys().filter(|node| broker.node.is_alive(**node)).count();
         let until_ms = history.complete_until(broker.clock.now_ms(), nodes);
         let start_ms = (until_ms - selection.window_ms).div_euclid(step_ms) * step_ms;

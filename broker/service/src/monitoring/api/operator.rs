@@ -13,7 +13,9 @@ pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
 use crate::{
     broker::Broker,
     configs::topic_settings,
+    groups::Groups,
     health::{self, Check},
+    monitoring::Monitor,
 };
 
 pub struct HealthCheck {
@@ -44,7 +46,7 @@ impl Operator {
     /// node. Run it on a thread that serves no clients.
     pub fn monitor(&self, http_url: Option<String>) -> impl Future<Output = ()> + use<> {
         if let Some(url) = http_url {
-            self.0.monitor.http_url.get_or_init(|| url);
+            self.0.state::<Monitor>().http_url.get_or_init(|| url);
         }
         let broker = Arc::downgrade(&self.0);
         replication::supervise("monitoring", move || crate::monitoring::sampler::run(broker.clone()))
@@ -67,7 +69,7 @@ impl Operator {
 
     /// Recent rebalances of the groups that this broker coordinates, with their group IDs.
     pub fn rebalances(&self) -> Vec<(Arc<str>, Rebalance)> {
-        self.0.groups.rebalances(&self.0, i64::MIN..i64::MAX)
+        self.0.state::<Groups>().rebalances(&self.0, i64::MIN..i64::MAX)
     }
 
     /// Counts this broker's partitions that have an out-of-sync replica, or a reassignment that is not paused.

@@ -16,7 +16,10 @@ use crate::{
     error::ServiceError,
     health::{self, Check},
     lock,
-    monitoring::snapshot::{self, Snapshot},
+    monitoring::{
+        Monitor,
+        snapshot::{self, Snapshot},
+    },
     partitions::Topic,
     topics::api::find,
 };
@@ -153,8 +156,8 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
     let voters = reports.values().find_map(|it| it.voters.as_ref()).filter(|_| sees_cluster);
     let mut urls = BTreeMap::from_iter(peer_urls(broker));
-    urls.extend(broker.monitor.http_url.get().map(|url| (broker.config.node_id, url.clone())));
-    let down_since = lock(&broker.monitor.history).events.down_since.clone();
+    urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.config.node_id, url.clone())));
+    let down_since = lock(&broker.state::<Monitor>().history).events.down_since.clone();
     let is_user_topic = |id| {
         image.topics_by_id.get(id).is_some_and(|it| !alluvium_config::topic_names::is_internal(&it.name))
     };

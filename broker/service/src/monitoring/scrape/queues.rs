@@ -6,13 +6,14 @@ use consumer_groups::share::queue::Counts;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::{broker::Broker, monitoring::scrape::families::Families, queues::offsets};
+use super::families::Families;
+use crate::{broker::Broker, groups::Groups, queues::offsets};
 
 /// A queue is omitted from the scrape if its partition leaders do not respond within this time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
-    let groups = broker.groups.with_queues(broker);
+    let groups = broker.state::<Groups>().with_queues(broker);
     let requests: Vec<_> =
         groups.iter().map(|group| timeout(TIMEOUT, offsets::describe(broker, group, None, true))).collect();
     for (group, topics) in groups.iter().zip(join_all(requests).await) {

@@ -1,9 +1,10 @@
 //! The size of the schema registry, on a node that has loaded it.
 
-use crate::{broker::Broker, monitoring::scrape::families::Families};
+use super::families::Families;
+use crate::{broker::Broker, schemas::Schemas};
 
 pub(super) fn add(broker: &Broker, families: &mut Families) {
-    let Some(image) = broker.schemas.known() else { return };
+    let Some(image) = broker.state::<Schemas>().known() else { return };
     let (subjects, schemas) = image.counts();
     for (name, help, count) in [
         ("alluvium_schema_subjects", "Subjects in the schema registry", subjects as i64),

@@ -34,6 +34,7 @@ use crate::{
     error::ServiceError,
     memory::{Budget, Share, Transfer},
     mqtt::{
+        Mqtt,
         connections::Registration,
         hub::{Inbox, Taken},
         logs::{self, Chunk, Entry, Log, Query},
@@ -118,7 +119,8 @@ pub struct Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.filters().for_each(|(filter, _)| self.caller.broker.mqtt.hub.remove(&self.inbox, filter));
+        self.filters()
+            .for_each(|(filter, _)| self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, filter));
     }
 }
 
@@ -160,7 +162,7 @@ impl Feed {
                     }
                     feed.members.insert(name.clone(), Member::new(caller)?);
                 }
-                false => _ = broker.mqtt.hub.add(broker, &feed.inbox, &name, (topic, end))?,
+                false => _ = broker.state::<Mqtt>().hub.add(broker, &feed.inbox, &name, (topic, end))?,
             }
             feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
             feed.position
@@ -180,7 +182,7 @@ impl Feed {
         if self.retaining.is_empty() {
             Ok(())
         } else {
-            broker.mqtt.retained.catch_up(broker, Duration::ZERO).await
+            broker.state::<Mqtt>().retained.catch_up(broker, Duration::ZERO).await
         }
     }
 
@@ -208,7 +210,7 @@ impl Feed {
             match step {
                 Step::Deliver(delivery) => {
                     byte_rate::charge(&self.caller, Quota::Fetch, delivery.entry.message.size());
-                    self.caller.broker.metrics.mqtt_delivered.inc();
+                    self.caller.broker.state::<Mqtt>().delivered.inc();
                     self.pass_turn();
                     return Ok(Some(delivery));
                 }
@@ -317,7 +319,8 @@ impl Feed {
             return Step::Nothing;
         };
         let (after, options) = (&mut subscription.retained_after, subscription.options);
-        match self.caller.broker.mqtt.retained.search(filter, after.as_deref().unwrap_or_default()) {
+        match self.caller.broker.state::<Mqtt>().retained.search(filter, after.as_deref().unwrap_or_default())
+        {
             Found::Message(entry) => {
                 *after = Some(entry.message.subject.clone());
                 let source = Source::Retained(entry.offset);
@@ -363,7 +366,7 @@ impl Feed {
         if self.filters().next().is_none() {
             return Step::Nothing;
         }
-        match self.caller.broker.mqtt.hub.take(&self.inbox, &mut self.position.next) {
+        match self.caller.broker.state::<Mqtt>().hub.take(&self.inbox, &mut self.position.next) {
             Taken::Messages(messages, memory) => {
                 self.loaded = Some(Loaded { messages, end: 0, memory });
             }
@@ -447,7 +450,7 @@ impl Feed {
         if !expired.is_empty() {
             // The position moves now, so that a read that is repeated does not count them again.
             self.position.next = self.position.next.max(expired.end);
-            self.caller.broker.metrics.mqtt_expired.inc_by(expired.end.abs_diff(expired.start));
+            self.caller.broker.state::<Mqtt>().expired.inc_by(expired.end.abs_diff(expired.start));
         }
         let loaded = self.loaded.insert(loaded);
         loaded.messages.retain(|it| it.offset < self.read_limit);
@@ -458,7 +461,7 @@ impl Feed {
     /// Reads a message again that an earlier connection has sent. It is `None` if it is gone or may no longer be delivered.
     /// If the result is pending, try again after `wait`.
     pub async fn reload(&mut self, source: Source, qos: u8) -> Result<Poll<Option<Delivery>>, ServiceError> {
-        match timeout(MEMORY_INTERVAL, self.caller.broker.mqtt.hub.reloads.acquire()).await {
+        match timeout(MEMORY_INTERVAL, self.caller.broker.state::<Mqtt>().hub.reloads.acquire()).await {
             Ok(_permit) if self.budget.has_room_for(Transfer::Delivery) => {
                 return self.read_again(source, qos).await.map(Poll::Ready);
             }
@@ -496,7 +499,7 @@ fn catch_up(
     JoinSet::from_iter([async move {
         let deadline = Instant::now() + SCAN_INTERVAL;
         loop {
-            let permit = broker.mqtt.hub.catch_ups.acquire().await;
+            let permit = broker.state::<Mqtt>().hub.catch_ups.acquire().await;
             if !budget.has_room_for(Transfer::Delivery) {
                 drop(permit);
                 sleep(MEMORY_INTERVAL).await;

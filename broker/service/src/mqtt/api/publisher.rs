@@ -17,7 +17,10 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     memory::Share,
-    mqtt::logs::{self, Log},
+    mqtt::{
+        Mqtt,
+        logs::{self, Log},
+    },
     partitions::Topic,
     schemas::validation::check_records,
     traces::Appending,
@@ -98,8 +101,8 @@ impl<T> Publisher<T> {
             let (topic, mut retained) =
                 (broker.partitions.topic_by_id(topic).ok_or_else(logs::deleted)?, None);
             if message.retain {
-                broker.mqtt.retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
-                broker.mqtt.retained.check_room(broker, &message)?;
+                broker.state::<Mqtt>().retained.catch_up(broker, Duration::from_millis(250)).boxed().await?;
+                broker.state::<Mqtt>().retained.check_room(broker, &message)?;
                 retained = Some(Log::Retained.open(broker).await?);
             }
             let record = message.into_record();
@@ -111,7 +114,7 @@ impl<T> Publisher<T> {
             }
             let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
             byte_rate::charge(caller, Quota::Produce, bytes);
-            broker.metrics.mqtt_published.inc();
+            broker.state::<Mqtt>().published.inc();
             Ok(Publication { record, topic, retained, memory: caller.budget().charge(bytes + PENDING_BYTES) })
         }
     }
@@ -163,7 +166,7 @@ impl<T> Publisher<T> {
             return Ok(None);
         };
         self.bytes -= pending.memory.as_ref().map_or(PENDING_BYTES, Share::bytes);
-        // A lane reports success for a topic that is deleted.
+        // The batcher reports success for a topic that is deleted.
         self.caller.broker.partitions.topic_by_id(self.topic).ok_or_else(logs::deleted)?;
         if self.sent.is_empty() {
             self.sent.shrink_to(4);

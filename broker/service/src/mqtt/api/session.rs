@@ -20,6 +20,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     mqtt::{
+        Mqtt,
         calls::MqttCall,
         connections::Registration,
         logs::Log,
@@ -102,7 +103,7 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
     loop {
         vacate(broker, &mut record, connect.is_clean).await?;
-        if record.stored.is_none() && broker.mqtt.connections.is_full.load(Ordering::Relaxed) {
+        if record.stored.is_none() && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed) {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the cluster has its maximum of MQTT sessions",

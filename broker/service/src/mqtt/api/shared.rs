@@ -22,9 +22,14 @@ use super::MEMORY_INTERVAL;
 use crate::{
     caller::Caller,
     error::ServiceError,
-    feature_levels, lock,
+    feature_levels,
+    groups::Groups,
+    lock,
     memory::{Share, Transfer},
-    mqtt::logs::{Entry, Log},
+    mqtt::{
+        Mqtt,
+        logs::{Entry, Log},
+    },
     queues::{
         api::{Delivery, Receipt, ReceiveOptions, WAIT_BYTES, acknowledge, receive},
         calls::Call,
@@ -105,14 +110,14 @@ pub(super) async fn begin(
     (topic, end): (Uuid, i64),
 ) -> Result<(), ServiceError> {
     feature_levels::raise(&caller.broker, (QUEUES, 1)).await?;
-    caller.broker.groups.admit_queue(&caller.broker, &caller.context, group, 1)?;
+    caller.broker.state::<Groups>().admit_queue(&caller.broker, &caller.context, group, 1)?;
     let begin = Call::Begin { group: group.to_owned(), topic, starts: BTreeMap::from([(0, end)]) };
     begin.send_with_retries(&caller.broker, RouteTarget::Coordinator(group)).await
 }
 
 impl Member {
     pub(super) fn new(caller: &Caller) -> Result<Self, ServiceError> {
-        let budget = caller.broker.mqtt.member_budget.of(&caller.context);
+        let budget = caller.broker.state::<Mqtt>().member_budget.of(&caller.context);
         if !budget.has_capacity() {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,

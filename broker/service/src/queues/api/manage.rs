@@ -22,6 +22,7 @@ use crate::{
     feature_levels,
     partitions::Topic,
     queues::{calls::Call, named},
+    read::api::leader_offsets,
     rpc::routing::{RetryBackoff, RouteTarget},
     topics::api::{self as topics, TopicSpec},
 };
@@ -78,7 +79,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         Some(topic) if spec.partitions.is_some_and(|count| count as usize != topic.partition_count()) => {
             return conflict(format!("topic '{name}' exists with {} partitions", topic.partition_count()));
         }
-        Some(topic) if named::has_queue(topic) => {}
+        Some(topic) if topic.has_queue() => {}
         Some(_) => access.require(Operation::AlterConfigs, (ResourceType::Topic, name))?,
         None => access.creates(name)?,
     }
@@ -97,14 +98,15 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         spec.settings.insert(DEAD_LETTERS.to_owned(), String::new());
     }
     if !spec.settings.is_empty() {
-        access.alters(
+        configs::authorize_changes(
+            &access,
             (ResourceType::Group, name),
             spec.settings.iter().map(|(name, value)| (&**name, Some(&**value))),
         )?;
     }
 
     match &existing {
-        Some(topic) if named::has_queue(topic) => {}
+        Some(topic) if topic.has_queue() => {}
         Some(topic) => {
             let groups = [&topic.config.awaited_groups[..], &[name.to_owned()]].concat().join(",");
             configs::alter(caller, TOPIC, name, vec![(AWAITED_GROUPS.into(), Some(groups.into()))]).await?;
@@ -131,7 +133,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         configs::alter(caller, GROUP, name, values.collect()).await?;
     }
     let topic = topics::find(caller, name, false).await?;
-    if spec.has_jobs && !topic.config.has_jobs || !named::has_queue(&topic) {
+    if spec.has_jobs && !topic.config.has_jobs || !topic.has_queue() {
         return conflict(format!("topic '{name}' was created with other settings in the meantime"));
     }
     named::reserve_group(broker, &topic).await?;
@@ -176,7 +178,7 @@ pub async fn purge_ranges(caller: &Caller, group: &str, topic: &str) -> Result<P
     let (topic, retries) = (authorize_purge(caller, group, topic).await?, RetryBackoff::new());
     loop {
         let indexes = Vec::from_iter(0..topic.partition_count() as i32);
-        let ends = Caller::of(&caller.broker).list_offsets(&topic.info, indexes, END, false).await;
+        let ends = leader_offsets(&Caller::of(&caller.broker), &topic.info, indexes, END, false).await;
         if ends.len() == topic.partition_count() {
             return Ok(ends.into_iter().map(|(index, end)| (index, 0..end)).collect());
         }

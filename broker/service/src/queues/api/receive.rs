@@ -92,7 +92,7 @@ pub async fn receive(
         // For the results and progress of earlier jobs.
         byte_rate::throttle(caller, Quota::Produce).await;
     }
-    while may_continue() && !caller.context.is_deleted(&caller.broker) {
+    while may_continue() && !caller.broker.has_deleted(&caller.context) {
         // A leader may still be giving back the records of a failed round.
         consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;

@@ -24,6 +24,7 @@ use crate::{
         routed::{self, Commits},
     },
     lock,
+    queues::Queues,
     read::api::{Cursor, Positions, locate},
     tasks,
     topics::api::find,
@@ -34,7 +35,7 @@ use crate::{
 pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
     authorize_join(caller, &redrive_group(&group))?;
     let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());
-    if !lock(&broker.queues.redrives).insert(group.clone()) {
+    if !lock(&broker.state::<Queues>().redrives).insert(group.clone()) {
         let reason = "a redrive of this queue is already in progress";
         return Err(ServiceError::new(ErrorCode::DuplicateResource, reason));
     }
@@ -42,7 +43,7 @@ pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Re
     // committing the progress would cause duplicates later.
     let task = tasks::spawn(async move {
         let totals = tasks::spawn(run_in_broker(caller, group.clone(), selection)).await;
-        lock(&broker.queues.redrives).remove(&group);
+        lock(&broker.state::<Queues>().redrives).remove(&group);
         totals
     });
     task.await.flatten().map_err(|_| ErrorCode::UnknownServerError)?

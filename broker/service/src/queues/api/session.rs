@@ -27,7 +27,7 @@ use crate::{
     feature_levels,
     groups::api::check_share_member_id,
     queues::{
-        AckRanges, AcquiredBatches, Consumer, ShareConsumer,
+        AckRanges, AcquiredBatches, Consumer, Queues, ShareConsumer,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},
     },
 };
@@ -99,7 +99,7 @@ pub async fn share_fetch(
     feature_levels::raise(broker, (QUEUES, 1)).await?;
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
     let limits = fetch.unwrap_or_default();
-    let session = broker.queues.sessions.advance(broker, context, &member, epoch, |session| {
+    let session = broker.state::<Queues>().sessions.advance(broker, context, &member, epoch, |session| {
         session.extend(partitions.keys().filter(|_| fetch.is_some()));
         for (topic, indexes) in &forgotten {
             indexes.iter().for_each(|index| _ = session.remove(&(*topic, *index)));
@@ -117,11 +117,11 @@ pub async fn share_fetch(
         let applied = access
             .shares(id.0)
             .map_err(ServiceError::from)
-            .and_then(|()| broker.queues.acknowledge(broker, &member, id, &decode()?));
+            .and_then(|()| broker.state::<Queues>().acknowledge(broker, &member, id, &decode()?));
         writes.push(async move { (id, async { applied?.await }.await) });
     }
     if epoch == FINAL_EPOCH {
-        broker.queues.sessions.release_unless_reopened(broker, &member);
+        broker.state::<Queues>().sessions.release_unless_reopened(broker, &member);
     }
     for (id, stored) in join_all(writes).await {
         results.entry(id).or_default().acknowledge_error = stored.err();
@@ -141,7 +141,7 @@ pub async fn share_fetch(
 
 /// Closes the share sessions of the caller's own connection and releases their records. Requires no permission.
 pub fn disconnected(broker: &Broker, context: &Context) {
-    broker.queues.disconnected(broker, context);
+    broker.state::<Queues>().disconnected(broker, context);
 }
 
 fn validate<A>(request: &SessionRequest<A>) -> Result<(), ServiceError> {
@@ -193,7 +193,7 @@ async fn acquire(
     remove_denied(&access, &mut partitions);
     let (user, budget) = (&context.principal, broker.budget.of(context));
     broker
-        .queues
+        .state::<Queues>()
         .wait(
             broker,
             &member.group,
@@ -203,7 +203,7 @@ async fn acquire(
             limits.max_wait(),
         )
         .await;
-    if broker.queues.sessions.has_moved(context, member) {
+    if broker.state::<Queues>().sessions.has_moved(context, member) {
         return Err(ErrorCode::ShareSessionNotFound.into());
     }
     if access.is_outdated() {
@@ -218,8 +218,10 @@ async fn acquire(
         is_empty: true,
     };
     let mut bytes = 0;
-    for (id, taken) in
-        broker.queues.take(broker, &budget, user, (member, LockTerms::default()), partitions, limit).await
+    for (id, taken) in broker
+        .state::<Queues>()
+        .take(broker, &budget, user, (member, LockTerms::default()), partitions, limit)
+        .await
     {
         let result = results.entry(id).or_default();
         match taken {

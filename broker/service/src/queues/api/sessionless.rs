@@ -9,8 +9,13 @@ use tokio::time::{Duration, Instant, timeout};
 use uuid::Uuid;
 
 use crate::{
-    access::AccessCheck, caller::Caller, error::ServiceError, feature_levels, lock, queues::calls::Call,
-    rpc::routing::RouteTarget, tasks,
+    access::AccessCheck,
+    caller::Caller,
+    error::ServiceError,
+    feature_levels, lock,
+    queues::{Queues, calls::Call},
+    rpc::routing::RouteTarget,
+    tasks,
 };
 
 /// How often this node tells a group's coordinator that the group has active consumers without a share session, such as
@@ -38,7 +43,7 @@ pub(super) async fn check_lock(caller: &Caller, lock_ms: Option<i64>) -> Result<
 /// `REPORT_INTERVAL`.
 pub(super) async fn report_consumer(caller: &Caller, group: &str) {
     let is_due = {
-        let (since, groups) = &mut *lock(&caller.broker.queues.reported);
+        let (since, groups) = &mut *lock(&caller.broker.state::<Queues>().reported);
         if since.is_none_or(|since| since.elapsed() >= REPORT_INTERVAL) {
             (*since, *groups) = (Some(Instant::now()), Default::default());
         }
@@ -51,7 +56,7 @@ pub(super) async fn report_consumer(caller: &Caller, group: &str) {
                 .send_to::<()>(&broker, RouteTarget::Coordinator(&group))
                 .await;
             if reported.is_err_and(|it| it.error != ErrorCode::UnsupportedVersion) {
-                lock(&broker.queues.reported).1.remove(&group);
+                lock(&broker.state::<Queues>().reported).1.remove(&group);
             }
         });
         // Do not wait long for the coordinator, because the acquisition locks on the records could expire meanwhile.

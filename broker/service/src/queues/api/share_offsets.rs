@@ -25,7 +25,7 @@ use crate::{
     context::Context,
     error::ServiceError,
     feature_levels,
-    groups::api::ByTopic,
+    groups::{Groups, api::ByTopic},
     queues::{calls, offsets},
 };
 
@@ -140,7 +140,7 @@ pub async fn delete_share_offsets(
     access.require(Delete, (Group, group_id))?;
     let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
     let (mut topics, image) = (Vec::new(), broker.node.metadata());
-    let deleted = broker.groups.execute(broker, group_id, |groups, _, outcome| {
+    let deleted = broker.state::<Groups>().execute(broker, group_id, |groups, _, outcome| {
         let ledger = groups.ledger_for(group_id, true)?;
         for name in allowed {
             let topic_id = image.topics.get(&*name).map(|topic| topic.id).unwrap_or_default();
@@ -173,8 +173,13 @@ async fn reset(
     starts: StartOffsets,
 ) -> Result<(), ServiceError> {
     feature_levels::raise(broker, (QUEUES, 1)).await?;
-    broker.groups.admit_queue(broker, context, &group, starts.values().map(BTreeMap::len).sum())?;
-    let stored = broker.groups.execute(broker, &group, |groups, now_ms, outcome| {
+    broker.state::<Groups>().admit_queue(
+        broker,
+        context,
+        &group,
+        starts.values().map(BTreeMap::len).sum(),
+    )?;
+    let stored = broker.state::<Groups>().execute(broker, &group, |groups, now_ms, outcome| {
         groups.make(&group, Kind::Share, now_ms, outcome)?;
         let ledger = groups.ledger_for(&group, true)?;
         for ((topic, count), starts) in starts {

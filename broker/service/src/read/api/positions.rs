@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use alluvium_formats::offset_spec::{Bound, OffsetSpec};
 use alluvium_protocol::ErrorCode;
 
+use super::leader_offsets;
 use crate::{
     caller::{Caller, END, START},
     error::ServiceError,
@@ -77,7 +78,7 @@ pub(super) async fn locate_for(
     };
     let retries = RetryBackoff::new();
     loop {
-        let offsets = |at| caller.list_offsets(&topic.info, all.clone(), at, reads_committed);
+        let offsets = |at| leader_offsets(caller, &topic.info, all.clone(), at, reads_committed);
         let (starts, ends) = (offsets(START).await, offsets(END).await);
         let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
         let position = |index: &i32| {

@@ -20,34 +20,37 @@ use crate::{
     tasks::blocking::run_cancellable,
 };
 
-impl Caller {
-    /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
-    /// fails are omitted.
-    pub async fn offsets(&self, topic: &Topic, partitions: Vec<i32>, timestamp: i64) -> BTreeMap<i32, i64> {
-        self.list_offsets(&topic.info, partitions, timestamp, false).await
-    }
+/// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
+/// fails are omitted.
+pub async fn offsets(
+    caller: &Caller,
+    topic: &Topic,
+    partitions: Vec<i32>,
+    timestamp: i64,
+) -> BTreeMap<i32, i64> {
+    leader_offsets(caller, &topic.info, partitions, timestamp, false).await
+}
 
-    /// Like `offsets`. If `reads_committed` is set, the last stable offset counts as the end of a partition.
-    pub(crate) async fn list_offsets(
-        &self,
-        topic: &TopicInfo,
-        partitions: Vec<i32>,
-        timestamp: i64,
-        reads_committed: bool,
-    ) -> BTreeMap<i32, i64> {
-        let mut offsets = BTreeMap::new();
-        for (node, indexes) in by_leader(&self.broker, topic, partitions).await {
-            let name = Str::from(&*topic.name);
-            let found = match node.filter(|node| !self.is_local(*node)) {
-                Some(node) => remote::offsets(self, node, name, indexes, timestamp, reads_committed).await,
-                None => {
-                    self.run(|caller| local_offsets(caller, name, indexes, timestamp, reads_committed)).await
-                }
-            };
-            offsets.extend(found.unwrap_or_default());
-        }
-        offsets
+/// Like `offsets`. If `reads_committed` is set, the last stable offset counts as the end of a partition.
+pub(crate) async fn leader_offsets(
+    caller: &Caller,
+    topic: &TopicInfo,
+    partitions: Vec<i32>,
+    timestamp: i64,
+    reads_committed: bool,
+) -> BTreeMap<i32, i64> {
+    let mut offsets = BTreeMap::new();
+    for (node, indexes) in by_leader(&caller.broker, topic, partitions).await {
+        let name = Str::from(&*topic.name);
+        let found = match node.filter(|node| !caller.is_local(*node)) {
+            Some(node) => remote::offsets(caller, node, name, indexes, timestamp, reads_committed).await,
+            None => {
+                caller.run(|caller| local_offsets(caller, name, indexes, timestamp, reads_committed)).await
+            }
+        };
+        offsets.extend(found.unwrap_or_default());
     }
+    offsets
 }
 
 async fn local_offsets(

@@ -21,7 +21,10 @@ use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
 use self::scan::{BACKOFF, Scan};
-use super::positions::{Position, Positions, format_cursor};
+use super::{
+    leader_offsets,
+    positions::{Position, Positions, format_cursor},
+};
 use crate::{
     access::{AccessCheck, byte_rate::throttle},
     caller::{Caller, END, START},
@@ -194,7 +197,7 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
         None => (0..topic.partition_count() as i32).collect(),
     };
     indexes.retain(|index| !matches!(&from, Position::Exact(it) if !it.contains_key(index)));
-    let offsets = |at, is_stable| caller.list_offsets(&topic.info, indexes.clone(), at, is_stable);
+    let offsets = |at, is_stable| leader_offsets(caller, &topic.info, indexes.clone(), at, is_stable);
     let by_time = |position: &Position| {
         let lookup = match position {
             Position::Relative(Bound::Time(ms)) => Some(offsets((*ms).max(0), false)),

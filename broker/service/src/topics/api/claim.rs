@@ -7,7 +7,7 @@ use replication::metadata::access::Quota;
 
 use crate::{
     access::quotas::TokenBucket, broker::Broker, caller::Caller, error::ServiceError, lock,
-    rpc::routing::RetryBackoff,
+    rpc::routing::RetryBackoff, topics::Creations,
 };
 
 /// An entry in `Broker::claimed_creations`.
@@ -22,7 +22,7 @@ impl CreationClaim {
         retries: &RetryBackoff,
     ) -> Result<Option<Self>, ServiceError> {
         while !exists(broker, name) {
-            if lock(&broker.claimed_creations).insert(name.to_owned()) {
+            if lock(&broker.state::<Creations>().claimed).insert(name.to_owned()) {
                 return Ok(Some(Self(Arc::clone(broker), name.to_owned())));
             }
             if TokenBucket::of(broker, context, Quota::Mutation).is_none() {
@@ -37,7 +37,7 @@ impl CreationClaim {
 
 impl Drop for CreationClaim {
     fn drop(&mut self) {
-        lock(&self.0.claimed_creations).remove(&self.1);
+        lock(&self.0.state::<Creations>().claimed).remove(&self.1);
     }
 }
 

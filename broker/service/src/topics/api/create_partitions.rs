@@ -20,7 +20,7 @@ use crate::{
     items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     rpc::kafka::on_controller,
     tasks,
-    topics::{self, MAX_PARTITIONS},
+    topics::{self, MAX_PARTITIONS, ownership::require_unowned},
 };
 
 pub struct NewPartitions {
@@ -97,7 +97,7 @@ async fn add(
         let reason = "a topic with a key index cannot get more partitions, because its keys would move";
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
-    crate::schemas::require_unowned(broker, info.id)?;
+    require_unowned(broker, info.id)?;
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());

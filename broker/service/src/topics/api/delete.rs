@@ -18,10 +18,12 @@ use crate::{
     broker::Broker,
     caller::Caller,
     context::Context,
+    coordinators,
     error::ServiceError,
     items::{deadline_after, single, split_denied, with_api},
     rpc::kafka::on_controller,
     tasks,
+    topics::ownership::require_unowned,
 };
 
 /// Deletes one topic. Unlike [`delete_topics`], it rejects internal topics and always requires DESCRIBE on the topic.
@@ -92,8 +94,7 @@ async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i
         } else if same.len() > 1 {
             Err(ServiceError::invalid("duplicate topic in the request"))
         } else {
-            find(&image, topic)
-                .and_then(|info| crate::schemas::require_unowned(broker, info.id).map(|()| info))
+            find(&image, topic).and_then(|info| require_unowned(broker, info.id).map(|()| info))
         };
         // If the request lists a topic once by name and once by ID, the result has both the name and the ID.
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
@@ -141,8 +142,7 @@ async fn delete_all(
             // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
             for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
-                broker.groups.topic_deleted(&broker, &info.name, info.id);
-                broker.transactions.topic_deleted(info.id);
+                coordinators::kinds::topic_deleted(&broker, info);
             }
             deleted
         }

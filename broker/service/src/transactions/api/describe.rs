@@ -20,6 +20,7 @@ use crate::{
     error::HasErrorCode,
     partitions::Topic,
     tasks::blocking::Workers,
+    transactions::Transactions,
 };
 
 /// Describes each transaction once, omitting topics that the client may not see. Requires DESCRIBE on each
@@ -35,12 +36,15 @@ pub async fn describe(
     ids.retain(|id| seen.insert(id.clone()));
     let mut results = Vec::with_capacity(ids.len() + denied.len());
     for id in ids {
-        let mut described =
-            match broker.transactions.submit(broker, &id, Request::Describe(Arc::from(&*id))).await {
-                Ok(Response::Describe(transaction)) => transaction.ok_or(ErrorCode::TransactionalIdNotFound),
-                Ok(other) => unreachable!("unexpected response to Describe: {other:?}"),
-                Err(error) => Err(error.code()),
-            };
+        let mut described = match broker
+            .state::<Transactions>()
+            .submit(broker, &id, Request::Describe(Arc::from(&*id)))
+            .await
+        {
+            Ok(Response::Describe(transaction)) => transaction.ok_or(ErrorCode::TransactionalIdNotFound),
+            Ok(other) => unreachable!("unexpected response to Describe: {other:?}"),
+            Err(error) => Err(error.code()),
+        };
         if let Ok(transaction) = &mut described {
             transaction.partitions.retain(|topic, _| access.may_describe_topic(topic));
         }
@@ -93,7 +97,7 @@ pub async fn list(
     };
     if context.is_broker_request {
         // A partition leader takes a transaction that is not listed for a hanging one.
-        broker.transactions.confirm_all(broker).await.map_err(|error| error.code())?;
+        broker.state::<Transactions>().confirm_all(broker).await.map_err(|error| error.code())?;
     }
     listings.retain(|it| access.is_allowed(Describe, (TransactionalId, &it.transactional_id)));
     Ok(listings)
@@ -110,7 +114,7 @@ async fn candidates(broker: &Broker, filter: &ListFilter<'_>) -> Result<Vec<List
                 .is_none_or(|ms| it.started_ms >= 0 && now_ms - it.started_ms > ms)
     };
     let mut listings = Vec::new();
-    for response in broker.transactions.submit_to_all(broker, Request::List).await {
+    for response in broker.state::<Transactions>().submit_to_all(broker, Request::List).await {
         let passing = match response.map_err(|error| error.code())? {
             Response::List(listed) => listed.into_iter().filter(|(_, transaction)| passes(transaction)),
             other => unreachable!("unexpected response to List: {other:?}"),

@@ -14,7 +14,10 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
-    transactions::markers::{End, Sender, Targets, write_locally},
+    transactions::{
+        Transactions,
+        markers::{End, Sender, Targets, write_locally},
+    },
 };
 
 /// Returns a producer ID and epoch. A transactional producer passes its existing ID and epoch as `current` to bump the
@@ -39,16 +42,16 @@ pub async fn init_producer(
         return Err(ErrorCode::InvalidRequest);
     }
     let Some(id) = transactional_id else { return Ok((next_producer_id(broker).await?, 0)) };
-    broker.transactions.admit(broker, context, id).map_err(|error| error.code())?;
+    broker.state::<Transactions>().admit(broker, context, id).map_err(|error| error.code())?;
     let new_id = next_producer_id(broker).await?;
     let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer: current, new_id };
-    let begun = match broker.transactions.submit(broker, id, begin).await {
+    let begun = match broker.state::<Transactions>().submit(broker, id, begin).await {
         Ok(Response::Begin(begun)) => begun,
         Ok(other) => unreachable!("unexpected response to Begin: {other:?}"),
         Err(error) => Err(error),
     };
     if begun == Err(TransactionError::Ending) {
-        broker.transactions.complete_pending(broker, id).await;
+        broker.state::<Transactions>().complete_pending(broker, id).await;
     }
     begun.map_err(|error| error.code())
 }
@@ -74,14 +77,14 @@ pub async fn end(
     let EndOptions { commits, bumps_epoch: bumps } = options;
     let new_id = if bumps && producer.1 >= i16::MAX - 1 { next_producer_id(broker).await? } else { -1 };
     let end = Request::End { id: Arc::from(id), producer, commits, bumps, new_id };
-    let ended = match broker.transactions.submit(broker, id, end).await {
+    let ended = match broker.state::<Transactions>().submit(broker, id, end).await {
         Ok(Response::End(ended)) => ended,
         Ok(other) => unreachable!("unexpected response to End: {other:?}"),
         Err(error) => Err(error),
     };
     let (producer, decision) = ended.map_err(|error| error.code())?;
     if let Some(decision) = decision {
-        broker.transactions.spawn_marker_writes(broker, decision);
+        broker.state::<Transactions>().spawn_marker_writes(broker, decision);
     }
     Ok(producer)
 }

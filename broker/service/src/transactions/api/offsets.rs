@@ -17,6 +17,7 @@ use crate::{
     context::Context,
     error::HasErrorCode,
     groups::{
+        Groups,
         api::{
             ByTopic, PartitionErrors, PartitionOffset,
             commit::{complete, resolve_commits},
@@ -107,7 +108,7 @@ async fn store(
         Err(ErrorCode::ProducerFenced) => Err(ErrorCode::InvalidProducerEpoch),
         joined => joined,
     };
-    match broker.groups.commit_in_transaction(broker, context, request, producer, join).await {
+    match broker.state::<Groups>().commit_in_transaction(broker, context, request, producer, join).await {
         // The client sent this request to a group coordinator. So if this broker does not lead the `__consumer_offsets`
         // partition, report a coordinator error.
         Err(ErrorCode::NotLeaderOrFollower) => Err(ErrorCode::NotCoordinator),

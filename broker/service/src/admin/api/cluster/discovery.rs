@@ -17,6 +17,7 @@ use crate::{
     context::Context,
     error::ServiceError,
     groups::create_offsets_topic,
+    transactions::Transactions,
 };
 
 #[derive(Clone, Copy)]
@@ -43,7 +44,9 @@ pub async fn find_coordinators(
     if !keys.is_empty() {
         let (topic, created) = match kind {
             CoordinatorType::Group => (CONSUMER_OFFSETS, create_offsets_topic(broker).await),
-            CoordinatorType::Transaction => (TRANSACTION_STATE, broker.transactions.begin(broker).await),
+            CoordinatorType::Transaction => {
+                (TRANSACTION_STATE, broker.state::<Transactions>().begin(broker).await)
+            }
         };
         let created = created.map_err(|(code, message)| ServiceError::new(code, message));
         let image = broker.node.metadata();

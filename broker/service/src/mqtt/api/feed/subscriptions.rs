@@ -11,6 +11,7 @@ use crate::{
     access::AccessCheck,
     error::ServiceError,
     mqtt::{
+        Mqtt,
         api::{Options, check_subject, shared},
         hub::size_of_filter,
         logs,
@@ -101,7 +102,7 @@ impl Feed {
                 end
             }
             None => {
-                let since = broker.mqtt.hub.add(&broker, &self.inbox, &name, log)?;
+                let since = broker.state::<Mqtt>().hub.add(&broker, &self.inbox, &name, log)?;
                 if self.filters().next().is_none() {
                     self.position.next = since;
                 }
@@ -122,7 +123,7 @@ impl Feed {
     pub fn unsubscribe(&mut self, name: &str) -> bool {
         let existed = self.position.subscriptions.remove(name).is_some();
         if existed && self.members.remove(name).is_none() {
-            self.caller.broker.mqtt.hub.remove(&self.inbox, name);
+            self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, name);
             self.retaining.retain(|it| it != name);
             if self.filters().next().is_none() {
                 self.unload();

@@ -24,7 +24,7 @@ use crate::{
     error::ServiceError,
     partitions::{Topic, local_log::corrupt},
     read::api::{
-        PartitionFetch,
+        PartitionFetch, leader_offsets,
         routed::{LoadedPartition, NodeFetch, fetch},
     },
     rpc::routing::RouteTarget,
@@ -116,7 +116,7 @@ impl Scan {
         self.failures += 1;
         if error.error == ErrorCode::OffsetOutOfRange {
             // Retention has deleted records since the search began.
-            let starts = caller.list_offsets(&topic.info, vec![self.index], START, false).await;
+            let starts = leader_offsets(caller, &topic.info, vec![self.index], START, false).await;
             let start = starts.get(&self.index).copied().unwrap_or(0);
             self.unread.start = start.max(self.unread.start).min(self.unread.end);
         } else if error.error.is_retriable() {

@@ -1,0 +1,24 @@
+//! The topic that only the schema registry may change.
+
+use alluvium_protocol::ErrorCode;
+use uuid::Uuid;
+
+use crate::{broker::Broker, error::ServiceError, partitions::Topic};
+
+pub(crate) const OWNED: &str = "the topic belongs to the schema registry (schema.registry.owner)";
+
+pub(crate) fn registry_topic(broker: &Broker) -> &str {
+    &broker.config.values["kafkastore.topic"].0
+}
+
+/// Under another name, the topic is a mirror's copy with the settings of the original.
+pub(crate) fn is_owned(broker: &Broker, topic: &Topic) -> bool {
+    topic.config.schemas.is_owned && **topic.name() == *registry_topic(broker)
+}
+
+pub(crate) fn require_unowned(broker: &Broker, topic: Uuid) -> Result<(), ServiceError> {
+    match broker.partitions.topic_by_id(topic).is_some_and(|it| is_owned(broker, &it)) {
+        true => Err(ServiceError::new(ErrorCode::PolicyViolation, OWNED)),
+        false => Ok(()),
+    }
+}
