@@ -5,6 +5,8 @@
 //! scripts and styles need no authentication. If its broker fails, the page continues with another, so the brokers
 //! accept requests from each other's pages.
 
+use std::sync::Arc;
+
 use alluvium_service::{broker::Broker, operations::monitoring};
 use axum::{
     http::{
@@ -53,7 +55,7 @@ impl File {
         self.path == PAGE.path
     }
 
-    pub(super) async fn respond(&self, broker: &Broker) -> Response {
+    pub(super) async fn respond(&self, broker: &Arc<Broker>) -> Response {
         let mut response = ([(CONTENT_TYPE, self.kind)], self.text).into_response();
         if self.is_page() {
             monitoring::discover_peers(broker).await;

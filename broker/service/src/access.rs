@@ -30,6 +30,7 @@ use crate::{broker::Broker, context::Context, error::HasErrorCode};
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(quotas::Quotas::new(broker.config.security.quota_burst));
     broker.set_state(connections::ByUser::default());
+    keys::register(broker);
 }
 
 pub type Resource<'a> = (ResourceType, &'a str);

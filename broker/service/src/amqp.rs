@@ -61,6 +61,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
     broker.add_task("AMQP sessions", sessions::watch);
     broker.add_task("AMQP cleanup", cleanup::run);
+    calls::register(broker);
 }
 
 pub(crate) struct Amqp {

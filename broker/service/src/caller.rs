@@ -1,19 +1,15 @@
-//! Routes an operation to the leader or coordinator that must run it. The operation runs there with the caller's
-//! identity.
+//! A client's identity together with the broker, for operations that may run on another node.
 
 use std::{net::SocketAddr, sync::Arc};
 
-use alluvium_protocol::{ErrorCode, Request, encode_request};
+use alluvium_protocol::{ErrorCode, Request};
 
 use crate::{
     broker::Broker,
     context::Context,
     error::{HasErrorCode, ServiceError},
     memory::Budget,
-    rpc::{
-        kafka::{client_id_for, decode},
-        routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
-    },
+    rpc::{kafka, routing::RetryBackoff},
     tasks,
 };
 
@@ -83,35 +79,7 @@ impl Caller {
         request: &R,
         version: i16,
     ) -> Result<R::Response, ServiceError> {
-        let frame = encode_request(request, version, 0, &client_id_for(&self.context)?).slice(4..);
-        Ok(decode::<R>(self.broker.node.forward_to_node(node, frame, REQUEST_TIMEOUT).await?, version)?)
-    }
-
-    /// Calls `attempt` with the target's node ID, and again after each retriable error.
-    pub(crate) fn route<T, F: Future<Output = Result<T, ServiceError>>>(
-        &self,
-        target: RouteTarget<'_>,
-        attempt: impl Fn(i32) -> F,
-    ) -> impl Future<Output = Result<T, ServiceError>> {
-        self.route_within(RetryBackoff::new(), target, attempt)
-    }
-
-    pub(crate) async fn route_within<T, F: Future<Output = Result<T, ServiceError>>>(
-        &self,
-        retries: RetryBackoff,
-        target: RouteTarget<'_>,
-        attempt: impl Fn(i32) -> F,
-    ) -> Result<T, ServiceError> {
-        loop {
-            let error = match target.node(&self.broker).await {
-                Ok(node) => match attempt(node).await {
-                    Ok(result) => return Ok(result),
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            retries.back_off(error).await?;
-        }
+        Ok(kafka::forward_as(&self.broker, &self.context, node, request, version).await?)
     }
 }
 

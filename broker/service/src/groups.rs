@@ -37,7 +37,8 @@ use crate::{
     configs::group_settings::NodeCatalog,
     context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
-    error::HasErrorCode,
+    error::{HasErrorCode, ServiceError},
+    rpc::routing::RouteTarget,
 };
 
 /// Requests wait for a loading coordinator until this long after loading began. After that, they fail with
@@ -568,6 +569,18 @@ pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCo
             broker.state::<Groups>().creation_failed(&error);
             Err((ErrorCode::CoordinatorNotAvailable, error.to_string()))
         }
+    }
+}
+
+pub(crate) fn coordinator_of(group: &str) -> RouteTarget<'_> {
+    RouteTarget::Coordinator {
+        topic: CONSUMER_OFFSETS,
+        key: group,
+        create_topic: |broker| {
+            Box::pin(async {
+                create_offsets_topic(broker).await.map_err(|(error, reason)| ServiceError::new(error, reason))
+            })
+        },
     }
 }
 

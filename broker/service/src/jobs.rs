@@ -41,4 +41,5 @@ pub(crate) fn check_id(id: &[u8]) -> Result<(), String> {
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.add_task("schedules", schedules::run);
+    calls::register(broker);
 }

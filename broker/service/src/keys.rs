@@ -43,6 +43,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Keys::default());
     broker.add_task("key files", build_files);
+    calls::register(broker);
 }
 
 /// The indexes that are loaded on this node.

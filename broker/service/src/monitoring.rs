@@ -32,6 +32,7 @@ use crate::broker::Broker;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Monitor::default());
+    calls::register(broker);
 }
 
 #[derive(Default)]

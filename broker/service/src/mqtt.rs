@@ -41,6 +41,7 @@ pub(crate) fn register(broker: &mut Broker) {
         ),
     });
     broker.add_task("MQTT sessions", coordinator::run);
+    calls::register(broker);
 }
 
 pub(crate) struct Mqtt {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  ShareFetch, HTTP ── wait, take, acknowledge ──> `hosted`: one queue and its task ──> `reading`: the log
-//!     `sessions`                                       ├──> `calls`: the group coordinator stores the progress
+//!     `sessions`                                       ├──> `progress`: the group coordinator stores the progress
 //!                                                      ├──> `attempts`: the events of jobs
 //!                                                      └──> `dead_letters`
 //! ```
@@ -23,6 +23,7 @@ pub(crate) mod length;
 mod memory;
 pub(crate) mod named;
 pub(crate) mod offsets;
+pub(crate) mod progress;
 pub(crate) mod reading;
 pub(crate) mod redrive;
 mod retention;
@@ -81,6 +82,8 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn GroupUser>(&LoadedQueues);
     broker.extend::<dyn QueueLength>(&length::NamedQueues);
     broker.add_task("named queues", named::keep_loaded);
+    calls::register(broker);
+    progress::register(broker);
 }
 
 struct LoadedQueues;

@@ -29,6 +29,7 @@ use crate::{broker::Broker, error::ServiceError, partitions::Topic, topics::owne
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Schemas::default());
+    calls::register(broker);
 }
 
 #[derive(Default)]

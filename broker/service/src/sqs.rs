@@ -4,3 +4,9 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod dead_letters;
 pub(crate) mod definition;
+
+use crate::broker::Broker;
+
+pub(crate) fn register(broker: &mut Broker) {
+    calls::register(broker);
+}

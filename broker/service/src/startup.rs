@@ -18,6 +18,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::queues::register,
     crate::jobs::register,
     crate::amqp::register,
+    crate::sqs::register,
     crate::mqtt::register,
     crate::monitoring::register,
 ];

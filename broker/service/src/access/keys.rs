@@ -9,16 +9,27 @@ use replication::metadata::{
     access::{AccessChange, AccessKey, Secret, acl::Operation},
     features::SQS,
 };
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{AccessCheck, CLUSTER, audit, authorization::ConnectionUser, listener::Authenticator};
 use crate::{
-    broker::Broker, caller::Caller, error::ServiceError, feature_levels, queues::calls::Call,
-    rpc::routing::REQUEST_TIMEOUT,
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    feature_levels,
+    rpc::{
+        self, Call, CallId,
+        routing::{REQUEST_TIMEOUT, RouteTarget},
+    },
 };
 
 const MECHANISM: &str = "AWS4-HMAC-SHA256";
 const MAX_KEYS_PER_USER: usize = 100;
+
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<SetAccessKey>(broker);
+}
 
 pub struct ListedKey {
     pub id: Arc<str>,
@@ -61,11 +72,28 @@ pub async fn set(
     if secret.is_some() {
         feature_levels::raise(&caller.broker, (SQS, 1)).await?;
     }
-    Call::AccessKey { user, id, secret }.send_to_controller(&caller.broker).await
+    SetAccessKey { user, id, secret }.send_with_retries(&caller.broker, RouteTarget::Controller).await
+}
+
+/// Asks the controller to store an access key of a user, or to delete it if there is no secret.
+#[derive(Clone, Serialize, Deserialize)]
+struct SetAccessKey {
+    user: String,
+    id: String,
+    secret: Option<String>,
+}
+
+impl Call for SetAccessKey {
+    type Response = ();
+    const ID: CallId = CallId::Plain(28);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        commit(broker, self.user, self.id, self.secret).await
+    }
 }
 
 /// Runs on the controller. Repeating a change succeeds.
-pub(crate) async fn commit(
+async fn commit(
     broker: &Broker,
     user: String,
     id: String,

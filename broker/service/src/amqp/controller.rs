@@ -17,7 +17,6 @@ use uuid::Uuid;
 
 use super::{
     Amqp,
-    calls::AmqpCall,
     changes::Plan,
     error::{AmqpError, ReplyCode::*},
     topology::{Declaration, Key, Name, Storage},
@@ -27,12 +26,13 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     feature_levels,
+    groups::coordinator_of,
     queues::{
         api::{AWAITED_GROUPS, QUEUE_TOPIC},
-        calls::Call,
         named,
+        progress::DeleteGroup,
     },
-    rpc::routing::RouteTarget,
+    rpc::Call,
     topics::api::{self as topics, TopicSpec},
 };
 
@@ -225,8 +225,8 @@ async fn delete_loose_topic(broker: &Arc<Broker>, name: &str) -> Result<(), Serv
         broker.node.delete_topic(topic.id).await?;
     }
     let topic_id = own.map(|it| it.id).or(id).unwrap_or_default();
-    let delete = Call::Amqp(AmqpCall::DeleteGroup { group: name.to_owned(), topic_id });
-    delete.send_with_retries::<()>(broker, RouteTarget::Coordinator(name)).await?;
+    let delete = DeleteGroup { group: name.to_owned(), topic_id };
+    delete.send_with_retries(broker, coordinator_of(name)).await?;
     let key = Key::LooseTopic(name.to_owned());
     let remove = |plan: &mut Plan, _: &_| {
         plan.remove(key);

@@ -11,10 +11,7 @@ use std::{
 use alluvium_formats::{amqp::message::Message, records::json::ConsumedRecord};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
-use futures_util::{
-    FutureExt,
-    future::{join_all, select_all},
-};
+use futures_util::future::{join_all, select_all};
 use replication::metadata::access::Quota;
 use tokio::{
     sync::{Notify, watch},
@@ -29,9 +26,16 @@ use crate::{
     error::ServiceError,
     lock,
     memory::Share,
-    queues::{ShareConsumer, api::deliveries, calls::Call},
+    queues::{
+        ShareConsumer,
+        api::deliveries,
+        calls::{Settle, TakeShare, Wait},
+    },
     read::api::rotate_randomly,
-    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget, by_leader},
+    rpc::{
+        Call,
+        routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget, by_leader},
+    },
     tasks,
 };
 
@@ -127,9 +131,8 @@ impl Member {
         let Caller { broker, context } = &self.caller;
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
         let waits = self.leaders().await.unwrap_or_default().into_iter().map(|(node, partitions)| {
-            let wait =
-                Call::Wait { group: self.consumer.group.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };
-            wait.send_as::<()>(broker, node, &context.principal).boxed()
+            let wait = Wait { group: self.consumer.group.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };
+            wait.send_as(broker, RouteTarget::Node(node), &context.principal)
         });
         let waits = Vec::from_iter(waits);
         if !waits.is_empty() {
@@ -147,14 +150,9 @@ impl Member {
             (self.caller.budget().reserve(2 * bytes).await?, Taken::default(), None);
         let limit = FetchLimit { records: limit, bytes, whole_batches: false, is_empty: true };
         for (node, partitions) in self.leaders().await? {
-            let take = Call::TakeShare {
-                consumer: self.consumer.clone(),
-                partitions,
-                limit,
-                lock_ms: LOCK_MS,
-                consumers,
-            };
-            let all = take.send_as::<Vec<_>>(broker, node, &context.principal).await;
+            let take =
+                TakeShare { consumer: self.consumer.clone(), partitions, limit, lock_ms: LOCK_MS, consumers };
+            let all = take.send_as(broker, RouteTarget::Node(node), &context.principal).await;
             let mut bytes_left = 8 * MAX_TAKE_BYTES;
             for (index, batches) in all.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 let memory = (&mut bytes_left, &mut taken.memory);
@@ -260,13 +258,13 @@ impl Member {
         let (broker, retries) = (&self.caller.broker, RetryBackoff::new());
         for same in positions.chunk_by(|one, next| one.0 == next.0) {
             while let Some(topic) = broker.partitions.topic_by_id(self.queue.storage.topic_id) {
-                let settle = Call::Settle {
+                let settle = Settle {
                     consumer: self.consumer.clone(),
                     partition: (topic.id(), same[0].0),
                     offsets: same.iter().map(|it| it.1).collect(),
                     settlement: settlement.clone(),
                 };
-                match settle.send_to::<Vec<i64>>(broker, RouteTarget::Leader(&topic.info, same[0].0)).await {
+                match settle.send(broker, RouteTarget::Leader(&topic.info, same[0].0)).await {
                     Ok(_) => break,
                     Err(error) => retries.back_off(error).await?,
                 }

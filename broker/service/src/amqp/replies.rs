@@ -6,11 +6,20 @@ use std::{
 };
 
 use alluvium_formats::amqp::message::Message;
+use bytes::Bytes;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::{Amqp, calls::AmqpCall};
-use crate::{broker::Broker, lock, memory::Share, queues::calls::Call, rpc::record::WireRecord};
+use super::{
+    Amqp,
+    calls::{HasMailbox, Reply},
+};
+use crate::{
+    broker::Broker,
+    lock,
+    memory::Share,
+    rpc::{Call, record::WireRecord, routing::RouteTarget},
+};
 
 /// The pseudo-queue that a client consumes. An address is this name, the node and a random number, separated by dots.
 pub const REPLY_QUEUE: &str = "amq.rabbitmq.reply-to";
@@ -28,7 +37,13 @@ impl Replies {
     pub(super) fn deliver(&self, broker: &Broker, id: u128, record: WireRecord) -> bool {
         let Some(mailbox) = lock(&self.0).get(&id).cloned() else { return false };
         let Some(memory) = broker.budget.try_take(record.size()) else { return false };
-        mailbox.try_send((Message::of_parts(record.key, record.value, record.headers, ""), memory)).is_ok()
+        // A local publisher's properties may be slices of its connection's buffer, which the budget does not cover.
+        let headers = record
+            .headers
+            .iter()
+            .map(|(name, value)| (Bytes::copy_from_slice(name), value.as_deref().map(Bytes::copy_from_slice)))
+            .collect();
+        mailbox.try_send((Message::of_parts(record.key, record.value, headers, ""), memory)).is_ok()
     }
 }
 
@@ -70,13 +85,12 @@ pub(crate) fn parse_address(key: &str) -> Option<(i32, u128)> {
 
 /// Returns whether the reply has reached its mailbox.
 pub(crate) async fn send(broker: &Arc<Broker>, (node, id): (i32, u128), message: &Message) -> bool {
-    let reply = Call::Amqp(AmqpCall::Reply { id, record: message.to_record().into() });
-    broker.node.is_alive(node) && reply.send(broker, node).await.unwrap_or(false)
+    let reply = Reply { id, record: message.to_record().into() };
+    broker.node.is_alive(node) && reply.send(broker, RouteTarget::Node(node)).await.unwrap_or(false)
 }
 
 /// Whether a consumer waits at this address. A node that does not answer counts as having it, unless it is down.
 pub(crate) async fn exists(broker: &Arc<Broker>, address: &str) -> bool {
     let Some((node, id)) = parse_address(address) else { return false };
-    broker.node.is_alive(node)
-        && Call::Amqp(AmqpCall::HasMailbox(id)).send(broker, node).await.unwrap_or(true)
+    broker.node.is_alive(node) && HasMailbox(id).send(broker, RouteTarget::Node(node)).await.unwrap_or(true)
 }

@@ -19,15 +19,21 @@ use tokio::{
 
 use super::{
     Amqp,
-    calls::AmqpCall,
+    calls::{Apply, Committed},
     changes::{Change, Plan},
     error::{AmqpError, ReplyCode},
     known_topology,
     topology::{Owner, Topology},
 };
 use crate::{
-    broker::Broker, clock::entropy, error::ServiceError, feature_levels, lock, queues::calls::Call,
-    rpc::routing::RetryBackoff,
+    broker::Broker,
+    clock::entropy,
+    error::ServiceError,
+    feature_levels, lock,
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
 };
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -122,22 +128,23 @@ pub(crate) async fn change(broker: &Arc<Broker>, change: Change) -> Result<(), A
     if plan.edits.is_empty() {
         return Ok(());
     }
-    request(broker, AmqpCall::Change(change)).await
+    request(broker, change).await
 }
 
 /// Sends a change to the controller, and waits until all nodes use it.
-pub(crate) async fn request(broker: &Arc<Broker>, call: AmqpCall) -> Result<(), AmqpError> {
+pub(super) async fn request(
+    broker: &Arc<Broker>,
+    call: impl Call<Response = Committed>,
+) -> Result<(), AmqpError> {
     feature_levels::raise(broker, (AMQP, 1)).await?;
-    let (changed, offset): (Result<(), AmqpError>, i64) = Call::Amqp(call).send_to_controller(broker).await?;
+    let (changed, offset) = call.send_with_retries(broker, RouteTarget::Controller).await?;
     let (image, deadline) = (broker.node.metadata(), Instant::now() + LEASE);
     let others = image.brokers.keys().filter(|node| **node != broker.config.node_id).map(async |node| {
         let may_have_lease = || {
             broker.node.ended_ago(*node).is_none()
                 && broker.node.last_heard_ago(*node).is_some_and(|it| it < LEASE)
         };
-        while may_have_lease()
-            && Call::Amqp(AmqpCall::Apply { offset }).send::<()>(broker, *node).await.is_err()
-        {
+        while may_have_lease() && (Apply { offset }).send(broker, RouteTarget::Node(*node)).await.is_err() {
             sleep(RENEW_INTERVAL / 10).await;
         }
     });

@@ -76,8 +76,8 @@ async fn produce_within(
     batch: &RecordBatch,
 ) -> Result<i64, ServiceError> {
     let bytes = &batch.to_bytes();
-    caller
-        .route_within(retries, RouteTarget::Leader(topic, index), |node| {
+    retries
+        .route(&caller.broker, RouteTarget::Leader(topic, index), |node| {
             produce_on(caller, node, topic.id, index, bytes.clone())
         })
         .await

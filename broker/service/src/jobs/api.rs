@@ -9,13 +9,13 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 use alluvium_formats::records::{json::ProducedRecord, partition_of_key};
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use futures_util::{StreamExt, stream};
 use replication::metadata::access::Quota;
-use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{
-    calls::{Action, JobCall},
+    calls::{Action, ListJobs, ReadJob},
     check_id,
     listing::Listed,
 };
@@ -37,8 +37,11 @@ use crate::{
     keys::checks::{EXPECT, EXPECT_END, ID, REUSE},
     memory::Share,
     partitions::Topic,
-    queues::{calls::Call, named},
-    rpc::routing::{RetryBackoff, RouteTarget},
+    queues::named,
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
     topics::api::{self as topics, TopicSpec},
 };
 
@@ -132,16 +135,6 @@ pub fn authorize_read(caller: &Caller, queue: &str) -> Result<(), ServiceError> 
     Ok(AccessCheck::new(&caller.broker, &caller.context).reads(queue)?)
 }
 
-async fn call<T: DeserializeOwned>(
-    caller: &Caller,
-    topic: &Topic,
-    index: i32,
-    call: JobCall,
-) -> Result<T, ServiceError> {
-    let call = Call::Jobs { partition: (topic.id(), index), call };
-    call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await
-}
-
 /// Reads a large job a second time, after reserving its memory. The size is not known before, and thousands of requests
 /// may wait for the same job.
 async fn read_within_budget(
@@ -153,23 +146,15 @@ async fn read_within_budget(
     let index = partition_of_key(&id, topic.partition_count()) as i32;
     let (mut max_bytes, mut memory) = (SMALL_JOB_BYTES, None);
     loop {
-        let read = JobCall::Read { id: id.clone(), action, max_bytes };
-        match call::<Option<Result<Job, usize>>>(caller, topic, index, read).await {
-            Ok(None) => return Ok(None),
-            Ok(Some(Ok(job))) => return Ok(Some(Job { memory, ..job })),
-            Ok(Some(Err(bytes))) => {
+        let read = ReadJob { partition: (topic.id(), index), id: id.clone(), action, max_bytes };
+        match read.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await? {
+            None => return Ok(None),
+            Some(Ok(job)) => return Ok(Some(Job { memory, ..job })),
+            Some(Err(bytes)) => {
                 drop(memory);
                 (action, max_bytes) = (Action::Wait(Duration::ZERO), bytes + SMALL_JOB_BYTES);
                 memory = Some(caller.budget().reserve(COPIES * max_bytes).await?);
             }
-            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {
-                let unlimited = match action {
-                    Action::Wait(wait) => JobCall::Get { id, wait },
-                    Action::Cancel => JobCall::Cancel { id },
-                };
-                return call(caller, topic, index, unlimited).await;
-            }
-            Err(error) => return Err(error),
         }
     }
 }
@@ -275,11 +260,12 @@ pub struct JobList {
 async fn list_partitions(
     caller: &Caller,
     topic: &Topic,
-    request: impl Fn(i32) -> JobCall,
+    request: impl Fn(PartitionId) -> ListJobs,
 ) -> Result<Vec<Listed>, ServiceError> {
-    let calls = Vec::from_iter(
-        (0..topic.partition_count() as i32).map(|index| call(caller, topic, index, request(index))),
-    );
+    let calls = Vec::from_iter((0..topic.partition_count() as i32).map(|index| {
+        request((topic.id(), index))
+            .send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index))
+    }));
     stream::iter(calls).buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
@@ -308,9 +294,13 @@ pub async fn list(
     let each = limit.min(10_000 / topic.partition_count()).max(1);
     let memory = caller.budget().reserve(each * topic.partition_count() * LISTED_JOB_BYTES).await?;
     let before = |index| cursor.as_ref().map_or(i64::MAX, |it| it.get(&index).copied().unwrap_or(0));
-    let listed =
-        list_partitions(caller, topic, |index| JobCall::List { state, before: before(index), limit: each })
-            .await?;
+    let listed = list_partitions(caller, topic, |partition| ListJobs {
+        partition,
+        state,
+        before: before(partition.1),
+        limit: each,
+    })
+    .await?;
     let (mut list, mut rest) = (
         JobList { counts: JobCounts::default(), jobs: Vec::new(), next: BTreeMap::new(), memory },
         Vec::new(),
@@ -345,7 +335,12 @@ pub async fn queues(caller: &Caller) -> Vec<(Arc<str>, Option<JobCounts>)> {
     topics.retain(|topic| topic.config.has_jobs && access.may_describe_topic(topic.name()));
     topics.sort_by(|one, other| one.name().cmp(other.name()));
     let counted = Vec::from_iter(topics.into_iter().map(|topic| async move {
-        let listed = list_partitions(caller, &topic, |_| JobCall::List { state: None, before: 0, limit: 0 });
+        let listed = list_partitions(caller, &topic, |partition| ListJobs {
+            partition,
+            state: None,
+            before: 0,
+            limit: 0,
+        });
         let listed = tokio::time::timeout(Duration::from_secs(2), listed).await.ok().and_then(Result::ok);
         let mut counts = JobCounts::default();
         listed.iter().flatten().for_each(|it| counts.add(it.counts));

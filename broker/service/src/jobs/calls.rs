@@ -1,16 +1,19 @@
-//! The calls to the leader of a job partition. They travel inside a `queues::calls::Call`, whose rules apply.
+//! The calls to the leader of a job partition, and to the controller.
 
 use std::{sync::Arc, time::Duration};
 
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
 
 use super::{
     attempts,
     event::State,
-    listing,
+    listing::{self, Listed},
     store::{self, Job, Tracked},
     transitions::cancellation,
 };
@@ -18,20 +21,13 @@ use crate::{
     broker::Broker,
     error::ServiceError,
     keys::{Keys, entry::Term, index::IndexedPartition},
-    queues::calls::done,
-    rpc::routing::REQUEST_TIMEOUT,
+    rpc::{self, Call, CallId, routing::REQUEST_TIMEOUT},
 };
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum JobCall {
-    /// For older nodes: `Read` without a limit. Returns `Option<Job>`.
-    Get { id: Bytes, wait: Duration },
-    /// For older nodes: `Read` that cancels, without a limit. Returns `Option<Job>`.
-    Cancel { id: Bytes },
-    /// Returns `Listed`.
-    List { state: Option<State>, before: i64, limit: usize },
-    /// Returns `Option<Result<Job, usize>>`, whose error is the size of a job that is larger than `max_bytes`.
-    Read { id: Bytes, action: Action, max_bytes: usize },
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<ListJobs>(broker);
+    rpc::register::<ReadJob>(broker);
+    rpc::register::<SetSchedule>(broker);
 }
 
 /// What happens before a job is read.
@@ -43,30 +39,47 @@ pub(crate) enum Action {
     Cancel,
 }
 
-impl JobCall {
-    pub(crate) async fn handle(
-        self,
-        broker: &Arc<Broker>,
-        partition: PartitionId,
-    ) -> Result<Bytes, ServiceError> {
-        let indexed = broker.state::<Keys>().open(broker, partition)?;
-        match self {
-            Self::Get { id, wait } => read(broker, &indexed, id, Action::Wait(wait)).await.map(done),
-            Self::Cancel { id } => read(broker, &indexed, id, Action::Cancel).await.map(done),
-            Self::Read { id, action, max_bytes } => {
-                let limited = |job: Job| if job.size() <= max_bytes { Ok(job) } else { Err(job.size()) };
-                Ok(done(read(broker, &indexed, id, action).await?.map(limited)))
-            }
-            Self::List { state, before, limit } => {
-                let mut listed = listing::list(&indexed, state, before, limit).await?;
-                attempts::add_progress(
-                    broker,
-                    &indexed.partition,
-                    listed.jobs.iter_mut().map(|(_, status)| status),
-                );
-                Ok(done(listed))
-            }
-        }
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ListJobs {
+    pub(super) partition: PartitionId,
+    pub(super) state: Option<State>,
+    pub(super) before: i64,
+    pub(super) limit: usize,
+}
+
+impl Call for ListJobs {
+    type Response = Listed;
+    const ID: CallId = CallId::AroundPartition(20, 2);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Listed, ServiceError> {
+        let indexed = broker.state::<Keys>().open(broker, self.partition)?;
+        let mut listed = listing::list(&indexed, self.state, self.before, self.limit).await?;
+        attempts::add_progress(broker, &indexed.partition, listed.jobs.iter_mut().map(|(_, status)| status));
+        Ok(listed)
+    }
+}
+
+/// The inner error is the size of a job that is larger than `max_bytes`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReadJob {
+    pub(super) partition: PartitionId,
+    pub(super) id: Bytes,
+    pub(super) action: Action,
+    pub(super) max_bytes: usize,
+}
+
+impl Call for ReadJob {
+    type Response = Option<Result<Job, usize>>;
+    const ID: CallId = CallId::AroundPartition(20, 3);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        let indexed = broker.state::<Keys>().open(broker, self.partition)?;
+        let limited = |job: Job| if job.size() <= self.max_bytes { Ok(job) } else { Err(job.size()) };
+        Ok(read(broker, &indexed, self.id, self.action).await?.map(limited))
+    }
+
+    fn is_cancellable(&self) -> bool {
+        matches!(self.action, Action::Wait(_))
     }
 }
 
@@ -100,4 +113,23 @@ async fn read(
     let mut job = store::describe(&indexed.partition, last.offset).await?;
     attempts::add_progress(broker, &indexed.partition, job.iter_mut().map(|it| &mut it.status));
     Ok(job)
+}
+
+/// Asks the controller to store or delete a schedule in its topic's catalog.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct SetSchedule {
+    pub(super) topic: Uuid,
+    pub(super) name: String,
+    pub(super) value: Option<Bytes>,
+}
+
+impl Call for SetSchedule {
+    type Response = ();
+    const ID: CallId = CallId::Plain(21);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
+        broker.node.set_catalog_entry(self.topic, self.name, self.value, |_| true).await?;
+        Ok(())
+    }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use replication::metadata::access::Quota;
 
 use super::{
-    calls::{KeyCall, Page},
+    calls::{Page, ReadKey},
     require_index,
 };
 pub use crate::keys::checks::{Conflict, EXPECT, EXPECT_END, ID, REUSE};
@@ -15,8 +15,7 @@ use crate::{
     error::ServiceError,
     memory::Share,
     partitions::Topic,
-    queues::calls::Call,
-    rpc::{record::WireRecord, routing::RouteTarget},
+    rpc::{Call, record::WireRecord, routing::RouteTarget},
 };
 
 /// The last record of a response may exceed this.
@@ -50,10 +49,7 @@ pub async fn read_key(
     let max_bytes = MAX_BYTES.min(budget.for_records()).max(1);
     let mut memory =
         budget.reserve(max_bytes.min(limit.saturating_mul(topic.config.max_message_bytes as usize))).await?;
-    let call = Call::Keys {
-        partition: (topic.id(), partition),
-        call: KeyCall::Read { key, from, limit, max_bytes },
-    };
+    let call = ReadKey { partition: (topic.id(), partition), key, from, limit, max_bytes };
     let Page { records, last, next } =
         call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, partition)).await?;
     let bytes = records.iter().map(WireRecord::size).sum();

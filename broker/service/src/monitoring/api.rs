@@ -7,7 +7,7 @@ mod history;
 pub mod operator;
 mod status;
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc};
 
 pub use history::{GroupSeries, Selection, Timeline, history};
 use replication::metadata::access::acl::{Operation::Describe, ResourceType::Group};
@@ -68,7 +68,7 @@ pub fn peer_urls(broker: &Broker) -> Vec<(i32, String)> {
 }
 
 /// The HTTP URLs of all brokers that have one, by node ID.
-pub async fn http_urls(broker: &Broker) -> std::collections::BTreeMap<i32, String> {
+pub async fn http_urls(broker: &Arc<Broker>) -> std::collections::BTreeMap<i32, String> {
     discover_peers(broker).await;
     let own = own_url(broker).map(|url| (broker.config.node_id, url.to_owned()));
     peer_urls(broker).into_iter().chain(own).collect()
@@ -80,7 +80,7 @@ fn is_loopback(address: &str) -> bool {
 }
 
 /// Asks the peers for their URLs if one is not known yet, as in the first seconds of a cluster.
-pub async fn discover_peers(broker: &Broker) {
+pub async fn discover_peers(broker: &Arc<Broker>) {
     let peers = calls::live_peers(broker);
     if !peers.iter().all(|node| lock(&broker.state::<Monitor>().history).sources.contains_key(node)) {
         calls::pull(broker, false).await;

@@ -1,33 +1,31 @@
-//! Inter-node RPCs for monitoring, which are accepted only on the peer port. The node that serves the client applies
-//! the ACLs.
-//!
-//! A request is the API key -2 followed by a `Call`, and both it and the response are encoded with `postcard`. A node
-//! sends an empty response to a call that it does not know. To change a response, add a variant at the end.
+//! Collects samples and reports from the other nodes.
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use alluvium_security::Principal;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use replication::ReplicationError;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Monitor,
     history::{History, STEP_MS, Sample, SampleId},
-    report,
+    report::{self, Report},
 };
-use crate::{broker::Broker, lock, tasks::blocking::run_cancellable};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    lock,
+    rpc::{self, Call, CallId, routing::RouteTarget},
+    tasks::blocking::run_cancellable,
+};
 
-const KEY: [u8; 2] = (-2_i16).to_be_bytes();
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Call {
-    /// Returns `Samples`.
-    Samples { after: SampleId },
-    /// Returns the `History`.
-    History,
-    /// Returns a `Report`.
-    Report,
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<PullSamples>(broker);
+    rpc::register::<PullHistory>(broker);
+    rpc::register::<PullReport>(broker);
 }
 
 #[derive(Serialize, Deserialize)]
@@ -38,37 +36,51 @@ struct Samples {
     since_ms: Option<i64>,
 }
 
-impl Call {
-    pub(crate) fn in_frame(frame: &[u8]) -> Option<Self> {
-        postcard::from_bytes(frame.strip_prefix(&KEY)?).ok()
-    }
+#[derive(Clone, Serialize, Deserialize)]
+struct PullSamples {
+    after: SampleId,
+}
 
-    /// Returns `None` if the peer does not respond in time, or runs an older version.
-    pub(super) async fn send<T: DeserializeOwned>(self, broker: &Broker, peer: i32) -> Option<T> {
-        postcard::from_bytes(&broker.node.forward_to_node(peer, encode(&(KEY, self)), TIMEOUT).await.ok()?)
-            .ok()
-    }
+impl Call for PullSamples {
+    type Response = Samples;
+    const ID: CallId = CallId::Bare(0);
+    const TIMEOUT: Option<Duration> = Some(TIMEOUT);
 
-    pub(crate) async fn respond(self, broker: Arc<Broker>) -> Bytes {
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Samples, ServiceError> {
         let monitor = broker.state::<Monitor>();
-        match self {
-            Self::Samples { after } => {
-                let samples =
-                    lock(&monitor.outbox).iter().filter(|it| it.id.follows(after)).cloned().collect();
-                let since_ms = lock(&monitor.history).since_ms;
-                encode(&Samples { samples, http_url: monitor.http_url.get().cloned(), since_ms })
-            }
-            Self::History => {
-                let history = move || encode(&*lock(&broker.state::<Monitor>().history));
-                run_cancellable(history).await.unwrap_or_default()
-            }
-            Self::Report => report::local(&broker).await.as_ref().map(encode).unwrap_or_default(),
-        }
+        let samples = lock(&monitor.outbox).iter().filter(|it| it.id.follows(self.after)).cloned().collect();
+        let since_ms = lock(&monitor.history).since_ms;
+        Ok(Samples { samples, http_url: monitor.http_url.get().cloned(), since_ms })
     }
 }
 
-fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("these types can be encoded").into()
+#[derive(Clone, Serialize, Deserialize)]
+struct PullHistory;
+
+impl Call for PullHistory {
+    type Response = History;
+    const ID: CallId = CallId::Bare(1);
+    const TIMEOUT: Option<Duration> = Some(TIMEOUT);
+    const HAS_LARGE_RESPONSE: bool = true;
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<History, ServiceError> {
+        let broker = Arc::clone(broker);
+        let copy = run_cancellable(move || lock(&broker.state::<Monitor>().history).clone());
+        Ok(copy.await.ok_or(ReplicationError::Stopping)?)
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PullReport;
+
+impl Call for PullReport {
+    type Response = Report;
+    const ID: CallId = CallId::Bare(2);
+    const TIMEOUT: Option<Duration> = Some(TIMEOUT);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Report, ServiceError> {
+        Ok(report::local(broker).await.ok_or(ReplicationError::Stopping)?)
+    }
 }
 
 pub(crate) fn live_peers(broker: &Broker) -> Vec<i32> {
@@ -78,11 +90,12 @@ pub(crate) fn live_peers(broker: &Broker) -> Vec<i32> {
 
 /// Adds the peers' new samples to the history. If `is_starting`, which means that the outbox still holds all of this
 /// node's samples, a longer history of a peer replaces this node's.
-pub(crate) async fn pull(broker: &Broker, is_starting: bool) {
+pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
     let history = &broker.state::<Monitor>().history;
     let pulls = live_peers(broker).into_iter().map(|peer| async move {
         let after = lock(history).sources.get(&peer).map(|it| it.last).unwrap_or_default();
-        let Samples { samples, http_url, since_ms } = Call::Samples { after }.send(broker, peer).await?;
+        let Samples { samples, http_url, since_ms } =
+            PullSamples { after }.send(broker, RouteTarget::Node(peer)).await.ok()?;
         let mut history = lock(history);
         samples.iter().for_each(|sample| history.add(peer, sample));
         history.sources.entry(peer).or_default().http_url = http_url;
@@ -91,7 +104,7 @@ pub(crate) async fn pull(broker: &Broker, is_starting: bool) {
     let longest = join_all(pulls).await.into_iter().flatten().min().filter(|_| is_starting);
     let own_since_ms = lock(history).since_ms.unwrap_or_else(|| broker.clock.now_ms());
     if let Some((_, peer)) = longest.filter(|(since_ms, _)| *since_ms < own_since_ms - STEP_MS)
-        && let Some(mut copy) = Call::History.send::<History>(broker, peer).await
+        && let Ok(mut copy) = PullHistory.send(broker, RouteTarget::Node(peer)).await
     {
         let mut history = lock(history);
         lock(&broker.state::<Monitor>().outbox)

@@ -15,11 +15,17 @@ use uuid::Uuid;
 
 use super::{
     Monitor,
-    calls::{Call, live_peers},
+    calls::{PullReport, live_peers},
     history::Traffic,
     report::{self, Report},
 };
-use crate::{broker::Broker, error::ServiceError, partitions::Topic, tasks::blocking::run_cancellable};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    partitions::Topic,
+    rpc::{Call, routing::RouteTarget},
+    tasks::blocking::run_cancellable,
+};
 
 /// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -94,9 +100,9 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     if let Some(snapshot) = cached.as_ref().filter(is_fresh) {
         return Ok(Arc::clone(snapshot));
     }
-    let remote = live_peers(broker)
-        .into_iter()
-        .map(|node| async move { Some((node, Call::Report.send::<Report>(broker, node).await?)) });
+    let remote = live_peers(broker).into_iter().map(|node| async move {
+        Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
+    });
     let (local, remote) = join(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote)).await;
     let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
     let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());

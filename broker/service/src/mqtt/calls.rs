@@ -1,32 +1,64 @@
-//! MQTT's calls to other nodes. They travel inside a `queues::calls::Call`, whose rules apply.
+//! MQTT's calls to other nodes.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use alluvium_security::Principal;
 use serde::{Deserialize, Serialize};
 
-use super::{Mqtt, connections::Roll, logs::Query};
-use crate::{broker::Broker, error::ServiceError, queues::calls::done};
+use super::{
+    Mqtt,
+    connections::Roll,
+    logs::{Chunk, Query},
+};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    rpc::{self, Call, CallId},
+};
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum MqttCall {
-    /// To the leader. Returns a `Chunk`.
-    Read(Query),
-    /// Closes a connection of the node, and waits until it has stored its session.
-    TakeOver { connection: u64 },
-    /// From the coordinator. Returns the connections that the node does not have.
-    Roll(Roll),
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<Query>(broker);
+    rpc::register::<TakeOver>(broker);
+    rpc::register::<Roll>(broker);
 }
 
-impl MqttCall {
-    pub(crate) async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, ServiceError> {
-        match self {
-            Self::Read(query) => query.run(broker).await.map(done),
-            Self::TakeOver { connection } => {
-                broker.state::<Mqtt>().connections.take_over(connection).await;
-                Ok(done(()))
-            }
-            Self::Roll(roll) => Ok(done(broker.state::<Mqtt>().connections.compare(roll))),
-        }
+impl Call for Query {
+    type Response = Chunk;
+    const ID: CallId = CallId::Nested(29, 0);
+    /// A leader that takes longer has probably been replaced.
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(4));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Chunk, ServiceError> {
+        self.run(broker).await
+    }
+
+    fn is_cancellable(&self) -> bool {
+        true
+    }
+}
+
+/// Closes a connection of the node, and waits until it has stored its session.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct TakeOver {
+    pub(super) connection: u64,
+}
+
+impl Call for TakeOver {
+    type Response = ();
+    const ID: CallId = CallId::Nested(29, 1);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        broker.state::<Mqtt>().connections.take_over(self.connection).await;
+        Ok(())
+    }
+}
+
+/// From the coordinator. Returns the connections that the node does not have.
+impl Call for Roll {
+    type Response = HashSet<u64>;
+    const ID: CallId = CallId::Nested(29, 2);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        Ok(broker.state::<Mqtt>().connections.compare(self))
     }
 }

@@ -4,7 +4,7 @@
 //! Its view only tells it where to look. Each change is conditional on the session's last record.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -19,14 +19,18 @@ use tokio::{
 };
 
 use super::{
-    calls::MqttCall,
     connections::Roll,
     logs::{Log, Query},
     sessions::{Owner, Record, Stored},
 };
 use crate::{
-    broker::Broker, caller::Caller, error::ServiceError, groups::api::routed, partitions::Topic,
-    queues::calls::Call, tasks,
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    groups::api::routed,
+    partitions::Topic,
+    rpc::{Call, routing::RouteTarget},
+    tasks,
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -197,7 +201,7 @@ impl View {
                 connections,
                 is_full: self.sessions.len() >= MAX_SESSIONS,
             };
-            timeout(ROLL_INTERVAL, Call::Mqtt(MqttCall::Roll(roll)).send::<HashSet<u64>>(broker, *node))
+            timeout(ROLL_INTERVAL, roll.send(broker, RouteTarget::Node(*node)))
         });
         let (responses, mut dead) = (join_all(Vec::from_iter(calls)).await, Vec::new());
         for (node, response) in nodes.into_iter().zip(responses) {

@@ -261,7 +261,7 @@ async fn tail(broker: Arc<Broker>, topic: Uuid) {
             }
             state.next
         };
-        match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).send(&broker).await
+        match (Query { topic, from, max_bytes: 1 << 20, waits: true, ..Query::default() }).read(&broker).await
         {
             Ok(chunk) if chunk.next >= from => {
                 broker.state::<Mqtt>().expired.inc_by((chunk.start - from).max(0).unsigned_abs());

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::calls::MqttCall;
 use crate::{
     append::api::{append, wait_for_quota},
     broker::Broker,
@@ -26,8 +25,8 @@ use crate::{
         Topic,
         local_log::{self, READ_BYTES, corrupt},
     },
-    queues::calls::Call,
     rpc::{
+        Call,
         record::WireRecord,
         routing::{RetryBackoff, RouteTarget},
     },
@@ -37,8 +36,6 @@ use crate::{
 /// How much of the log one query looks at.
 const MAX_SCANNED_BYTES: usize = 8 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// A leader that takes longer has probably been replaced.
-const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Log {
@@ -129,18 +126,12 @@ pub(crate) struct Chunk {
 
 impl Query {
     /// Asks the leader, and retries during a failover. Fails with RESOURCE_NOT_FOUND if the topic has been deleted.
-    pub(crate) async fn send(self, broker: &Arc<Broker>) -> Result<Chunk, ServiceError> {
-        let retries = RetryBackoff::new();
-        loop {
+    pub(crate) async fn read(self, broker: &Arc<Broker>) -> Result<Chunk, ServiceError> {
+        let attempt = || async {
             let topic = broker.partitions.topic_by_id(self.topic).ok_or_else(deleted)?;
-            let call =
-                Call::Mqtt(MqttCall::Read(self.clone())).send_to(broker, RouteTarget::Leader(&topic.info, 0));
-            match timeout(READ_TIMEOUT, call).await.unwrap_or_else(|_| Err(ErrorCode::RequestTimedOut.into()))
-            {
-                Ok(chunk) => return Ok(chunk),
-                Err(error) => retries.back_off(error).await?,
-            }
-        }
+            self.clone().send(broker, RouteTarget::Leader(&topic.info, 0)).await
+        };
+        RetryBackoff::new().retry(attempt).await
     }
 
     /// Runs on the leader.
@@ -215,7 +206,7 @@ pub(crate) fn deleted() -> ServiceError {
 
 /// The offset after every message that has been acknowledged.
 pub(crate) async fn end(broker: &Arc<Broker>, topic: Uuid) -> Result<i64, ServiceError> {
-    Ok(Query { topic, confirms: true, ..Query::default() }.send(broker).await?.end)
+    Ok(Query { topic, confirms: true, ..Query::default() }.read(broker).await?.end)
 }
 
 /// A message in one of the logs.

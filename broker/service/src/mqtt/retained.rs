@@ -101,7 +101,7 @@ impl Retained {
         for round in 0.. {
             let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
-                .send(broker)
+                .read(broker)
                 .await?;
             if chunk.next < from {
                 fresh = Some(Index { topic, ..Index::default() });

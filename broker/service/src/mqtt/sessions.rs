@@ -16,12 +16,11 @@ use crate::{
     caller::{Caller, only},
     error::ServiceError,
     keys::{
-        calls::{KeyCall, Page},
+        calls::{Page, ReadKey},
         checks::EXPECT,
     },
     partitions::Topic,
-    queues::calls::Call,
-    rpc::routing::RouteTarget,
+    rpc::{Call, routing::RouteTarget},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,8 +171,13 @@ impl Record {
 
     pub(crate) async fn refresh(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         self.check_topic(broker)?;
-        let call = KeyCall::Read { key: self.key.clone(), from: None, limit: 1, max_bytes: 1 };
-        let call = Call::Keys { partition: (self.topic.id(), 0), call };
+        let call = ReadKey {
+            partition: (self.topic.id(), 0),
+            key: self.key.clone(),
+            from: None,
+            limit: 1,
+            max_bytes: 1,
+        };
         let Page { mut records, last, .. } =
             call.send_with_retries(broker, RouteTarget::Leader(&self.topic.info, 0)).await?;
         let value = records.pop().and_then(|it| it.value);

@@ -15,11 +15,18 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     Absent, Consumer, Queues,
-    calls::Call,
+    calls::Count,
     hosted::{HostedQueue, will_scan},
     reading,
 };
-use crate::{broker::Broker, error::ServiceError, rpc::routing::by_leader};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    rpc::{
+        Call,
+        routing::{RouteTarget, by_leader},
+    },
+};
 
 /// How long a request for record counts waits for queues to load and scan their new records.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,8 +51,8 @@ pub(crate) async fn of(
 ) -> BTreeMap<i32, Counted> {
     let calls = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
         let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
-        let count = Call::Count { group: group.to_owned(), partitions };
-        timeout(2 * LOAD_TIMEOUT, count.send::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
+        let count = Count { group: group.to_owned(), partitions };
+        timeout(2 * LOAD_TIMEOUT, count.send(broker, RouteTarget::Node(node?))).await.ok()?.ok()
     });
     join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
 }

@@ -29,11 +29,11 @@ use tokio::{
 
 use super::{
     AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, Queues, ShareConsumer,
-    calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
     lock,
     memory::QUEUE_BYTES,
+    progress::{Store, StoreWithLocks},
     reading,
     settings::Settings,
     start,
@@ -46,10 +46,11 @@ use crate::{
     clock::entropy,
     configs::group_settings::{DEAD_LETTERS, Reset},
     error::ServiceError,
+    groups::coordinator_of,
     jobs::attempts::Attempts,
     memory::{Budget, Share},
     partitions::local_log::{self, MAX_INLINE_BYTES},
-    rpc::routing::{REQUEST_TIMEOUT, RouteTarget},
+    rpc::{Call, routing::REQUEST_TIMEOUT},
     sqs::dead_letters::write_to_queue,
     tasks,
 };
@@ -640,19 +641,18 @@ impl HostedQueue {
         lease: Lease,
         change: &Progress,
     ) -> Result<(), ServiceError> {
-        let (group, partition, coordinator) =
-            (|| self.group.clone(), self.id(), RouteTarget::Coordinator(&self.group));
-        if change.has_locks() {
-            let store =
-                Call::StoreWithLocks { group: group(), partition, lease, change: change.clone().into() };
-            match store.send_to(broker, coordinator).await {
-                Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {}
-                stored => return stored,
+        let group = self.group.clone();
+        let partition = self.id();
+        let change = change.clone();
+        let coordinator = coordinator_of(&self.group);
+        match change.has_locks() {
+            true => {
+                StoreWithLocks { group, partition, lease, change: change.into() }
+                    .send(broker, coordinator)
+                    .await
             }
+            false => Store { group, partition, lease, change }.send(broker, coordinator).await,
         }
-        Call::Store { group: group(), partition, lease, change: change.clone() }
-            .send_to(broker, coordinator)
-            .await
     }
 
     /// Ends the wait of the first records of `dead`.

@@ -12,7 +12,7 @@ use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
 use replication::metadata::features::{JOBS, QUEUES};
 
-use super::{Absent, Consumer, Queues, calls::Call, hosted::HostedQueue};
+use super::{Absent, Consumer, Queues, hosted::HostedQueue, progress::Begin};
 use crate::{
     admission::queue_length,
     amqp::Amqp,
@@ -21,9 +21,10 @@ use crate::{
     configs::group_settings::{GroupSettings, Reset},
     error::ServiceError,
     feature_levels,
+    groups::coordinator_of,
     partitions::Topic,
     read::api::leader_offsets,
-    rpc::routing::RouteTarget,
+    rpc::Call,
     sqs::definition::{self, ENTRY},
 };
 
@@ -68,15 +69,13 @@ pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result
     // A partition that is missing from `starts` begins at its first record too.
     let mut starts = leader_offsets(&Caller::of(broker), &topic.info, indexes, START, false).await;
     starts.entry(0).or_insert(0);
-    let begin = Call::Begin { group: group.to_string(), topic: topic.id(), starts };
-    begin.send_with_retries(broker, RouteTarget::Coordinator(group)).await.map_err(|error| {
-        match error.error {
-            ErrorCode::GroupIdNotFound => ServiceError::new(
-                ErrorCode::DuplicateResource,
-                format!("a consumer group has the ID '{group}': delete it, and create the queue again"),
-            ),
-            _ => error,
-        }
+    let begin = Begin { group: group.to_string(), topic: topic.id(), starts };
+    begin.send_with_retries(broker, coordinator_of(group)).await.map_err(|error| match error.error {
+        ErrorCode::GroupIdNotFound => ServiceError::new(
+            ErrorCode::DuplicateResource,
+            format!("a consumer group has the ID '{group}': delete it, and create the queue again"),
+        ),
+        _ => error,
     })
 }
 

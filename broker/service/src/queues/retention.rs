@@ -8,13 +8,13 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 
-use super::{calls::Call, named::led};
+use super::{named::led, progress::Starts};
 use crate::{
     broker::Broker,
     caller::Caller,
-    groups::api::routed,
+    groups::{api::routed, coordinator_of},
     partitions::Topic,
-    rpc::routing::{REQUEST_TIMEOUT, RouteTarget},
+    rpc::{Call, routing::REQUEST_TIMEOUT},
 };
 
 /// The number of topics whose groups are asked for their progress at once.
@@ -73,8 +73,8 @@ async fn keep_unfinished(
 
 /// The first offset of each partition that a group has not finished, as stored by its coordinator.
 async fn progress(broker: &Arc<Broker>, topic: &Topic, group: &str) -> Option<BTreeMap<i32, i64>> {
-    let call = Call::Starts { group: group.to_owned(), topic: topic.id() };
-    let starts: BTreeMap<i32, i64> = call.send_to(broker, RouteTarget::Coordinator(group)).await.ok()?;
+    let call = Starts { group: group.to_owned(), topic: topic.id() };
+    let starts: BTreeMap<i32, i64> = call.send(broker, coordinator_of(group)).await.ok()?;
     if !starts.is_empty() || topic.config.has_jobs && *group == **topic.name() {
         return Some(starts);
     }

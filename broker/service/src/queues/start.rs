@@ -4,17 +4,18 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::{Progress, ProgressWithLocks, ledger::Lease};
+use consumer_groups::share::{Progress, ledger::Lease};
 use replication::Partition;
 
-use super::calls::Call;
+use super::progress::{Begin, LeaderEpoch, Open, Truncate};
 use crate::{
     broker::Broker,
     caller::{Caller, END, START},
     configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
     error::ServiceError,
+    groups::coordinator_of,
     read::api::leader_offsets,
-    rpc::routing::{RetryBackoff, RouteTarget},
+    rpc::{Call, routing::RetryBackoff},
 };
 
 /// The reason why a queue that has no stored state was not loaded. The error is retriable, because a consumer that finds
@@ -30,41 +31,21 @@ pub(super) async fn load(
     lease: Lease,
     unset: Option<Reset>,
 ) -> Result<Progress, ServiceError> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), RouteTarget::Coordinator(group));
+    let (partition, coordinator) = ((replica.topic_id(), replica.index()), coordinator_of(group));
     if replica.had_unclean_election() {
-        match truncate(broker, group, replica).await {
-            Ok(()) | Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {}
-            Err(error) => return Err(error),
-        }
+        truncate(broker, group, replica).await?;
     }
     loop {
-        let log_start = replica.offsets()?.log_start;
-        let open = Call::OpenWithLocks { group: group.to_owned(), partition, lease, log_start };
-        let opened = match open.send_with_retries::<Option<ProgressWithLocks>>(broker, coordinator).await {
-            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {
-                let open = Call::Open { group: group.to_owned(), partition, lease, log_start };
-                open.send_with_retries(broker, coordinator).await
-            }
-            opened => opened.map(|it| it.map(Progress::from)),
-        };
-        let is_older = match opened {
-            Ok(Some(progress)) => return Ok(progress),
-            Ok(None) => false,
-            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => true,
-            Err(error) => return Err(error),
-        };
+        let open =
+            Open { group: group.to_owned(), partition, lease, log_start: replica.offsets()?.log_start };
+        if let Some(progress) = open.send_with_retries(broker, coordinator).await? {
+            return Ok(progress.into());
+        }
         let unset =
             unset.ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
-        let starts = starts(broker, group, replica, unset, is_older).await?;
-        let group = group.to_owned();
-        if is_older {
-            let start = starts.get(&partition.1).copied().unwrap_or(log_start);
-            return Call::Load { group, partition, lease, start }
-                .send_with_retries(broker, coordinator)
-                .await;
-        }
-        Call::Begin { group, topic: partition.0, starts }
-            .send_with_retries::<()>(broker, coordinator)
+        let starts = starts(broker, group, replica, unset).await?;
+        Begin { group: group.to_owned(), topic: partition.0, starts }
+            .send_with_retries(broker, coordinator)
             .await?;
     }
 }
@@ -72,34 +53,27 @@ pub(super) async fn load(
 /// If an unclean election truncated the log, rewinds the queue to the truncation offset, as consumers do under KIP-320.
 /// New records reuse the truncated offsets, so the queue would otherwise skip those records.
 async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), ServiceError> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), RouteTarget::Coordinator(group));
-    let epoch: Option<i32> = Call::LeaderEpoch { group: group.to_owned(), partition }
-        .send_with_retries(broker, coordinator)
-        .await?;
+    let (partition, coordinator) = ((replica.topic_id(), replica.index()), coordinator_of(group));
+    let epoch: Option<i32> =
+        LeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;
     let Some((_, end)) = replica.end_offset_for_epoch(epoch.unwrap_or(current))? else { return Ok(()) };
-    let truncate = Call::Truncate { group: group.to_owned(), partition, epoch, end };
+    let truncate = Truncate { group: group.to_owned(), partition, epoch, end };
     if truncate.send_with_retries(broker, coordinator).await? {
         tracing::warn!(group, partition = ?replica, offset = end, "rewound a queue because recovery truncated its log");
     }
     Ok(())
 }
 
-/// Resolves a new queue's start offset in each partition. `is_older` means that the coordinator runs an older version.
-/// Such a coordinator needs only the offset for `replica`'s partition. It needs that offset even if the queue is
-/// already initialized.
+/// Resolves a new queue's start offset in each partition.
 async fn starts(
     broker: &Arc<Broker>,
     group: &str,
     replica: &Partition,
     unset: Reset,
-    is_older: bool,
 ) -> Result<BTreeMap<i32, i64>, ServiceError> {
     let retries = RetryBackoff::new();
     let image = loop {
-        if is_older {
-            break broker.node.metadata();
-        }
         // Confirm with the controller that the metadata is current: an acknowledged configuration change may not have
         // reached this node yet.
         match broker.node.confirmed_metadata().await {
@@ -115,8 +89,7 @@ async fn starts(
     let reset =
         if settings.kind == QueueKind::Jobs && *topic.name == *group { Reset::Earliest } else { reset };
     let reads_committed = settings.text("share.isolation.level") == "read_committed";
-    let all: Vec<i32> =
-        if is_older { vec![replica.index()] } else { (0..topic.partitions.len() as i32).collect() };
+    let all: Vec<i32> = (0..topic.partitions.len() as i32).collect();
     let caller = Caller::of(broker);
     loop {
         let offsets = |at| leader_offsets(&caller, topic, all.clone(), at, reads_committed);

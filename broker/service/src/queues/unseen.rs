@@ -7,8 +7,13 @@ use std::sync::Arc;
 
 use consumer_groups::{assigned::PartitionId, share::queue::receipts::Settlement};
 
-use super::{Queues, ShareConsumer, calls::Call, driver::Report};
-use crate::{broker::Broker, error::ServiceError, rpc::routing::RouteTarget, tasks};
+use super::{Queues, ShareConsumer, calls::GiveBack, driver::Report};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    rpc::{Call, routing::RouteTarget},
+    tasks,
+};
 
 /// Asks the partition's current leader, in the background, to end the consumer's stored locks on these records. If that
 /// fails, the locks expire.
@@ -19,9 +24,9 @@ pub(crate) fn give_back(
     offsets: Vec<i64>,
 ) {
     let Some(topic) = broker.partitions.topic_by_id(partition.0) else { return };
-    let (own, call) = (Arc::clone(broker), Call::GiveBack { consumer, partition, offsets });
+    let (own, call) = (Arc::clone(broker), GiveBack { consumer, partition, offsets });
     tasks::spawn_on(broker.worker(), async move {
-        let _ = call.send_with_retries::<()>(&own, RouteTarget::Leader(&topic.info, partition.1)).await;
+        let _ = call.send_with_retries(&own, RouteTarget::Leader(&topic.info, partition.1)).await;
     });
 }
 

@@ -19,8 +19,8 @@ use alluvium_protocol::{
 use bytes::Bytes;
 use replication::Cancellation;
 
-use super::kafka::context_of;
-use crate::{broker::Broker, context::Context, monitoring, queues::calls::Call};
+use super::{CallId, erased::Descriptor, kafka::context_of, wire};
+use crate::{broker::Broker, context::Context, tasks::blocking::run_cancellable};
 
 /// Installs the handler of forwarded Kafka requests. `handler` gets the identity of the original client, and
 /// returns the response frame, or `None` if the Kafka server has stopped.
@@ -33,15 +33,12 @@ pub fn serve_peers<F: Future<Output = Bytes> + Send>(
     }
     let weak = Arc::downgrade(broker);
     broker.node.set_client_handler(Arc::new(move |frame, cancellation| {
-        let (broker, handler) = (weak.upgrade(), handler.clone());
+        let broker = weak.upgrade();
+        let handler = handler.clone();
         Box::pin(async move {
             let broker = broker?;
-            if let Some((call, user)) = Call::in_frame(&frame) {
-                let cancellation = call.is_cancellable().then_some(cancellation);
-                return Some(unless_cancelled(cancellation, call.respond(broker, user)).await);
-            }
-            if let Some(call) = monitoring::calls::Call::in_frame(&frame) {
-                return Some(call.respond(broker).await);
+            if wire::is_call(&frame) {
+                return Some(respond(broker, &frame, cancellation).await);
             }
             let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
@@ -58,6 +55,31 @@ pub fn serve_peers<F: Future<Output = Bytes> + Send>(
             Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
         })
     }));
+}
+
+pub(super) fn accept(broker: &mut Broker, call: &'static Descriptor) {
+    assert!(!accepts(broker, call.id), "two calls have the ID {:?}", call.id);
+    broker.extend(call);
+}
+
+pub(super) fn accepts(broker: &Broker, id: CallId) -> bool {
+    broker.extensions::<Descriptor>().iter().any(|it| it.id == id)
+}
+
+async fn respond(broker: Arc<Broker>, frame: &[u8], cancellation: Cancellation) -> Bytes {
+    let Some((call, user)) = wire::decode_call(broker.extensions(), frame) else { return Bytes::new() };
+    let descriptor = call.descriptor();
+    let cancellation = call.is_cancellable().then_some(cancellation);
+    let response = async {
+        let result = call.run(broker, user).await;
+        let encode = || wire::encode_result(descriptor, result);
+        if descriptor.has_large_response {
+            run_cancellable(encode).await.unwrap_or_default()
+        } else {
+            encode()
+        }
+    };
+    unless_cancelled(cancellation, response).await
 }
 
 /// Ends a read early, with an empty response. Otherwise the long polls that clients abandon on other nodes would pile up

@@ -1,4 +1,5 @@
-//! Forwards requests to other brokers.
+//! Forwards the operations of the Kafka protocol as Kafka requests. Each carries the client's identity, and the receiving
+//! node checks the ACLs again. The `remote` module of an operation converts its arguments and results.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -6,6 +7,7 @@ use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_reques
 use alluvium_security::{Principal, StoredUser};
 use replication::ReplicationError;
 
+use super::routing::REQUEST_TIMEOUT;
 use crate::{broker::Broker, context::Context};
 
 /// The client id of a broker's own requests.
@@ -78,10 +80,19 @@ pub(crate) async fn forward_to_node<R: Request>(
     decode::<R>(broker.node.forward_to_node(node, frame, timeout).await?, version)
 }
 
-pub(crate) fn decode<R: Request>(
-    response: bytes::Bytes,
+/// Forwards a client's request to another broker, under the client's identity.
+pub(crate) async fn forward_as<R: Request>(
+    broker: &Broker,
+    context: &Context,
+    node: i32,
+    request: &R,
     version: i16,
 ) -> Result<R::Response, ReplicationError> {
+    let frame = encode_request(request, version, 0, &client_id_for(context)?).slice(4..);
+    decode::<R>(broker.node.forward_to_node(node, frame, REQUEST_TIMEOUT).await?, version)
+}
+
+fn decode<R: Request>(response: bytes::Bytes, version: i16) -> Result<R::Response, ReplicationError> {
     let body = response.get(4..).map(|body| response.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
     let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
     Ok(decoded.1)

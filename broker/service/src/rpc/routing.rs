@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use alluvium_config::topic_names::CONSUMER_OFFSETS;
 use alluvium_protocol::ErrorCode;
-use consumer_groups::partition_for;
-use futures_util::FutureExt;
+use consumer_groups::{assigned::PartitionId, partition_for};
+use futures_util::future::BoxFuture;
 use replication::metadata::TopicInfo;
 use tokio::time::Instant;
 
-use crate::{broker::Broker, error::ServiceError};
+use crate::{broker::Broker, clock::entropy, error::ServiceError};
 
 /// Timeout for a request to another node. Long polls wait for at most half of this.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,40 +30,77 @@ impl RetryBackoff {
         {
             return Err(rejected);
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        // The jitter spreads the requests that one failover has interrupted.
+        tokio::time::sleep(Duration::from_millis(25 + entropy() % 50)).await;
         Ok(())
+    }
+
+    /// Calls `attempt`, and again after each retriable error.
+    pub(crate) async fn retry<T, F: Future<Output = Result<T, ServiceError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ServiceError> {
+        loop {
+            let error = match attempt().await {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            self.back_off(error).await?;
+        }
+    }
+
+    /// Like `retry`, and passes the target's current node ID.
+    pub(crate) async fn route<T, F: Future<Output = Result<T, ServiceError>>>(
+        &self,
+        broker: &Broker,
+        target: RouteTarget<'_>,
+        attempt: impl Fn(i32) -> F,
+    ) -> Result<T, ServiceError> {
+        self.retry(|| async { attempt(target.node(broker).await?).await }).await
     }
 }
 
 /// The node that a request must be routed to.
 #[derive(Clone, Copy)]
 pub(crate) enum RouteTarget<'a> {
+    Node(i32),
+    /// A call to it returns once the local metadata reflects the change.
+    Controller,
     Leader(&'a TopicInfo, i32),
-    Coordinator(&'a str),
+    /// The leader of the partition of an internal topic that `key` maps to.
+    Coordinator {
+        topic: &'static str,
+        key: &'a str,
+        create_topic: fn(&Broker) -> BoxFuture<'_, Result<(), ServiceError>>,
+    },
 }
 
 impl RouteTarget<'_> {
     pub(crate) async fn node(self, broker: &Broker) -> Result<i32, ServiceError> {
-        let leader = match self {
-            Self::Leader(topic, index) => {
-                broker.partitions.topic_by_id(topic.id).and_then(|now| broker.partitions.leader(&now, index))
+        let partition = match self {
+            Self::Node(node) => return Ok(node),
+            Self::Controller => {
+                return Ok(broker.node.active_controller().ok_or(ErrorCode::NotController)?);
             }
-            Self::Coordinator(group) => {
-                crate::groups::create_offsets_topic(broker)
-                    .boxed()
-                    .await
-                    .map_err(|(error, reason)| ServiceError::new(error, reason))?;
-                let topic = broker.partitions.topic(CONSUMER_OFFSETS);
-                topic.and_then(|topic| {
-                    broker.partitions.leader(&topic, partition_for(group, topic.info.partitions.len() as i32))
-                })
-            }
+            Self::Leader(topic, index) => Some((topic.id, index)),
+            Self::Coordinator { topic, key, create_topic } => match partition_of(broker, topic, key) {
+                None => create_topic(broker).await.map(|()| partition_of(broker, topic, key))?,
+                found => found,
+            },
         };
-        leader
+        let leader = partition.and_then(|(topic, index)| {
+            broker.partitions.leader(&*broker.partitions.topic_by_id(topic)?, index)
+        });
+        Ok(leader
             .map(|(node, _)| node)
             .filter(|node| broker.node.is_alive(*node))
-            .ok_or(ErrorCode::LeaderNotAvailable.into())
+            .ok_or(ErrorCode::LeaderNotAvailable)?)
     }
+}
+
+/// The partition of an internal topic that holds the state of a group or a transactional ID.
+pub(crate) fn partition_of(broker: &Broker, topic: &str, key: &str) -> Option<PartitionId> {
+    broker.partitions.topic(topic).map(|it| (it.id(), partition_for(key, it.partition_count() as i32)))
 }
 
 /// Groups partitions by leader node ID. Leaderless partitions are grouped under `None`.

@@ -1,34 +1,78 @@
-//! The registry's calls to other nodes. They travel inside a `queues::calls::Call`, whose rules apply.
+//! The registry's calls to other nodes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use alluvium_schemas::registry::Change;
-use bytes::Bytes;
+use alluvium_schemas::registry::{Change, Outcome, RegistryError};
+use alluvium_security::Principal;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Schemas, follower, writer};
-use crate::{broker::Broker, error::ServiceError, queues::calls::done};
+use super::{
+    Schemas,
+    follower::{self, Chunk},
+    writer,
+};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    rpc::{self, Call, CallId, routing::REQUEST_TIMEOUT},
+};
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum SchemaCall {
-    /// To the leader. Returns a `Chunk`, or `None` if the log no longer has what the caller read in `epoch`.
-    Read { topic: Uuid, offset: i64, epoch: i32, confirms: bool },
-    /// To the leader. Returns `Result<Outcome, RegistryError>`.
-    Write { topic: Uuid, change: Change },
-    /// Makes a node that has an image catch up.
-    CatchUp,
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<ReadSchemas>(broker);
+    rpc::register::<WriteSchemas>(broker);
+    rpc::register::<CatchUp>(broker);
 }
 
-impl SchemaCall {
-    pub(crate) async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, ServiceError> {
-        match self {
-            Self::Read { topic, offset, epoch, confirms } => {
-                follower::read(broker, topic, (offset, epoch), confirms).await.map(done)
-            }
-            Self::Write { topic, change } => writer::write(broker, topic, change).await.map(done),
-            Self::CatchUp if broker.state::<Schemas>().known().is_none() => Ok(done(())),
-            Self::CatchUp => follower::current(broker).await.map(|_| done(())),
+/// To the leader. Returns `None` if the log no longer has what the caller read in `epoch`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReadSchemas {
+    pub(super) topic: Uuid,
+    pub(super) offset: i64,
+    pub(super) epoch: i32,
+    pub(super) confirms: bool,
+}
+
+impl Call for ReadSchemas {
+    type Response = Option<Chunk>;
+    const ID: CallId = CallId::Nested(26, 0);
+    /// A leader that takes longer has probably been replaced.
+    const TIMEOUT: Option<Duration> = Some(Duration::from_millis(2500));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        follower::read(broker, self.topic, (self.offset, self.epoch), self.confirms).await
+    }
+}
+
+/// To the leader.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct WriteSchemas {
+    pub(super) topic: Uuid,
+    pub(super) change: Change,
+}
+
+impl Call for WriteSchemas {
+    type Response = Result<Outcome, RegistryError>;
+    const ID: CallId = CallId::Nested(26, 1);
+    const TIMEOUT: Option<Duration> = Some(REQUEST_TIMEOUT);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        writer::write(broker, self.topic, self.change).await
+    }
+}
+
+/// Makes a node that has an image catch up.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct CatchUp;
+
+impl Call for CatchUp {
+    type Response = ();
+    const ID: CallId = CallId::Nested(26, 2);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        if broker.state::<Schemas>().known().is_some() {
+            follower::current(broker).await?;
         }
+        Ok(())
     }
 }

@@ -19,20 +19,20 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::{Schemas, calls::SchemaCall, writer::OWN_RECORD};
+use super::{Schemas, calls::ReadSchemas, writer::OWN_RECORD};
 use crate::{
     broker::Broker,
     error::ServiceError,
     partitions::{Topic, local_log::corrupt},
-    queues::calls::Call,
-    rpc::routing::{RetryBackoff, RouteTarget},
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
     tasks::{self, blocking::run_cancellable},
     topics::ownership::registry_topic,
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// A leader that takes longer for a chunk has probably been replaced.
-const READ_TIMEOUT: Duration = Duration::from_millis(2500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Between reads that nobody waits for. They keep an image useful for when the leader is unavailable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,14 +161,9 @@ async fn extend(
 ) -> Result<Option<Loaded>, ServiceError> {
     let allows_gaps = loaded.offset == 0;
     loop {
-        let call = Call::Schemas(SchemaCall::Read {
-            topic: topic.id(),
-            offset: loaded.offset,
-            epoch: loaded.epoch,
-            confirms,
-        });
-        let sent = timeout(READ_TIMEOUT, call.send_to(broker, RouteTarget::Leader(&topic.info, 0))).await;
-        let Some(Chunk { batches, end, epoch }) = sent.map_err(|_| ErrorCode::RequestTimedOut)?? else {
+        let call = ReadSchemas { topic: topic.id(), offset: loaded.offset, epoch: loaded.epoch, confirms };
+        let sent = call.send(broker, RouteTarget::Leader(&topic.info, 0)).await;
+        let Some(Chunk { batches, end, epoch }) = sent? else {
             return Ok(None);
         };
         let has_gap;
@@ -225,7 +220,7 @@ fn refresh(broker: Weak<Broker>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Serves `SchemaCall::Read` on the leader.
+/// Serves `ReadSchemas` on the leader.
 pub(super) async fn read(
     broker: &Broker,
     topic: Uuid,

@@ -10,7 +10,11 @@ use replication::{Acks, Completion, ReplicationError, metadata::features::SCHEMA
 use tokio::{sync::oneshot, time::timeout};
 use uuid::Uuid;
 
-use super::{Schemas, calls::SchemaCall, follower};
+use super::{
+    Schemas,
+    calls::{CatchUp, WriteSchemas},
+    follower,
+};
 use crate::{
     admission::replicas::check_writable,
     broker::Broker,
@@ -19,8 +23,10 @@ use crate::{
     error::ServiceError,
     feature_levels,
     partitions::Topic,
-    queues::calls::Call,
-    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    rpc::{
+        Call,
+        routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    },
     tasks,
     topics::{self, ownership::registry_topic},
 };
@@ -54,11 +60,10 @@ pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: 
     };
     let (retries, mut is_retry) = (RetryBackoff::new(), false);
     let result = loop {
-        let call = Call::Schemas(SchemaCall::Write { topic: topic.id(), change: change.clone() });
-        let sent = timeout(REQUEST_TIMEOUT, call.send_to(broker, RouteTarget::Leader(&topic.info, 0))).await;
-        match sent.unwrap_or_else(|_| Err(ErrorCode::RequestTimedOut.into())) {
+        let call = WriteSchemas { topic: topic.id(), change: change.clone() };
+        match call.send(broker, RouteTarget::Leader(&topic.info, 0)).await {
             // An earlier attempt made the deletion, and its response was lost.
-            Ok(Err::<_, RegistryError>(error)) if is_retry && is_gone(error.code) => break Ok(expected),
+            Ok(Err(error)) if is_retry && is_gone(error.code) => break Ok(expected),
             Ok(result) => break result,
             Err(error) => retries.back_off(error).await?,
         }
@@ -72,7 +77,7 @@ pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: 
         let nodes = Vec::from_iter(
             broker.node.metadata().brokers.keys().copied().filter(|it| broker.node.is_alive(*it)),
         );
-        let calls = nodes.into_iter().map(|node| Call::Schemas(SchemaCall::CatchUp).send::<()>(broker, node));
+        let calls = nodes.into_iter().map(|node| CatchUp.send(broker, RouteTarget::Node(node)));
         let _ = timeout(NOTIFY_TIMEOUT, join_all(Vec::from_iter(calls))).await;
     }
     Ok(result)
@@ -129,7 +134,7 @@ fn require_owned(topic: &Topic) -> Result<(), RegistryError> {
         .because(format!("the registry is read-only, because the topic '{}' {reason}", topic.name())))
 }
 
-/// Serves `SchemaCall::Write` on the leader.
+/// Serves `WriteSchemas` on the leader.
 pub(super) async fn write(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {
     let turn =
         timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.state::<Schemas>().writing).lock_owned()).await;

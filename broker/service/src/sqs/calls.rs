@@ -3,48 +3,85 @@
 use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::definition::ENTRY;
-use crate::{broker::Broker, error::ServiceError, queues::calls::done};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    queues::named,
+    rpc::{self, Call, CallId},
+};
 
-/// These travel inside a `queues::calls::Call`, whose rules apply.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum SqsCall {
-    /// Asks the controller to replace a definition, if it is still the `expected` one. Returns whether it was.
-    Define { topic: Uuid, expected: Option<Bytes>, value: Option<Bytes> },
-    /// Accepts records at the partition leader; see `Queue::accept_late`.
-    Delete { partition: PartitionId, member: String, offsets: Vec<i64> },
-    /// Finishes all records below `end` at the partition leader, also those that are locked.
-    Purge { partition: PartitionId, end: i64 },
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<Define>(broker);
+    rpc::register::<DeleteMessages>(broker);
+    rpc::register::<PurgeMessages>(broker);
 }
 
-impl SqsCall {
-    pub(crate) async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, ServiceError> {
-        match self {
-            Self::Define { topic, expected, value } => {
-                let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
-                let is_expected = move |current: Option<&Bytes>| current == expected.as_ref();
-                Ok(done(broker.node.set_catalog_entry(topic, ENTRY.to_owned(), value, is_expected).await?))
-            }
-            Self::Delete { partition, member, offsets } => {
-                crate::queues::named::change(broker, partition, |queue, _, now_ms| {
-                    queue.accept_late(&member, &offsets, now_ms)
-                })
-                .await
-                .map(done)
-            }
-            Self::Purge { partition, end } => {
-                crate::queues::named::change(broker, partition, |queue, log, _| {
-                    queue.purge_locked(end);
-                    queue.purge(log.start..end.min(log.end).max(log.start));
-                })
-                .await
-                .map(done)
-            }
-        }
+/// Asks the controller to replace a definition, if it is still the `expected` one. Returns whether it was.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Define {
+    pub(super) topic: Uuid,
+    pub(super) expected: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
+}
+
+impl Call for Define {
+    type Response = bool;
+    const ID: CallId = CallId::Nested(27, 0);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<bool, ServiceError> {
+        let Self { topic, expected, value } = self;
+        let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
+        let is_expected = move |current: Option<&Bytes>| current == expected.as_ref();
+        Ok(broker.node.set_catalog_entry(topic, ENTRY.to_owned(), value, is_expected).await?)
+    }
+}
+
+/// Accepts records at the partition leader; see `Queue::accept_late`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct DeleteMessages {
+    pub(super) partition: PartitionId,
+    pub(super) member: String,
+    pub(super) offsets: Vec<i64>,
+}
+
+impl Call for DeleteMessages {
+    type Response = Vec<i64>;
+    const ID: CallId = CallId::Nested(27, 1);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Vec<i64>, ServiceError> {
+        let Self { partition, member, offsets } = self;
+        named::change(broker, partition, |queue, _, now_ms| queue.accept_late(&member, &offsets, now_ms))
+            .await
+    }
+
+    fn affinity(&self, _: &Broker) -> Option<PartitionId> {
+        Some(self.partition)
+    }
+}
+
+/// Finishes all records below `end` at the partition leader, also those that are locked.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PurgeMessages {
+    pub(super) partition: PartitionId,
+    pub(super) end: i64,
+}
+
+impl Call for PurgeMessages {
+    type Response = ();
+    const ID: CallId = CallId::Nested(27, 2);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        let purged = named::change(broker, self.partition, |queue, log, _| {
+            queue.purge_locked(self.end);
+            queue.purge(log.start..self.end.min(log.end).max(log.start));
+        });
+        purged.await
     }
 }

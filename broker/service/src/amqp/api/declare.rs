@@ -12,7 +12,7 @@ use crate::{
     access::byte_rate,
     amqp::{
         arguments::QueueOptions,
-        calls::AmqpCall,
+        calls::{ReleaseIfGone, Touch},
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
         depth::depth,
@@ -22,7 +22,8 @@ use crate::{
     },
     caller::Caller,
     feature_levels,
-    queues::{api as queues, calls::Call},
+    queues::api as queues,
+    rpc::{Call, routing::RouteTarget},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +120,7 @@ impl Session {
             feature_levels::raise(broker, (AMQP, 2)).await?;
         }
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
-        sessions::request(broker, AmqpCall::DeclareQueue(new)).await?;
+        sessions::request(broker, new).await?;
         match self.topology().await?.queues.get(&name) {
             // Counting loads the queue, so that its first messages expire in time.
             Some(queue) if queue.storage.is_adopted || options.works_alone() => self.state_of(queue).await,
@@ -136,7 +137,7 @@ impl Session {
             Some(owner) if owner.node == broker.config.node_id => {
                 self.change(Change::Release(vec![owner])).await
             }
-            Some(owner) => sessions::request(broker, AmqpCall::ReleaseIfGone(owner)).await,
+            Some(owner) => sessions::request(broker, ReleaseIfGone(owner)).await,
             None if broker.node.metadata().topics_by_id.contains_key(&topic_id) => Ok(()),
             None => self.change(Change::DeleteQueue { name: name.clone(), topic_id, if_unused: false }).await,
         }
@@ -174,8 +175,8 @@ impl Session {
     /// Restarts the time after which an unused queue expires.
     pub(super) async fn touch(&self, queue: &Queue) -> Result<(), AmqpError> {
         if queue.options.expires_ms.is_some() {
-            let touch = Call::Amqp(AmqpCall::Touch { topic_id: queue.storage.topic_id });
-            touch.send_to_controller::<()>(&self.caller.broker).await?;
+            let touch = Touch { topic_id: queue.storage.topic_id };
+            touch.send_with_retries(&self.caller.broker, RouteTarget::Controller).await?;
         }
         Ok(())
     }

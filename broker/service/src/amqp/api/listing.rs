@@ -7,16 +7,19 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::{Binding, Destination, Exchange, Name, access::may_describe};
 use crate::{
     access::AccessCheck,
-    amqp::{Amqp, calls::AmqpCall, topology::BUILT_IN},
+    amqp::{
+        Amqp,
+        calls::{BindingRates, ExchangeRates},
+        topology::BUILT_IN,
+    },
     broker::Broker,
     caller::Caller,
-    queues::calls::Call,
+    rpc::{Call, routing::RouteTarget},
 };
 
 const RATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,13 +41,16 @@ pub struct ListedBinding {
 }
 
 /// Adds up the rates of the nodes that respond.
-async fn rates<K: Ord + DeserializeOwned>(broker: &Arc<Broker>, call: AmqpCall) -> BTreeMap<K, f64> {
+async fn rates<K: Ord + 'static>(
+    broker: &Arc<Broker>,
+    call: impl Call<Response = Vec<(K, f64)>>,
+) -> BTreeMap<K, f64> {
     let image = broker.node.metadata();
     let calls = image
         .brokers
         .keys()
         .filter(|node| broker.node.is_alive(**node))
-        .map(|node| timeout(RATE_TIMEOUT, Call::Amqp(call.clone()).send::<Vec<(K, f64)>>(broker, *node)));
+        .map(|node| timeout(RATE_TIMEOUT, call.clone().send(broker, RouteTarget::Node(*node))));
     let mut rates = BTreeMap::new();
     for (key, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten() {
         *rates.entry(key).or_insert(0.0) += rate;
@@ -55,10 +61,7 @@ async fn rates<K: Ord + DeserializeOwned>(broker: &Arc<Broker>, call: AmqpCall) 
 /// The exchanges and bindings whose ends the caller may describe, by virtual host and name. A built-in exchange is listed
 /// only while it has bindings or traffic.
 pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedExchange> {
-    let (rates, binding_rates) = tokio::join!(
-        rates::<Name>(broker, AmqpCall::Rates),
-        rates::<Binding>(broker, AmqpCall::BindingRates)
-    );
+    let (rates, binding_rates) = tokio::join!(rates(broker, ExchangeRates), rates(broker, BindingRates));
     let image = broker.node.metadata();
     let (topology, access) = (broker.state::<Amqp>().topology_of(&image), AccessCheck::new(broker, context));
     let used = topology

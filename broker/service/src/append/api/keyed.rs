@@ -16,13 +16,12 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     keys::{
-        calls::KeyCall,
+        calls::AppendKeyed,
         checks::{Conflict, EXPECT, EXPECT_END, ID, INDEX_HEADERS},
         produce::Placed,
     },
     partitions::Topic,
-    queues::calls::Call,
-    rpc::{record::WireRecord, routing::RouteTarget},
+    rpc::{Call, record::WireRecord, routing::RouteTarget},
 };
 
 /// The records for a partition are sent in calls of about this size, unless one has a condition.
@@ -114,11 +113,13 @@ async fn send(
             is_conditional || bytes <= CALL_BYTES
         });
         let count = fitting.count().max(1);
-        let call = KeyCall::Append(records.split_off(..count).unwrap_or_default().to_vec());
-        let call = Call::Keys { partition: (topic.id(), index), call };
+        let call = AppendKeyed {
+            partition: (topic.id(), index),
+            records: records.split_off(..count).unwrap_or_default().to_vec(),
+        };
         let sent = call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index));
         match sent.await {
-            Ok(Ok::<Vec<Placed>, Conflict>(more)) => placed.extend(more),
+            Ok(Ok(more)) => placed.extend(more),
             Ok(Err(conflict)) => return (placed, Some((conflict.into(), Some(conflict)))),
             Err(error) => return (placed, Some((error, None))),
         }

@@ -14,9 +14,10 @@ use crate::{
     access::AccessCheck,
     caller::{Caller, END, only},
     error::ServiceError,
+    groups::coordinator_of,
     items::truncated,
     read::api::leader_offsets,
-    rpc::routing::{RetryBackoff, RouteTarget},
+    rpc::routing::RetryBackoff,
 };
 
 /// Offsets with their metadata, by partition.
@@ -252,7 +253,7 @@ where
     R: Future<Output = Result<T, ServiceError>>,
 {
     let attempt = |node| on_node(caller, node, api, local.clone(), remote(node));
-    caller.route(RouteTarget::Coordinator(group), attempt).await
+    RetryBackoff::new().route(&caller.broker, coordinator_of(group), attempt).await
 }
 
 /// Runs `local` if `node` is this node, or else `remote`. `api` names the operation in the audit log.

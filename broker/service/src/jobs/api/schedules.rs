@@ -9,10 +9,13 @@ use crate::{
     append::api::authorize_append,
     caller::Caller,
     error::ServiceError,
-    jobs::schedules::Stored,
+    jobs::{calls::SetSchedule, schedules::Stored},
     partitions::Topic,
-    queues::calls::Call,
-    rpc::kafka::{client_id_for, context_of},
+    rpc::{
+        Call,
+        kafka::{client_id_for, context_of},
+        routing::RouteTarget,
+    },
 };
 
 const MAX_NAME_BYTES: usize = 200;
@@ -93,7 +96,9 @@ fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<(), String> {
 }
 
 async fn store(caller: &Caller, topic: &Topic, name: &str, value: Option<Bytes>) -> Result<(), ServiceError> {
-    Call::Catalog { topic: topic.id(), name: name.to_owned(), value }.send_to_controller(&caller.broker).await
+    SetSchedule { topic: topic.id(), name: name.to_owned(), value }
+        .send_with_retries(&caller.broker, RouteTarget::Controller)
+        .await
 }
 
 pub async fn list(caller: &Caller, queue: &str) -> Result<Vec<Described>, ServiceError> {

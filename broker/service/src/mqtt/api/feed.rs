@@ -476,7 +476,7 @@ impl Feed {
             Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
             Source::Shared => return Ok(None),
         };
-        let chunk = Query { topic, from, max_bytes: 1, ..Query::default() }.send(&self.caller.broker).await?;
+        let chunk = Query { topic, from, max_bytes: 1, ..Query::default() }.read(&self.caller.broker).await?;
         let Some(entry) = chunk.records.into_iter().find(|it| it.offset == from).and_then(Entry::of) else {
             return Ok(None);
         };
@@ -505,7 +505,7 @@ fn catch_up(
                 sleep(MEMORY_INTERVAL).await;
                 continue;
             }
-            let Chunk { records, next, start, .. } = query.clone().send(&broker).await?;
+            let Chunk { records, next, start, .. } = query.clone().read(&broker).await?;
             let expired = query.from..start.min(next);
             let is_over = next >= end || next <= query.from || Instant::now() >= deadline;
             if is_over || !records.is_empty() || !expired.is_empty() {

@@ -21,13 +21,15 @@ use crate::{
     error::ServiceError,
     mqtt::{
         Mqtt,
-        calls::MqttCall,
+        calls::TakeOver,
         connections::Registration,
         logs::Log,
         sessions::{Owner, Position, Record, Stored, Will},
     },
-    queues::calls::Call,
-    rpc::routing::RetryBackoff,
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
 };
 
 /// How long a new connection waits for the earlier one to store its session.
@@ -141,7 +143,7 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
 async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Result<(), ServiceError> {
     if let Some(owner @ Owner { node, connection }) = record.owner() {
         // If the node does not respond, the coordinator's roll ends the connection.
-        let call = Call::Mqtt(MqttCall::TakeOver { connection }).send::<()>(broker, node);
+        let call = TakeOver { connection }.send(broker, RouteTarget::Node(node));
         let has_ended =
             broker.node.is_alive(node) && matches!(timeout(TAKEOVER_TIMEOUT, call).await, Ok(Ok(())));
         record.refresh(broker).await?;

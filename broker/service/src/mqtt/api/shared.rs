@@ -23,7 +23,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     feature_levels,
-    groups::Groups,
+    groups::{Groups, coordinator_of},
     lock,
     memory::{Share, Transfer},
     mqtt::{
@@ -32,9 +32,9 @@ use crate::{
     },
     queues::{
         api::{Delivery, Receipt, ReceiveOptions, WAIT_BYTES, acknowledge, receive},
-        calls::Call,
+        progress::Begin,
     },
-    rpc::routing::{RetryBackoff, RouteTarget},
+    rpc::{Call, routing::RetryBackoff},
     tasks,
 };
 
@@ -111,8 +111,8 @@ pub(super) async fn begin(
 ) -> Result<(), ServiceError> {
     feature_levels::raise(&caller.broker, (QUEUES, 1)).await?;
     caller.broker.state::<Groups>().admit_queue(&caller.broker, &caller.context, group, 1)?;
-    let begin = Call::Begin { group: group.to_owned(), topic, starts: BTreeMap::from([(0, end)]) };
-    begin.send_with_retries(&caller.broker, RouteTarget::Coordinator(group)).await
+    let begin = Begin { group: group.to_owned(), topic, starts: BTreeMap::from([(0, end)]) };
+    begin.send_with_retries(&caller.broker, coordinator_of(group)).await
 }
 
 impl Member {

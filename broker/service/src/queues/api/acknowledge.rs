@@ -17,11 +17,11 @@ use crate::{
     error::ServiceError,
     queues::{
         ShareConsumer,
-        calls::Call,
+        calls::{Settle, SettleWithReports},
         driver::{Rejection, Report},
         unseen,
     },
-    rpc::routing::RouteTarget,
+    rpc::{Call, routing::RouteTarget},
 };
 
 /// Maximum length of the reason given for a reject or release.
@@ -191,25 +191,17 @@ pub(super) async fn acknowledge_partition(
     let leader = RouteTarget::Leader(&topic.info, index);
     if runs_jobs(caller, &consumer.group, partition) {
         let settle =
-            Call::SettleJobs { member: consumer.member, partition, reports, settlement: settlement.clone() };
+            SettleWithReports { member: consumer.member, partition, reports, settlement: settlement.clone() };
         return settle.send_with_retries(&caller.broker, leader).await;
     }
     let offsets = Vec::from_iter(reports.into_iter().map(|(offset, _)| offset));
-    let settle = Call::Settle {
+    let settle = Settle {
         consumer: consumer.clone(),
         partition,
         offsets: offsets.clone(),
         settlement: settlement.clone(),
     };
-    match settle.send_to(&caller.broker, leader).await {
-        Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
-            let ack_type = settlement.ack_type.unwrap_or(AckType::Release);
-            let acks = offsets.into_iter().map(|offset| (offset..=offset, ack_type)).collect();
-            Call::Acknowledge { consumer, partition, acks }
-                .send_to(&caller.broker, leader)
-                .await
-                .map(|()| Vec::new())
-        }
+    match settle.send(&caller.broker, leader).await {
         Err(error) if settlement.ack_type.is_none() && error.error.is_retriable() => {
             unseen::give_back(&caller.broker, consumer, partition, offsets);
             Err(error)

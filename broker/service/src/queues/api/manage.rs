@@ -21,9 +21,12 @@ use crate::{
     error::ServiceError,
     feature_levels,
     partitions::Topic,
-    queues::{calls::Call, named},
+    queues::{calls::Purge, named},
     read::api::leader_offsets,
-    rpc::routing::{RetryBackoff, RouteTarget},
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
     topics::api::{self as topics, TopicSpec},
 };
 
@@ -200,7 +203,7 @@ pub async fn purge(
     feature_levels::raise(&caller.broker, (JOBS, 1)).await?;
     let mut total = 0;
     while let Some((index, range)) = ranges.pop_first() {
-        let call = Call::Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };
+        let call = Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };
         let (purged, rest): (u64, Range<i64>) =
             call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await?;
         total += purged;

@@ -8,7 +8,7 @@ use alluvium_formats::records::{
 };
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
-use futures_util::{FutureExt, future::select_all};
+use futures_util::future::select_all;
 use replication::metadata::access::Quota;
 use tokio::time::{Duration, Instant};
 use uuid::Uuid;
@@ -25,9 +25,16 @@ use crate::{
     error::ServiceError,
     memory::{Share, exhausted},
     partitions::{Topic, local_log::corrupt},
-    queues::{AcquiredBatches, ShareConsumer, calls::Call, driver::Report},
+    queues::{
+        AcquiredBatches, ShareConsumer,
+        calls::{Take, Wait},
+        driver::Report,
+    },
     read::api::rotate_randomly,
-    rpc::routing::{RetryBackoff, by_leader},
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget, by_leader},
+    },
     tasks,
     topics::api as topics,
 };
@@ -122,11 +129,11 @@ pub async fn receive(
                 whole_batches: false,
                 is_empty: records.is_empty(),
             };
-            let take = match (options.lock_ms, consumer.clone(), partitions.clone()) {
-                (None, consumer, partitions) => Call::Take { consumer, partitions, limit: fetch_limit },
-                (lock_ms, consumer, partitions) => {
-                    Call::TakeFor { consumer, partitions, limit: fetch_limit, lock_ms }
-                }
+            let take = Take {
+                consumer: consumer.clone(),
+                partitions: partitions.clone(),
+                limit: fetch_limit,
+                lock_ms: options.lock_ms,
             };
             let attempt = Attempt {
                 records: Undelivered::new(caller, &consumer.group),
@@ -155,9 +162,11 @@ pub async fn receive(
                 break;
             }
             waits.push(
-                Call::Wait { group: consumer.group.clone(), partitions, wait: deadline - Instant::now() }
-                    .send_as::<()>(&caller.broker, node, &caller.context.principal)
-                    .boxed(),
+                Wait { group: consumer.group.clone(), partitions, wait: deadline - Instant::now() }.send_as(
+                    &caller.broker,
+                    RouteTarget::Node(node),
+                    &caller.context.principal,
+                ),
             );
         }
         report_consumer(caller, &consumer.group).await;
@@ -198,10 +207,10 @@ impl Attempt {
         caller: Caller,
         consumer: ShareConsumer,
         topic: Arc<Topic>,
-        (node, take): (i32, Call),
+        (node, take): (i32, Take),
         _reserved: Share,
     ) -> Result<Self, ServiceError> {
-        match take.send_as::<Vec<_>>(&caller.broker, node, &caller.context.principal).await {
+        match take.send_as(&caller.broker, RouteTarget::Node(node), &caller.context.principal).await {
             Ok(all) => {
                 for (index, taken) in all {
                     self.bytes_left = self.bytes_left.min(caller.budget().for_records());

@@ -15,7 +15,12 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::{Receipt, acknowledge, sessionless::authorize};
-use crate::{caller::Caller, error::ServiceError, queues::calls::Call, rpc::routing::RouteTarget};
+use crate::{
+    caller::Caller,
+    error::ServiceError,
+    queues::calls::CountNotes,
+    rpc::{Call, routing::RouteTarget},
+};
 
 pub const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// One note may be lost in a failover.
@@ -55,11 +60,8 @@ pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec
         // The epoch and the count of each record in `held`.
         let mut last = Vec::new();
         for round in 1..=MAX_COUNTS {
-            let (epoch, counts) = match count_notes(caller, queue, partition, &held, false).await {
-                Ok(counted) => counted,
-                // An older leader counts no notes.
-                Err(error) if error.error == ErrorCode::UnsupportedVersion => (0, vec![0; held.len()]),
-                Err(_) => return,
+            let Ok((epoch, counts)) = count_notes(caller, queue, partition, &held, false).await else {
+                return;
             };
             let (before, mut free) = (take(&mut last), Vec::new());
             for (at, (receipt, count)) in take(&mut held).into_iter().zip(counts).enumerate() {
@@ -101,7 +103,7 @@ async fn count_notes(
     authorize(caller, queue, id).await?;
     let topic = caller.broker.partitions.topic_by_id(id).ok_or(ErrorCode::UnknownTopicId)?;
     let locks = receipts.iter().map(|it| (it.member.clone(), it.offset)).collect();
-    let call = Call::CountNotes { group: queue.to_owned(), partition, locks, is_note };
+    let call = CountNotes { group: queue.to_owned(), partition, locks, is_note };
     call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, topic.check_partition(index)?))
         .await
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use alluvium_protocol::ErrorCode;
 use consumer_groups::share::queue::locks::MAX_LOCK_MS;
 use replication::metadata::features::{JOBS, QUEUES};
 use tokio::time::{Duration, Instant, timeout};
@@ -12,9 +11,11 @@ use crate::{
     access::AccessCheck,
     caller::Caller,
     error::ServiceError,
-    feature_levels, lock,
-    queues::{Queues, calls::Call},
-    rpc::routing::RouteTarget,
+    feature_levels,
+    groups::coordinator_of,
+    lock,
+    queues::{Queues, progress::Consumes},
+    rpc::Call,
     tasks,
 };
 
@@ -52,10 +53,8 @@ pub(super) async fn report_consumer(caller: &Caller, group: &str) {
     if is_due {
         let (broker, group) = (Arc::clone(&caller.broker), group.to_owned());
         let report = tasks::spawn(async move {
-            let reported = Call::Consumes { group: group.clone() }
-                .send_to::<()>(&broker, RouteTarget::Coordinator(&group))
-                .await;
-            if reported.is_err_and(|it| it.error != ErrorCode::UnsupportedVersion) {
+            let reported = Consumes { group: group.clone() }.send(&broker, coordinator_of(&group)).await;
+            if reported.is_err() {
                 lock(&broker.state::<Queues>().reported).1.remove(&group);
             }
         });

@@ -16,18 +16,21 @@ use uuid::Uuid;
 use super::{Attributes, Definition, Queue, find_current};
 use crate::{
     access::{AccessCheck, byte_rate},
-    amqp::calls::AmqpCall,
     caller::Caller,
     error::ServiceError,
     feature_levels,
+    groups::coordinator_of,
     partitions::Topic,
     queues::{
         api::{AWAITED_GROUPS, QUEUE_TOPIC},
-        calls::Call,
         named,
+        progress::DeleteGroup,
     },
-    rpc::routing::{RetryBackoff, RouteTarget},
-    sqs::{calls::SqsCall, definition::ENTRY},
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
+    sqs::{calls::Define, definition::ENTRY},
     topics::api::{self as topics, TopicSpec},
 };
 
@@ -53,12 +56,9 @@ async fn define(
     expected: Option<&Definition>,
     next: Option<&Definition>,
 ) -> Result<bool, ServiceError> {
-    let call = SqsCall::Define {
-        topic,
-        expected: expected.map(Definition::encode),
-        value: next.map(Definition::encode),
-    };
-    Call::Sqs(call).send_to_controller(&caller.broker).await
+    let call =
+        Define { topic, expected: expected.map(Definition::encode), value: next.map(Definition::encode) };
+    call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }
 
 /// The broker moves dead letters on behalf of the user who set the redrive policy.
@@ -212,9 +212,9 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
         let Queue { topic, definition } = find_current(caller, name).await?;
         if !definition.is_adopted {
             topics::delete(caller, name).await?;
-            let delete = Call::Amqp(AmqpCall::DeleteGroup { group: name.to_owned(), topic_id: topic.id() });
+            let delete = DeleteGroup { group: name.to_owned(), topic_id: topic.id() };
             // A group that stays has no progress, and a new queue of this name can use it.
-            let _ = delete.send_with_retries::<()>(&caller.broker, RouteTarget::Coordinator(name)).await;
+            let _ = delete.send_with_retries(&caller.broker, coordinator_of(name)).await;
             return Ok(());
         }
         AccessCheck::new(&caller.broker, &caller.context)

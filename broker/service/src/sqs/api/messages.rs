@@ -17,22 +17,25 @@ use crate::{
     queues::{
         ShareConsumer,
         api::{Receipt, purge_ranges, sessionless::authorize},
-        calls::Call,
+        calls::Settle,
         counts,
     },
-    rpc::routing::{RetryBackoff, RouteTarget},
-    sqs::calls::SqsCall,
+    rpc::{
+        Call,
+        routing::{RetryBackoff, RouteTarget},
+    },
+    sqs::calls::{DeleteMessages, PurgeMessages},
 };
 
 /// For each receipt: INVALID_REQUEST if it is of another queue, and INVALID_RECORD_STATE if its lock has ended.
 type Results = Vec<Result<(), ServiceError>>;
 
 /// Sends one call for the receipts that have the same member, partition and value. The call returns the offsets that failed.
-async fn settle(
+async fn settle<C: Call<Response = Vec<i64>>>(
     caller: &Caller,
     queue: &Queue,
     receipts: &[(Receipt, u32)],
-    call: impl Fn(String, PartitionId, Vec<i64>, u32) -> Call,
+    call: impl Fn(String, PartitionId, Vec<i64>, u32) -> C,
 ) -> Result<Results, ServiceError> {
     authorize(caller, queue.name(), queue.id()).await?;
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
@@ -45,10 +48,8 @@ async fn settle(
         let mut offsets = Vec::from_iter(positions.iter().map(|at| receipts[*at].0.offset));
         offsets.sort_unstable();
         offsets.dedup();
-        call((*member).clone(), *partition, offsets, *value).send_with_retries::<Vec<i64>>(
-            &caller.broker,
-            RouteTarget::Leader(&queue.topic.info, partition.1),
-        )
+        call((*member).clone(), *partition, offsets, *value)
+            .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.1))
     });
     let mut results =
         vec![Err(ServiceError::invalid("the receipt handle is not of this queue")); receipts.len()];
@@ -72,8 +73,10 @@ pub async fn delete_messages(
     receipts: Vec<Receipt>,
 ) -> Result<Results, ServiceError> {
     let receipts = Vec::from_iter(receipts.into_iter().map(|it| (it, 0)));
-    settle(caller, queue, &receipts, |member, partition, offsets, _| {
-        Call::Sqs(SqsCall::Delete { partition, member, offsets })
+    settle(caller, queue, &receipts, |member, partition, offsets, _| DeleteMessages {
+        partition,
+        member,
+        offsets,
     })
     .await
 }
@@ -87,7 +90,7 @@ pub async fn change_visibility(
     let call = |member, partition, offsets, seconds: u32| {
         let ack_type = Some(if seconds == 0 { AckType::Release } else { AckType::Renew });
         let settlement = Settlement { ack_type, delay_ms: Some(i64::from(seconds) * 1000), reason: None };
-        Call::Settle {
+        Settle {
             consumer: ShareConsumer { group: queue.name().to_owned(), member },
             partition,
             offsets,
@@ -100,8 +103,8 @@ pub async fn change_visibility(
 /// Finishes all messages that were sent before the call, also those in flight.
 pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
     let calls = purge_ranges(caller, queue.name(), queue.name()).await?.into_iter().map(|(index, range)| {
-        Call::Sqs(SqsCall::Purge { partition: (queue.id(), index), end: range.end })
-            .send_with_retries::<()>(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
+        PurgeMessages { partition: (queue.id(), index), end: range.end }
+            .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
     });
     try_join_all(Vec::from_iter(calls)).await.map(drop)
 }

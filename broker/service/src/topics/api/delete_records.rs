@@ -19,7 +19,7 @@ use crate::{
     error::{HasErrorCode, ServiceError},
     items::{deadline_after, with_api},
     partitions::Topic,
-    rpc::routing::RouteTarget,
+    rpc::routing::{RetryBackoff, RouteTarget},
 };
 
 const HIGH_WATERMARK: i64 = -1;
@@ -112,8 +112,8 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
             let topic = only(caller.send(node, &request, 2).await?.topics)?;
             ServiceError::check(only(topic.partitions)?.error_code, None)
         };
-        caller
-            .route(RouteTarget::Leader(&topic.info, index), attempt)
+        RetryBackoff::new()
+            .route(&caller.broker, RouteTarget::Leader(&topic.info, index), attempt)
             .await
             .map_err(|error| error.of(format_args!("{}-{index}", topic.name())))?;
     }

@@ -1,0 +1,82 @@
+//! Sends calls.
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::{
+    erased::{AnyCall, AnyResult},
+    routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    wire,
+};
+use crate::{broker::Broker, error::ServiceError, tasks};
+
+pub(super) fn send_with_retries<'a>(
+    broker: &'a Arc<Broker>,
+    target: RouteTarget<'a>,
+    call: Box<dyn AnyCall>,
+) -> BoxFuture<'a, AnyResult> {
+    Box::pin(async move {
+        RetryBackoff::new().retry(|| send(broker, target, call.duplicate(), Principal::anonymous())).await
+    })
+}
+
+pub(super) fn send<'a>(
+    broker: &'a Arc<Broker>,
+    target: RouteTarget<'a>,
+    call: Box<dyn AnyCall>,
+    user: Principal,
+) -> BoxFuture<'a, AnyResult> {
+    let limit = call.descriptor().timeout;
+    let attempt = Box::pin(attempt(broker, target, call, user));
+    match limit {
+        Some(limit) => {
+            Box::pin(async move { timeout(limit, attempt).await.map_err(|_| ErrorCode::RequestTimedOut)? })
+        }
+        None => attempt,
+    }
+}
+
+async fn attempt(
+    broker: &Arc<Broker>,
+    target: RouteTarget<'_>,
+    call: Box<dyn AnyCall>,
+    user: Principal,
+) -> AnyResult {
+    let descriptor = call.descriptor();
+    debug_assert!(super::inbound::accepts(broker, descriptor.id), "{:?} is not registered", descriptor.id);
+    let node = match target {
+        RouteTarget::Controller if broker.node.handles_metadata_changes() => broker.config.node_id,
+        RouteTarget::Controller => {
+            let response =
+                broker.node.forward_to_controller(wire::encode_call(&*call, &user), REQUEST_TIMEOUT);
+            return wire::decode_result(descriptor, &response.await?);
+        }
+        _ => target.node(broker).await?,
+    };
+    if node == broker.config.node_id {
+        return run_locally(broker, call, user).await;
+    }
+    let response =
+        broker.node.forward_to_node(node, wire::encode_call(&*call, &user), REQUEST_TIMEOUT).await?;
+    if response.is_empty() {
+        return Err(ServiceError::new(
+            ErrorCode::UnsupportedVersion,
+            format!("node {node} runs an older version"),
+        ));
+    }
+    wire::decode_result(descriptor, &response)
+}
+
+/// Fails with the same errors as a call to another node.
+async fn run_locally(broker: &Arc<Broker>, call: Box<dyn AnyCall>, user: Principal) -> AnyResult {
+    let replica = call.affinity(broker).and_then(|(topic, index)| {
+        broker.partitions.replica(&*broker.partitions.topic_by_id(topic)?, index).ok()
+    });
+    let worker = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
+    let result = tasks::run_on(worker, call.run(Arc::clone(broker), user)).await;
+    result.ok_or(ErrorCode::NetworkException)?.map_err(|it| ServiceError::new(it.error, it.reason))
+}

@@ -1,0 +1,124 @@
+//! The frames of calls. All but the API key is encoded with `postcard`.
+//!
+//! ```text
+//! request    API key (i16) | `CallId` | the call's fields | user name (optional)
+//! response   0 | the response     or     1 | error code | reason     or     nothing, if the call is unknown
+//! ```
+
+use std::borrow::Cow;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
+use serde::Serialize;
+
+use super::erased::{AnyCall, AnyResult, Descriptor};
+use crate::error::ServiceError;
+
+const KEY: [u8; 2] = (-1_i16).to_be_bytes();
+const BARE_KEY: [u8; 2] = (-2_i16).to_be_bytes();
+
+/// The bytes of the API key and of the first number.
+const HEAD: usize = 3;
+
+const SUCCESS: u8 = 0;
+const FAILURE: u8 = 1;
+
+/// Identifies a type of call. A new one is `Plain`, with an unused number from 32 to 127. Nodes of earlier versions use
+/// the lower numbers and the other forms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallId {
+    Plain(u8),
+    Nested(u8, u8),
+    /// The second number follows the call's first field, which must be a `PartitionId`.
+    AroundPartition(u8, u8),
+    /// Under API key -2. The response has no leading 0, and is empty after any error.
+    Bare(u8),
+}
+
+impl CallId {
+    fn head(self) -> [u8; HEAD] {
+        match self {
+            Self::Plain(first) | Self::Nested(first, _) | Self::AroundPartition(first, _) => {
+                [KEY[0], KEY[1], first]
+            }
+            Self::Bare(number) => [BARE_KEY[0], BARE_KEY[1], number],
+        }
+    }
+
+    /// The rest of a frame that has this ID.
+    fn strip(self, frame: &[u8]) -> Option<Cow<'_, [u8]>> {
+        let rest = frame.strip_prefix(&self.head())?;
+        Some(match self {
+            Self::Plain(_) | Self::Bare(_) => rest.into(),
+            Self::Nested(_, second) => rest.strip_prefix(&[second])?.into(),
+            Self::AroundPartition(_, second) => {
+                let (partition, rest) = rest.split_at(partition_bytes(rest)?);
+                [partition, rest.strip_prefix(&[second])?].concat().into()
+            }
+        })
+    }
+}
+
+fn partition_bytes(fields: &[u8]) -> Option<usize> {
+    Some(fields.len() - postcard::take_from_bytes::<PartitionId>(fields).ok()?.1.len())
+}
+
+pub(super) fn append(frame: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+    postcard::to_io(value, frame).expect("these types can be encoded")
+}
+
+pub(super) fn encode_call(call: &dyn AnyCall, user: &Principal) -> Bytes {
+    let id = call.descriptor().id;
+    let mut frame = Vec::with_capacity(256);
+    frame.extend(id.head());
+    if let CallId::Nested(_, second) | CallId::AroundPartition(_, second) = id {
+        frame.push(second);
+    }
+    frame = call.append_to(frame);
+    if let CallId::AroundPartition(..) = id {
+        let length = partition_bytes(&frame[HEAD + 1..]).expect("the call begins with a partition");
+        frame[HEAD..=HEAD + length].rotate_left(1);
+    }
+    append(frame, &user.name()).into()
+}
+
+/// Whether the frame is a call, and not a Kafka request.
+pub(super) fn is_call(frame: &[u8]) -> bool {
+    frame.starts_with(&KEY) || frame.starts_with(&BARE_KEY)
+}
+
+/// Returns `None` if the call is unknown or malformed.
+pub(super) fn decode_call(known: &[&Descriptor], frame: &[u8]) -> Option<(Box<dyn AnyCall>, Principal)> {
+    let (descriptor, fields) = known.iter().find_map(|it| Some((it, it.id.strip(frame)?)))?;
+    let (call, rest) = (descriptor.decode)(&fields)?;
+    Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
+}
+
+pub(super) fn encode_result(call: &Descriptor, result: AnyResult) -> Bytes {
+    Bytes::from(match (call.id, result) {
+        (CallId::Bare(_), Ok(response)) => (call.append_response)(Vec::new(), response),
+        (CallId::Bare(_), Err(_)) => Vec::new(),
+        (_, Ok(response)) => (call.append_response)(vec![SUCCESS], response),
+        (_, Err(it)) => append(vec![FAILURE], &(it.error.number(), it.reason)),
+    })
+}
+
+pub(super) fn decode_result(call: &Descriptor, frame: &[u8]) -> AnyResult {
+    let result = match (call.id, frame) {
+        (CallId::Bare(_), response) | (_, [SUCCESS, response @ ..]) => {
+            (call.decode_response)(response).map(Ok)
+        }
+        (_, [FAILURE, error @ ..]) => {
+            postcard::from_bytes::<(i16, &str)>(error).ok().map(|(code, reason)| {
+                Err(ServiceError::new(
+                    ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError),
+                    reason,
+                ))
+            })
+        }
+        _ => None,
+    };
+    result.ok_or(ErrorCode::NetworkException)?
+}
