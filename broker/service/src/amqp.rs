@@ -40,7 +40,9 @@ use self::{
     rates::Rates,
     topology::{Binding, Name, Topology},
 };
-use crate::{append::batcher::LengthCheck, broker::Broker, groups::GroupUser, lock};
+use crate::{
+    append::batcher::LengthCheck, broker::Broker, groups::GroupUser, lock, queues::owner::QueueOwner,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Amqp {
@@ -59,6 +61,7 @@ pub(crate) fn register(broker: &mut Broker) {
     });
     broker.extend::<dyn GroupUser>(&owner::AmqpQueues);
     broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
+    broker.extend::<dyn QueueOwner>(&owner::AmqpQueues);
     broker.add_task("AMQP sessions", sessions::watch);
     broker.add_task("AMQP cleanup", cleanup::run);
     calls::register(broker);

@@ -7,7 +7,7 @@
 //! ```
 //! At each change, the partition leader appends an `event` with the job's key and its whole state, so the key's last
 //! record is the job's status. `store` reads and changes that status through the key index. The share group that is
-//! named like the topic schedules the jobs; see `queues::attempts`.
+//! named like the topic schedules the jobs; see `attempts`.
 //!
 //! Invariant: an event is appended only if the key's last record is still the one that the event was derived from. A
 //! job therefore has exactly one final event, whatever runs concurrently and whichever node leads.
@@ -16,12 +16,14 @@ pub mod api;
 pub(crate) mod attempts;
 pub(crate) mod calls;
 pub(crate) mod event;
+mod lifecycle;
 pub(crate) mod listing;
+mod owner;
 pub(crate) mod schedules;
 pub(crate) mod store;
 pub(crate) mod transitions;
 
-use crate::broker::Broker;
+use crate::{broker::Broker, keys::lifecycle::Lifecycle, queues::owner::QueueOwner};
 
 pub(crate) const MAX_ID_BYTES: usize = 255;
 
@@ -40,6 +42,8 @@ pub(crate) fn check_id(id: &[u8]) -> Result<(), String> {
 }
 
 pub(crate) fn register(broker: &mut Broker) {
+    broker.extend::<dyn Lifecycle>(&lifecycle::JobStates);
+    broker.extend::<dyn QueueOwner>(&owner::JobQueues);
     broker.add_task("schedules", schedules::run);
     calls::register(broker);
 }

@@ -1,9 +1,9 @@
 //! The key index of topics with `key.index.enable`: reads by key, conditional appends and deduplication by ID.
 //!
 //! ```text
-//!  Produce, HTTP, job events ── `checks` ──> `writer`: one round of appends at a time ──> Raft
+//!  Produce, HTTP, key events ── `checks` ──> `writer`: one round of appends at a time ──> Raft
 //!                                               │ adds the committed records
-//!  reads by key, job status ──────────────> `index`: the active segment in memory, a `file` per sealed segment
+//!  reads by key, key states ──────────────> `index`: the active segment in memory, a `file` per sealed segment
 //! ```
 //! A leader loads the index on first use, and unloads it when the leader epoch changes or after it has been idle.
 //!
@@ -18,6 +18,7 @@ pub(crate) mod entry;
 pub(crate) mod file;
 pub(crate) mod inbox;
 pub(crate) mod index;
+pub(crate) mod lifecycle;
 mod memory;
 pub(crate) mod produce;
 mod tail;
@@ -34,7 +35,7 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
 use replication::metadata::features::JOBS;
 
-use self::{file::KeyFile, index::IndexedPartition, memory::Memory};
+use self::{file::KeyFile, index::IndexedPartition, lifecycle::lifecycle_of, memory::Memory};
 use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic, tasks};
 
 /// How often a replica looks for newly sealed segments.
@@ -71,7 +72,7 @@ impl Keys {
         if let Some(indexed) = loaded.get(&id).filter(is_current) {
             return Ok(Arc::clone(indexed));
         }
-        let indexed = Arc::new(IndexedPartition::new(partition, epoch));
+        let indexed = Arc::new(IndexedPartition::new(partition, epoch, lifecycle_of(broker, &topic)));
         loaded.insert(id, Arc::clone(&indexed));
         let (broker, own) = (Arc::clone(broker), Arc::clone(&indexed));
         tasks::spawn_on(indexed.partition.runtime(), async move {
@@ -107,20 +108,21 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
         for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
             let indexes =
                 (0..topic.partition_count() as i32).filter(|it| !loaded.contains_key(&(topic.id(), *it)));
-            replicas.extend(indexes.filter_map(|index| broker.partitions.replica(topic, index).ok()));
+            let local = indexes.filter_map(|index| broker.partitions.replica(topic, index).ok());
+            replicas.extend(local.map(|replica| (replica, lifecycle_of(&broker, topic))));
         }
         let stopping = Arc::clone(&broker.stopping);
         drop((broker, loaded));
         let build = move || {
             let mut present = HashSet::new();
-            for replica in replicas {
+            for (replica, lifecycle) in replicas {
                 let segments = replica.sealed_segments().unwrap_or_default().1;
                 for segment in segments.into_iter().take_while(|_| !stopping.is_set()) {
                     let name = (replica.topic_id(), replica.index(), segment);
                     // After a failure, the leader builds the file when it needs it, and reports the error.
                     if !built.contains(&name) {
                         let _ = KeyFile::open(&replica, segment)
-                            .map_or_else(|| KeyFile::build(&replica, segment), Ok);
+                            .map_or_else(|| KeyFile::build(&replica, lifecycle, segment), Ok);
                     }
                     present.insert(name);
                 }

@@ -16,12 +16,13 @@ pub(crate) mod connections;
 pub(crate) mod coordinator;
 pub(crate) mod hub;
 pub(crate) mod logs;
+mod owner;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 
 use prometheus::IntCounter;
 
-use crate::{broker::Broker, limits::memory_budget, memory::Budget};
+use crate::{broker::Broker, limits::memory_budget, memory::Budget, queues::owner::QueueOwner};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Mqtt {
@@ -40,6 +41,7 @@ pub(crate) fn register(broker: &mut Broker) {
             "Offsets deleted by retention before an MQTT session had read them",
         ),
     });
+    broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);
     broker.add_task("MQTT sessions", coordinator::run);
     calls::register(broker);
 }
@@ -54,9 +56,4 @@ pub(crate) struct Mqtt {
     published: IntCounter,
     delivered: IntCounter,
     expired: IntCounter,
-}
-
-/// The share group of a shared subscription has its name, `$share/GROUP/FILTER`.
-pub(crate) fn filter_of_group<'a>(broker: &Broker, group: &'a str, topic: &str) -> Option<&'a str> {
-    alluvium_formats::mqtt::shared_filter(group).filter(|_| topic == logs::Log::Messages.name(broker))
 }

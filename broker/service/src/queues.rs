@@ -3,7 +3,7 @@
 //! ```text
 //!  ShareFetch, HTTP ── wait, take, acknowledge ──> `hosted`: one queue and its task ──> `reading`: the log
 //!     `sessions`                                       ├──> `progress`: the group coordinator stores the progress
-//!                                                      ├──> `attempts`: the events of jobs
+//!                                                      ├──> `owner`, `driver`: what a feature changes
 //!                                                      └──> `dead_letters`
 //! ```
 //! A queue is loaded on first use. It is unloaded when the leader epoch changes or after it has been idle for a
@@ -23,12 +23,13 @@ pub(crate) mod length;
 mod memory;
 pub(crate) mod named;
 pub(crate) mod offsets;
+pub(crate) mod owner;
 pub(crate) mod progress;
 pub(crate) mod reading;
 pub(crate) mod redrive;
 mod retention;
 pub(crate) mod sessions;
-mod settings;
+pub(crate) mod settings;
 mod start;
 mod traces;
 mod turns;
@@ -134,7 +135,7 @@ enum Absent<'a> {
 /// The queues that are loaded on this node, and their share sessions.
 #[derive(Default)]
 pub(crate) struct Queues {
-    pub(crate) by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
+    by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
     memory: Memory,
     /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
     counting: Arc<tokio::sync::Mutex<()>>,
@@ -270,8 +271,8 @@ impl Queues {
     ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
         let queue = self.open(broker, &consumer.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
         let renewals = acks.iter().filter(|(_, ack_type)| *ack_type == AckType::Renew).count();
-        if queue.policy().runs_jobs {
-            return Ok(Either::Left(queue.acknowledge_jobs(broker, &consumer.member, acks)));
+        if let Some(driver) = &queue.driver {
+            return Ok(Either::Left(driver.acknowledge(broker, &queue, &consumer.member, acks)));
         }
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
@@ -294,9 +295,10 @@ impl Queues {
         settlement: &Settlement,
     ) -> Result<Vec<i64>, ServiceError> {
         let Some(queue) = self.load(broker, &consumer.group, id).await? else { return Ok(offsets) };
-        if queue.policy().runs_jobs {
+        if let Some(driver) = &queue.driver {
             let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
-            let rejected = queue.settle_jobs(broker, &consumer.member, reports, settlement.clone()).await?;
+            let rejected =
+                driver.settle(broker, &queue, &consumer.member, reports, settlement.clone()).await?;
             return Ok(rejected.into_iter().map(|(offset, _)| offset).collect());
         }
         let terms = LockTerms { duration_ms: settlement.delay_ms, is_stored: true };
@@ -318,8 +320,8 @@ impl Queues {
         Ok(ended)
     }
 
-    /// Like `settle`, with a report for each job. A job's events store its lock, so the queue needs no stored state.
-    async fn settle_jobs(
+    /// Like `settle`, with a report for each record. The driver stores the locks, so the queue needs no stored state.
+    async fn settle_with_reports(
         &self,
         broker: &Arc<Broker>,
         member: &str,
@@ -332,7 +334,13 @@ impl Queues {
             .topic_by_id(id.0)
             .filter(|it| it.config.has_jobs)
             .ok_or(ErrorCode::UnknownTopicId)?;
-        named::open(broker, &topic, id.1)?.settle_jobs(broker, member, reports, settlement).await
+        let queue = named::open(broker, &topic, id.1)?;
+        queue
+            .driver
+            .as_ref()
+            .ok_or(ErrorCode::UnknownTopicId)?
+            .settle(broker, &queue, member, reports, settlement)
+            .await
     }
 
     /// Calls `Queue::count_notes` for each (member, offset). Also returns the leader epoch, in which they were counted.
@@ -364,10 +372,10 @@ impl Queues {
             self.open(broker, group, id, Absent::Begin(consumer))?.ok_or(ErrorCode::NotLeaderOrFollower)?;
         queue.loaded(broker).await?;
         let (log, Range { start, end }) = (queue.offsets()?, offsets.unwrap_or(0..i64::MAX));
-        if queue.policy().runs_jobs {
+        if let Some(driver) = &queue.driver {
             let unfinished = queue.with(broker, |queue, _, _| queue.start())?.unwrap_or_default();
             let mut rest = start.max(unfinished).max(log.log_start)..end.min(log.high_watermark);
-            return Ok((queue.purge_jobs(broker, &mut rest).await?, rest));
+            return Ok((driver.purge(broker, &queue, &mut rest).await?, rest));
         }
         let purged = queue.change(broker, |queue, settings, _| {
             queue.purge(log.log_start..end.min(log.visible_to(settings.isolation)).max(log.log_start))
@@ -392,8 +400,8 @@ impl Queues {
     /// Releases all records that a consumer has acquired.
     pub(crate) fn abandon(&self, broker: &Broker, consumer: &ShareConsumer) {
         for queue in self.of_group(&consumer.group) {
-            if queue.policy().runs_jobs {
-                queue.abandon_jobs(&consumer.member);
+            if let Some(driver) = &queue.driver {
+                driver.abandon(&queue, &consumer.member);
                 continue;
             }
             // Ignore errors: a queue that has stopped holds no locks.

@@ -4,9 +4,12 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod dead_letters;
 pub(crate) mod definition;
+mod owner;
 
-use crate::broker::Broker;
+use crate::{broker::Broker, configs::group_settings::DeadLetterOverride, queues::owner::QueueOwner};
 
 pub(crate) fn register(broker: &mut Broker) {
+    broker.extend::<dyn QueueOwner>(&owner::SqsQueues);
+    broker.extend::<dyn DeadLetterOverride>(&owner::SqsQueues);
     calls::register(broker);
 }

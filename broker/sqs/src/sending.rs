@@ -87,7 +87,7 @@ async fn send(request: &Request, queue: &Queue, entries: Vec<Entry>) -> Result<V
     let sender = (!principal.is_anonymous()).then(|| principal.name());
     let (checked, valid) = batch::split(entries.into_iter().map(|entry| {
         let outgoing = outgoing(entry, &queue.definition.attributes, sender)?;
-        Ok(validate_record(&queue.topic, &outgoing.record, now_ms).map(|()| outgoing)?)
+        Ok(validate_record(&request.broker, &queue.topic, &outgoing.record, now_ms).map(|()| outgoing)?)
     }));
     let (records, rest): (Vec<_>, Vec<_>) =
         valid.into_iter().map(|it| (it.record, (it.id, it.fields))).unzip();

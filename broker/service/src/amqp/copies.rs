@@ -62,7 +62,7 @@ pub(crate) fn append(
         ];
         let set = options.into_iter().filter(|(_, value)| *value > 0);
         copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
-        validate_record(&topic, &copy, broker.clock.now_ms())
+        validate_record(broker, &topic, &copy, broker.clock.now_ms())
             .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
         let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
         copies.push((topic, index, copy));

@@ -11,6 +11,7 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::Cause;
+use futures_util::future::BoxFuture;
 
 use super::{
     copies,
@@ -18,12 +19,36 @@ use super::{
     sessions::current_topology,
     topology::Queue,
 };
-use crate::{broker::Broker, error::ServiceError};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    queues::{
+        dead_letters::{Dead, Destination, Fate, read},
+        hosted::HostedQueue,
+    },
+};
 
 const DEATHS: &str = "x-death";
 
+impl Destination for Queue {
+    fn write<'a>(
+        &'a self,
+        broker: &'a Arc<Broker>,
+        queue: &'a HostedQueue,
+        dead: &'a [Dead],
+    ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
+        Box::pin(async move {
+            let (found, next) = read(queue, dead).await?;
+            let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
+            let causes = Vec::from_iter(found.iter().map(|record| cause(record.offset)));
+            publish(broker, self, found.into_iter().zip(causes)).await?;
+            Ok(vec![Fate::Moved; dead.partition_point(|it| it.offset < next)])
+        })
+    }
+}
+
 /// Succeeds once all copies are committed. A message without a route, or for a queue that is full or rejects it, is dropped.
-pub(crate) async fn write(
+async fn publish(
     broker: &Arc<Broker>,
     queue: &Queue,
     dead: impl Iterator<Item = (ConsumedRecord, Cause)>,

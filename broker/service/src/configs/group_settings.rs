@@ -17,7 +17,7 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::error::ServiceError;
+use crate::{broker::Broker, error::ServiceError};
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
@@ -161,30 +161,36 @@ fn invalid(reason: String) -> ServiceError {
     ServiceError::new(ErrorCode::InvalidConfig, reason)
 }
 
+/// A feature that chooses the dead-letter topic of its own queues.
+pub(crate) trait DeadLetterOverride: Sync {
+    fn topic<'a>(&self, image: &'a MetadataImage, group: &str) -> Option<&'a str>;
+}
+
 /// The settings of one group.
 #[derive(Clone, Copy)]
 pub(crate) struct GroupSettings<'a> {
     config: &'a Config,
     own: Option<&'a Configs>,
-    /// The target of an SQS queue's redrive policy, which takes the place of `DEAD_LETTERS`.
+    /// Takes the place of `DEAD_LETTERS`.
     dead_letter_queue: Option<&'a str>,
     pub(crate) kind: QueueKind,
 }
 
 impl<'a> GroupSettings<'a> {
     pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
-        let dead_letter_queue = crate::sqs::definition::dead_letter_queue(image, group);
         Self {
             config,
             own: image.group_configs.get(group),
-            dead_letter_queue,
+            dead_letter_queue: None,
             kind: QueueKind::of(image, group),
         }
     }
 
-    /// A redrive policy applies only to the topic of its queue, and not to others that the group consumes.
-    pub(crate) fn without_redrive(self) -> Self {
-        Self { dead_letter_queue: None, ..self }
+    /// Like `of`, as clients see them: with the dead-letter topic that is in effect.
+    pub(crate) fn shown(broker: &'a Broker, image: &'a MetadataImage, group: &str) -> Self {
+        let dead_letter_queue =
+            broker.extensions::<dyn DeadLetterOverride>().iter().find_map(|it| it.topic(image, group));
+        Self { dead_letter_queue, ..Self::of(&broker.config, image, group) }
     }
 
     pub(crate) fn is_set(self, name: &str) -> bool {

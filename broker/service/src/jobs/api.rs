@@ -120,7 +120,7 @@ pub async fn submit(
         validate_size(&record, defaults.max_message_bytes)?;
     }
     let topic = find_or_create(caller, queue).await?;
-    validate_record(&topic, &record, caller.broker.clock.now_ms())?;
+    validate_record(broker, &topic, &record, caller.broker.clock.now_ms())?;
     let appended = append(caller, within_quota, &topic, &[record], producer).await?;
     appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
     Ok(Submitted {

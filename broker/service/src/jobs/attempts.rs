@@ -12,7 +12,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     convert::Infallible,
     ops::{ControlFlow, Range},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     event::{Event, State, Status},
+    owner::loaded,
     store::{self, Tracked},
     transitions::{RENEWAL_INTERVAL_MS, acknowledged, cancellation, failure},
 };
@@ -40,7 +41,7 @@ use crate::{
     lock,
     partitions::local_log,
     queues::{
-        AckRanges, AcquiredBatches, Queues,
+        AckRanges, AcquiredBatches,
         driver::{Rejection, Report},
         hosted::HostedQueue,
         reading,
@@ -64,7 +65,7 @@ struct Attempt {
 
 /// The running attempts, by the offset of their job.
 #[derive(Default)]
-pub(crate) struct Attempts {
+pub(super) struct Attempts {
     running: BTreeMap<i64, Attempt>,
     /// No lock expires before this time.
     next_expiry: Option<Instant>,
@@ -75,12 +76,12 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    pub(crate) fn note_change_below(&mut self, offset: i64) {
+    pub(super) fn note_change_below(&mut self, offset: i64) {
         self.changed_below = self.changed_below.max(offset);
     }
 
-    /// Returns the offset below which the scan must check its jobs. `HostedQueue::end_scan` must follow.
-    pub(crate) fn begin_scan(&mut self) -> i64 {
+    /// Returns the offset below which the scan must check its jobs. `JobQueue::end_scan` must follow.
+    pub(super) fn begin_scan(&mut self) -> i64 {
         self.cancelled_during_scan = Some(Vec::new());
         self.changed_below
     }
@@ -117,15 +118,25 @@ fn detached<T: Send + 'static, F: Future<Output = Result<T, ServiceError>> + Sen
     async { task.await.map_err(|_| ErrorCode::NotLeaderOrFollower)? }
 }
 
-impl HostedQueue {
-    pub(crate) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
-        let indexed = broker.state::<Keys>().open(broker, self.id())?;
-        if indexed.epoch == self.epoch { Ok(indexed) } else { Err(ErrorCode::NotLeaderOrFollower.into()) }
+#[derive(Clone)]
+pub(super) struct JobQueue {
+    pub(super) hosted: Arc<HostedQueue>,
+    pub(super) attempts: Arc<Mutex<Attempts>>,
+}
+
+impl JobQueue {
+    pub(super) fn indexed(&self, broker: &Arc<Broker>) -> Result<Arc<IndexedPartition>, ServiceError> {
+        let indexed = broker.state::<Keys>().open(broker, self.hosted.id())?;
+        if indexed.epoch == self.hosted.epoch {
+            Ok(indexed)
+        } else {
+            Err(ErrorCode::NotLeaderOrFollower.into())
+        }
     }
 
     /// Removes the completed and cancelled jobs from `records`, which were just read, and marks the running and failed
     /// ones. `key_hashes` belongs to the first records.
-    pub(crate) async fn check_jobs(
+    pub(super) async fn check_jobs(
         &self,
         broker: &Arc<Broker>,
         records: &mut Vec<RecordMeta>,
@@ -138,7 +149,8 @@ impl HostedQueue {
         indexed.reach(0).await?;
         let mut last = indexed.last(key_hashes).await?.into_iter();
         records.retain_mut(|record| {
-            let state = last.next().flatten().filter(|it| it.offset > record.offset).map(|it| it.state);
+            let state =
+                last.next().flatten().filter(|it| it.offset > record.offset).map(|it| State::from(it.state));
             record.is_started = matches!(state, Some(State::Running | State::Failed));
             !matches!(state, Some(State::Completed | State::Cancelled))
         });
@@ -146,9 +158,9 @@ impl HostedQueue {
     }
 
     /// Removes the jobs that were cancelled after the scan had checked them.
-    pub(crate) fn end_scan(&self, broker: &Broker) {
+    pub(super) fn end_scan(&self, broker: &Broker) {
         let Some(cancelled) = lock(&self.attempts).cancelled_during_scan.take() else { return };
-        let _ = self.with(broker, |queue, _, now_ms| {
+        let _ = self.hosted.with(broker, |queue, _, now_ms| {
             cancelled.into_iter().for_each(|offset| queue.resolve(offset, Outcome::Finished, now_ms))
         });
     }
@@ -197,10 +209,10 @@ impl HostedQueue {
             Some((State::Pending, None)) => Ending::Returned,
             _ => Ending::Removed,
         };
-        self.end_deliveries(broker, [(offset, ending)]);
+        self.hosted.end_deliveries(broker, [(offset, ending)]);
         attempts.running.remove(&offset);
         // A queue that has stopped holds no locks.
-        let _ = self.change(broker, |queue, _, now_ms| queue.resolve(offset, outcome, now_ms));
+        let _ = self.hosted.change(broker, |queue, _, now_ms| queue.resolve(offset, outcome, now_ms));
     }
 
     /// Appends the events that `decide` gives for records that were just locked in the queue. Returns the records that
@@ -215,7 +227,7 @@ impl HostedQueue {
         let wanted = Vec::from_iter(records.iter().map(|(record, _)| *record));
         let started = async {
             let (batches, mut jobs) =
-                local_log::run_blocking(&self.partition, move |it| read_jobs(it, &wanted)).await?;
+                local_log::run_blocking(&self.hosted.partition, move |it| read_jobs(it, &wanted)).await?;
             let decide = |at: usize, status: &Status| {
                 let is_pending =
                     status.event.state == State::Pending && status.event.job == records[at].0.offset;
@@ -224,7 +236,7 @@ impl HostedQueue {
             store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await.map(|()| (batches, jobs))
         };
         let (batches, jobs) = started.await.inspect_err(|_| {
-            let _ = self.change(broker, |queue, _, now_ms| {
+            let _ = self.hosted.change(broker, |queue, _, now_ms| {
                 for (record, count) in &records {
                     queue.resolve(
                         record.offset,
@@ -242,15 +254,15 @@ impl HostedQueue {
     }
 
     /// Starts an attempt for each of the acquired records that is a pending job.
-    pub(crate) async fn start_attempts(
-        self: &Arc<Self>,
+    pub(super) async fn start_attempts(
+        &self,
         broker: &Arc<Broker>,
         records: Vec<(RecordMeta, i16)>,
         member: &str,
         lock_ms: Option<i64>,
     ) -> Result<AcquiredBatches, ServiceError> {
-        let (this, broker, worker) = (Arc::clone(self), Arc::clone(broker), Some(member.to_owned()));
-        let lock_ms = lock_ms.or(Some(self.policy().lock_ms));
+        let (this, broker, worker) = (self.clone(), Arc::clone(broker), Some(member.to_owned()));
+        let lock_ms = lock_ms.or(Some(self.hosted.policy().lock_ms));
         detached(async move {
             let run = |status: &Status| {
                 let attempt = status.event.attempt.saturating_add(1);
@@ -271,16 +283,16 @@ impl HostedQueue {
 
     /// Applies a worker's acknowledgement to the jobs at these offsets. Returns those for which it did not count.
     /// Repeating it succeeds until the job has another event.
-    pub(crate) fn settle_jobs(
-        self: &Arc<Self>,
+    pub(super) fn settle_jobs(
+        &self,
         broker: &Arc<Broker>,
         member: &str,
         reports: Vec<(i64, Report)>,
         settlement: Settlement,
     ) -> impl Future<Output = Result<Vec<(i64, Rejection)>, ServiceError>> + use<> {
-        let (this, broker, member) = (Arc::clone(self), Arc::clone(broker), member.to_owned());
+        let (this, broker, member) = (self.clone(), Arc::clone(broker), member.to_owned());
         detached(async move {
-            let (indexed, policy) = (this.indexed(&broker)?, this.policy());
+            let (indexed, policy) = (this.indexed(&broker)?, this.hosted.policy());
             let mut jobs = this.track(&member, &reports, &settlement).await?;
             let decide = |at: usize, status: &Status| {
                 let ((offset, report), event) = (&reports[at], &status.event);
@@ -330,12 +342,15 @@ impl HostedQueue {
             };
             reports.iter().map(track).collect()
         };
-        let end = self.offsets()?.high_watermark;
+        let end = self.hosted.offsets()?.high_watermark;
         let unknown =
             reports.iter().zip(&known).filter(|((offset, _), it)| it.is_none() && (0..end).contains(offset));
-        let read =
-            store::read(&self.partition, unknown.map(|((offset, _), _)| *offset).collect(), Tracked::of)
-                .await?;
+        let read = store::read(
+            &self.hosted.partition,
+            unknown.map(|((offset, _), _)| *offset).collect(),
+            Tracked::of,
+        )
+        .await?;
         let jobs =
             reports.iter().zip(known).map(|((offset, _), known)| known.or_else(|| read.get(offset).cloned()));
         Ok(jobs.map(|it| it.unwrap_or_else(|| Tracked::new(Bytes::new(), None))).collect())
@@ -365,8 +380,8 @@ impl HostedQueue {
     }
 
     /// Applies the acknowledgements of a share session. Fails if any offset is not one of its jobs, but applies the others.
-    pub(crate) fn acknowledge_jobs(
-        self: &Arc<Self>,
+    pub(super) fn acknowledge_jobs(
+        &self,
         broker: &Arc<Broker>,
         member: &str,
         acks: &AckRanges,
@@ -395,7 +410,7 @@ impl HostedQueue {
     }
 
     /// Ends the attempts of a worker whose share session has ended.
-    pub(crate) fn abandon_jobs(&self, member: &str) {
+    pub(super) fn abandon_jobs(&self, member: &str) {
         let mut attempts = lock(&self.attempts);
         attempts.running.values_mut().filter(|it| it.is_of(member)).for_each(|it| it.until = None);
         attempts.expire_at(Instant::now());
@@ -403,14 +418,11 @@ impl HostedQueue {
 
     /// Ends the attempts whose locks have expired, fails the jobs whose time to live has ended, and takes over those that
     /// an earlier leader started.
-    pub(crate) async fn expire_jobs(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
-        if !self.policy().runs_jobs {
-            return std::future::pending().await;
-        }
+    pub(super) async fn expire_jobs(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         loop {
             sleep(EXPIRY_CHECK_INTERVAL).await;
-            let (policy, now_ms) = (self.policy(), broker.clock.now_ms());
-            let held = self.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
+            let (policy, now_ms) = (self.hosted.policy(), broker.clock.now_ms());
+            let held = self.hosted.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
             for (records, has_expired) in [(held.started, false), (held.expired, true)] {
                 let decide =
                     |it: &Status| has_expired.then(|| failure(it, &policy, Cause::TimeToLive, None, now_ms));
@@ -455,13 +467,13 @@ impl HostedQueue {
     }
 
     /// Cancels the pending jobs at the start of `offsets`, and removes that part from it. Returns their number.
-    pub(crate) async fn purge_jobs(
+    pub(super) async fn purge_jobs(
         &self,
         broker: &Arc<Broker>,
         offsets: &mut Range<i64>,
     ) -> Result<u64, ServiceError> {
         let step = offsets.start..offsets.end.min(offsets.start.saturating_add(PURGE_STEP));
-        let read = store::read(&self.partition, step.clone().collect(), Tracked::of).await?;
+        let read = store::read(&self.hosted.partition, step.clone().collect(), Tracked::of).await?;
         let is_job =
             |(offset, job): &(i64, Tracked)| job.status.as_ref().is_some_and(|it| it.event.job == *offset);
         let (found, mut jobs): (Vec<_>, Vec<_>) = read.into_iter().filter(is_job).unzip();
@@ -471,7 +483,7 @@ impl HostedQueue {
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, cancel).await?;
         jobs.retain(|it| it.is_changed);
-        cancelled(broker, &self.partition, &jobs);
+        cancelled(broker, &self.hosted.partition, &jobs);
         offsets.start = step.end;
         Ok(jobs.len() as u64)
     }
@@ -498,13 +510,8 @@ fn read_jobs(
     Ok((bytes.into(), jobs))
 }
 
-fn loaded(broker: &Broker, partition: &Partition) -> Option<Arc<HostedQueue>> {
-    let by_group = lock(&broker.state::<Queues>().by_group);
-    by_group.get(&**partition.topic())?.get(&(partition.topic_id(), partition.index())).cloned()
-}
-
 /// Tells the partition's queue, if it is loaded, of jobs that were cancelled.
-pub(crate) fn cancelled(broker: &Broker, partition: &Partition, jobs: &[Tracked]) {
+pub(super) fn cancelled(broker: &Broker, partition: &Partition, jobs: &[Tracked]) {
     let Some(queue) = loaded(broker, partition) else { return };
     for job in jobs.iter().filter(|it| it.is_changed) {
         let Some(offset) = job.status.as_ref().map(|it| it.event.job) else { continue };
@@ -514,7 +521,7 @@ pub(crate) fn cancelled(broker: &Broker, partition: &Partition, jobs: &[Tracked]
 }
 
 /// Adds the progress that workers have reported but that is not stored yet.
-pub(crate) fn add_progress<'a>(
+pub(super) fn add_progress<'a>(
     broker: &Broker,
     partition: &Partition,
     statuses: impl Iterator<Item = &'a mut Status>,
@@ -532,14 +539,11 @@ pub(crate) fn add_progress<'a>(
 
 /// For each failed job, by offset, the `alluvium-reuse` header with which a redrive submits it again under its ID, unless
 /// the ID has been used for another run since.
-pub(crate) async fn reuse_headers(
+pub(super) async fn reuse_headers(
     broker: &Arc<Broker>,
-    queue: &HostedQueue,
+    queue: &JobQueue,
     records: &[ConsumedRecord],
 ) -> Result<HashMap<i64, String>, ServiceError> {
-    if !queue.policy().runs_jobs {
-        return Ok(HashMap::new());
-    }
     let mut jobs =
         Vec::from_iter(records.iter().map(|it| Tracked::new(it.key.clone().unwrap_or_default(), None)));
     store::refresh(&queue.indexed(broker)?, &mut Vec::from_iter(&mut jobs)).await?;

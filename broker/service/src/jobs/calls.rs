@@ -104,7 +104,7 @@ async fn read(
     let ended = signal.notified();
     indexed.synchronize().await?;
     let mut last = indexed.last(&[hash]).await?[0];
-    if last.is_some_and(|it| !it.state.is_final()) && !wait.is_zero() {
+    if last.is_some_and(|it| !State::from(it.state).is_final()) && !wait.is_zero() {
         let _ = timeout_at(deadline, ended).await;
         indexed.reach(0).await?;
         last = indexed.last(&[hash]).await?[0];

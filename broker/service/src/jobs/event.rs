@@ -5,7 +5,7 @@
 //! value                 the result of a completed job, otherwise null
 //! alluvium-job          pending, running, completed, failed or cancelled
 //! alluvium-job-detail   `Event` as JSON
-//! alluvium-job-totals   `Totals` as JSON, on the last event of each batch
+//! alluvium-job-totals   `StoredTotals` as JSON, on the last event of each batch
 //! ```
 
 use alluvium_formats::records::json::ProducedRecord;
@@ -156,52 +156,7 @@ impl JobCounts {
     }
 }
 
-/// The running totals of a partition. Each offset that is not an event is a job, which gives the number of pending ones.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Totals {
-    pub(crate) events: u64,
-    running: u64,
-    completed: u64,
-    failed: u64,
-    cancelled: u64,
-}
-
-impl Totals {
-    /// The totals of a log that has no event from `start` on. The deleted offsets count as no jobs.
-    pub(crate) fn starting_at(start: i64) -> Self {
-        Self { events: start.unsigned_abs(), ..Self::default() }
-    }
-
-    pub(crate) fn of(record: &Record<'_>) -> Option<Self> {
-        serde_json::from_slice(header(record, TOTALS)?).ok()
-    }
-
-    pub(crate) fn encode(&self) -> Bytes {
-        json(self)
-    }
-
-    /// Counts an event.
-    pub(crate) fn add(&mut self, from: State, to: State) {
-        self.events += 1;
-        self.running = self.running.saturating_sub((from == State::Running).into());
-        match to {
-            State::Pending => {}
-            State::Running => self.running += 1,
-            State::Completed => self.completed += 1,
-            State::Failed => self.failed += 1,
-            State::Cancelled => self.cancelled += 1,
-        }
-    }
-
-    pub(crate) fn counts(self, end: i64) -> JobCounts {
-        let Self { events, running, completed, failed, cancelled } = self;
-        let pending = end.unsigned_abs().saturating_sub(events + running + completed + failed + cancelled);
-        JobCounts { pending, running, completed, failed, cancelled }
-    }
-}
-
-fn json(value: &impl Serialize) -> Bytes {
+pub(crate) fn json(value: &impl Serialize) -> Bytes {
     let mut bytes = Vec::with_capacity(256);
     serde_json::to_writer(&mut bytes, value).expect("these types can be encoded");
     bytes.into()

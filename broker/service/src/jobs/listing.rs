@@ -12,7 +12,10 @@ use replication::{Isolation, Partition};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::event::{JobCounts, State, Status};
+use super::{
+    event::{JobCounts, State, Status},
+    lifecycle::counts,
+};
 use crate::{
     error::ServiceError,
     keys::{entry::Term, index::IndexedPartition},
@@ -41,7 +44,7 @@ pub(super) async fn list(
 ) -> Result<Listed, ServiceError> {
     let (known, log_start) = (indexed.synchronize().await?, indexed.offsets()?.log_start);
     let (end, deadline) = (before.min(known.end), Instant::now() + SCAN_TIME);
-    let existing = state.map_or(u64::MAX, |state| known.counts.of(state));
+    let existing = state.map_or(u64::MAX, |state| counts(known).of(state));
     let (mut jobs, mut start, mut step) = (Vec::new(), end, STEP.start);
     while start > log_start
         && jobs.len() < limit
@@ -66,7 +69,7 @@ pub(super) async fn list(
     } else if start <= log_start || jobs.len() as u64 >= existing {
         start = 0;
     }
-    Ok(Listed { counts: known.counts, jobs, searched: start..end })
+    Ok(Listed { counts: counts(known), jobs, searched: start..end })
 }
 
 fn scan(

@@ -7,7 +7,7 @@ use log_store::batch::record::Record;
 use replication::Partition;
 use serde::{Deserialize, Serialize};
 
-use super::event::{Event, Status, Totals};
+use super::event::{Event, Status};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -16,9 +16,10 @@ use crate::{
         entry::{Term, visit},
         inbox::{Content, Decision},
         index::IndexedPartition,
+        lifecycle::KeyState,
     },
     memory::Share,
-    partitions::local_log::{corrupt, run_blocking},
+    partitions::local_log::run_blocking,
     rpc::record::WireRecord,
 };
 
@@ -67,16 +68,6 @@ pub(crate) async fn read<T: Send + 'static>(
     .await
 }
 
-pub(crate) async fn last_totals(indexed: &Arc<IndexedPartition>) -> Result<Totals, ServiceError> {
-    let last = indexed.last(&[indexed.hash(Term::Totals)]).await?[0].map(|it| it.offset);
-    match read(&indexed.partition, Vec::from_iter(last), Totals::of).await?.into_iter().next() {
-        Some((offset, totals)) => {
-            totals.ok_or_else(|| corrupt(format!("invalid job totals at offset {offset}")))
-        }
-        None => Ok(Totals::starting_at(indexed.offsets()?.log_start)),
-    }
-}
-
 /// Brings the statuses up to date. Reads only those that have changed.
 pub(crate) async fn refresh(
     indexed: &Arc<IndexedPartition>,
@@ -112,6 +103,7 @@ pub(crate) async fn update(
         for (at, job) in std::mem::take(&mut positions).into_iter().zip(std::mem::take(&mut jobs)) {
             let Some(status) = &job.status else { continue };
             let Some((event, result)) = decide(at, status) else { continue };
+            debug_assert!(!status.event.state.is_final(), "the totals rely on a final state being the last");
             let check = Check {
                 key: Some(indexed.hash(Term::Key(&job.id))),
                 expect: Some(status.offset),
@@ -119,8 +111,11 @@ pub(crate) async fn update(
             };
             let mut record = event.to_record(&job.id, result);
             record.timestamp = Some(time_ms);
-            let append =
-                indexed.append(broker, Content::Event(record, status.event.state, event.state), vec![check]);
+            let append = indexed.append(
+                broker,
+                Content::Event(record, status.event.state as KeyState, event.state as KeyState),
+                vec![check],
+            );
             appends.push((at, job, event, append));
         }
         for (at, job, event, append) in appends {

@@ -7,15 +7,11 @@ use alluvium_protocol::ErrorCode;
 use log_store::RecordBatch;
 use serde::{Deserialize, Serialize};
 
-use super::entry::Term;
-use crate::{
-    error::ServiceError,
-    jobs::{
-        check_id,
-        event::{STATE, State},
-    },
-    partitions::Topic,
+use super::{
+    entry::Term,
+    lifecycle::{KeyState, Lifecycle, lifecycle_of},
 };
+use crate::{broker::Broker, error::ServiceError, partitions::Topic};
 
 /// The offset that the last record with this record's key must have; -1 if there must be none.
 pub const EXPECT: &[u8] = b"alluvium-expect";
@@ -23,8 +19,7 @@ pub const EXPECT: &[u8] = b"alluvium-expect";
 pub const EXPECT_END: &[u8] = b"alluvium-expect-end";
 /// The record is stored only once within `dedupe.window.ms`.
 pub const ID: &[u8] = b"alluvium-id";
-/// On a job topic: with `true`, the job may replace one that has ended, and with `failed` only one that has failed.
-/// With `failed@N`, only the one whose failure is at offset N.
+/// In a topic whose keys have a lifecycle, says when a key may be used again.
 pub const REUSE: &[u8] = b"alluvium-reuse";
 /// The headers that only an indexed topic honours.
 pub(crate) const INDEX_HEADERS: [&[u8]; 3] = [EXPECT, EXPECT_END, ID];
@@ -36,58 +31,39 @@ pub(crate) struct Check {
     pub(crate) id: Option<u128>,
     pub(crate) expect: Option<i64>,
     pub(crate) expect_end: Option<i64>,
-    /// Set for a job: the states in which it replaces a job with its ID.
-    pub(crate) replaces: Option<&'static [State]>,
-    /// If set, the job replaces only the one whose last event has this offset.
+    /// Set if keys have a lifecycle: the states in which the key may be used again.
+    pub(crate) replaces: Option<&'static [KeyState]>,
+    /// If set, that is allowed only if its last event has this offset.
     pub(crate) replaces_offset: Option<i64>,
 }
 
 impl Check {
     /// Validates a client's record. `partition` is `None` if the broker will choose it.
     pub(crate) fn of<'a>(
+        lifecycle: Option<&dyn Lifecycle>,
         topic: &Topic,
         partition: Option<i32>,
         key: Option<&[u8]>,
         headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Result<Self, String> {
-        let has_jobs = topic.config.has_jobs;
         let hash = key.map(|key| Term::Key(key).hash(topic.id()));
-        let mut check = Self { key: hash, replaces: has_jobs.then_some(&[]), ..Self::default() };
+        let mut check = Self { key: hash, replaces: lifecycle.is_some().then_some(&[]), ..Self::default() };
         for (name, value) in headers {
             let value = value.unwrap_or_default();
             match name {
-                EXPECT => check.expect = Some(offset(name, value, -1)?),
-                EXPECT_END => check.expect_end = Some(offset(name, value, 0)?),
+                EXPECT => check.expect = Some(parse_offset(name, value, -1)?),
+                EXPECT_END => check.expect_end = Some(parse_offset(name, value, 0)?),
                 ID if value.is_empty() => return Err("the header alluvium-id is empty".to_owned()),
                 ID => check.id = Some(Term::Id(value).hash(topic.id())),
-                REUSE if has_jobs => {
-                    let failure = value.strip_prefix(b"failed@");
-                    check.replaces_offset = failure.map(|it| offset(name, it, 0)).transpose()?;
-                    check.replaces = Some(match value {
-                        b"true" => &[State::Completed, State::Failed, State::Cancelled],
-                        _ if value == b"failed" || failure.is_some() => &[State::Failed],
-                        b"false" => &[],
-                        _ => {
-                            return Err(
-                                "the header alluvium-reuse takes true, false, failed or failed@OFFSET"
-                                    .to_owned(),
-                            );
-                        }
-                    });
-                }
-                _ if has_jobs && name.starts_with(STATE) => {
-                    return Err("only the broker writes the headers alluvium-job*".to_owned());
-                }
-                _ => {}
+                _ => lifecycle.map_or(Ok(()), |it| it.check_header(name, value, &mut check))?,
             }
         }
-        match key {
-            None if check.expect.is_some() => return Err("the header alluvium-expect needs a key".to_owned()),
-            None if has_jobs && partition.is_some() => {
-                return Err("a job needs a key, which is its ID".to_owned());
-            }
-            Some(key) if has_jobs => check_id(key)?,
-            _ => {}
+        if key.is_none() && check.expect.is_some() {
+            return Err("the header alluvium-expect needs a key".to_owned());
+        }
+        // The broker gives a key to a record that has neither one nor a partition.
+        if let Some(lifecycle) = lifecycle.filter(|_| key.is_some() || partition.is_some()) {
+            lifecycle.check_key(key)?;
         }
         match (partition, key.map(|key| partition_of_key(key, topic.partition_count()) as i32)) {
             (Some(given), Some(own)) if given != own => Err(format!(
@@ -112,7 +88,7 @@ impl Check {
     }
 }
 
-fn offset(name: &[u8], value: &[u8], min: i64) -> Result<i64, String> {
+pub(crate) fn parse_offset(name: &[u8], value: &[u8], min: i64) -> Result<i64, String> {
     let text = String::from_utf8_lossy(&value[..value.len().min(100)]);
     text.trim().parse().ok().filter(|it| *it >= min).ok_or_else(|| {
         let name = String::from_utf8_lossy(name);
@@ -121,11 +97,17 @@ fn offset(name: &[u8], value: &[u8], min: i64) -> Result<i64, String> {
 }
 
 /// Validates the records of a client's batch.
-pub(crate) fn of_batch(topic: &Topic, index: i32, batch: &RecordBatch) -> Result<Vec<Check>, ServiceError> {
+pub(crate) fn of_batch(
+    broker: &Broker,
+    topic: &Topic,
+    index: i32,
+    batch: &RecordBatch,
+) -> Result<Vec<Check>, ServiceError> {
     let (mut checks, mut written, mut failure) = (Vec::new(), HashSet::new(), None);
+    let lifecycle = lifecycle_of(broker, topic);
     let visited = bounded::for_each(batch, |record| {
         let record = record.map_err(|_| "it is too large for a topic with a key index".to_owned());
-        match record.and_then(|it| Check::of(topic, Some(index), it.key, it.headers)) {
+        match record.and_then(|it| Check::of(lifecycle, topic, Some(index), it.key, it.headers)) {
             Ok(check) if check.reads().any(|it| written.contains(&it)) => {
                 failure = Some(
                     "it repeats the ID, or has a condition on the key, of an earlier record in its batch"

@@ -12,10 +12,12 @@ use replication::{Isolation, Partition};
 use siphasher::sip128::{Hasher128, SipHasher13};
 use uuid::Uuid;
 
-use super::checks::ID;
+use super::{
+    checks::ID,
+    lifecycle::{INITIAL, KeyState, Lifecycle},
+};
 use crate::{
     error::ServiceError,
-    jobs::event::{State, TOTALS},
     partitions::local_log::{self, READ_BYTES, corrupt},
 };
 
@@ -25,7 +27,7 @@ pub(crate) enum Term<'a> {
     Key(&'a [u8]),
     /// The value of an `alluvium-id` header.
     Id(&'a [u8]),
-    /// The job events that carry the partition's totals.
+    /// The events that carry the partition's totals.
     Totals,
 }
 
@@ -48,13 +50,13 @@ impl Term<'_> {
 pub(crate) struct Entry {
     pub(crate) hash: u128,
     pub(crate) offset: i64,
-    /// The state that the record gives its job. Only meaningful in a job topic.
-    pub(crate) state: State,
+    /// The state that the record gives its key.
+    pub(crate) state: KeyState,
 }
 
 impl Entry {
     pub(super) fn new(hash: u128, offset: i64) -> Self {
-        Self { hash, offset, state: State::Pending }
+        Self { hash, offset, state: INITIAL }
     }
 }
 
@@ -64,7 +66,11 @@ pub(crate) fn header<'a>(record: &Record<'a>, wanted: &[u8]) -> Option<&'a [u8]>
 }
 
 /// Reads the entries of a range of committed offsets, on any replica. Blocks.
-pub(super) fn scan(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<Entry>, ServiceError> {
+pub(super) fn scan(
+    partition: &Arc<Partition>,
+    lifecycle: Option<&dyn Lifecycle>,
+    range: Range<i64>,
+) -> Result<Vec<Entry>, ServiceError> {
     let (topic, mut offset, mut entries) = (partition.topic_id(), range.start, Vec::new());
     while offset < range.end {
         let corrupt = |reason: String| {
@@ -77,9 +83,9 @@ pub(super) fn scan(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<
         for (batch, _) in batches.iter().filter(|(_, is_visible)| *is_visible) {
             let visited = bounded::for_each(batch, |record| {
                 if let Some(record) = record.ok().filter(|it| (offset..range.end).contains(&it.offset)) {
-                    let state = State::of(&record);
-                    let terms =
-                        [header(&record, ID).map(Term::Id), header(&record, TOTALS).map(|_| Term::Totals)];
+                    let state = lifecycle.map_or(INITIAL, |it| it.state_of(&record));
+                    let totals = lifecycle.and_then(|it| header(&record, it.totals_header()));
+                    let terms = [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals)];
                     let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
                     entries.extend(terms.map(|it| Entry {
                         hash: it.hash(topic),

@@ -14,8 +14,11 @@ use std::{io, sync::Arc};
 use bytes::{Buf, BufMut};
 use replication::{Partition, SealedSegment};
 
-use super::entry::{self, Entry};
-use crate::{error::ServiceError, jobs::event::State};
+use super::{
+    entry::{self, Entry},
+    lifecycle::{KeyState, Lifecycle},
+};
+use crate::error::ServiceError;
 
 const MAGIC: &[u8; 8] = b"ALVKEYS1";
 const PREFIX_BYTES: usize = 48;
@@ -59,9 +62,13 @@ impl KeyFile {
     }
 
     /// Reads the segment and writes its file. Blocks.
-    pub(super) fn build(partition: &Arc<Partition>, segment: SealedSegment) -> Result<Self, ServiceError> {
+    pub(super) fn build(
+        partition: &Arc<Partition>,
+        lifecycle: Option<&dyn Lifecycle>,
+        segment: SealedSegment,
+    ) -> Result<Self, ServiceError> {
         let start = segment.base_offset.max(partition.sealed_segments()?.0);
-        let content = encode(&segment, entry::scan(partition, start..segment.end_offset)?);
+        let content = encode(&segment, entry::scan(partition, lifecycle, start..segment.end_offset)?);
         let is_written = partition.write_key_file(&segment, &content).is_ok();
         let file = Self::in_memory(segment, content).expect("the content was just encoded");
         Ok(if is_written { Self { unwritten: None, ..file } } else { file })
@@ -147,11 +154,7 @@ impl KeyFile {
         }
         let entries = bytes.chunks(ENTRY_BYTES).map(|mut bytes| {
             let (hash, marked) = (bytes.get_u128(), bytes.get_i64());
-            Entry {
-                hash,
-                offset: marked >> 3,
-                state: State::ALL.get(marked as usize & 7).copied().unwrap_or_default(),
-            }
+            Entry { hash, offset: marked >> 3, state: marked as KeyState & 7 }
         });
         Ok(entries.collect())
     }
@@ -219,7 +222,7 @@ mod tests {
     fn entries(keys: &[u32]) -> Vec<Entry> {
         (0..)
             .zip(keys)
-            .map(|(offset, key)| Entry { hash: hash(*key), offset, state: State::ALL[offset as usize % 5] })
+            .map(|(offset, key)| Entry { hash: hash(*key), offset, state: offset as KeyState % 8 })
             .collect()
     }
 

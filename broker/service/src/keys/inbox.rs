@@ -14,8 +14,9 @@ use tokio::{
 use super::{
     checks::{Check, Conflict},
     index::IndexedPartition,
+    lifecycle::KeyState,
 };
-use crate::{broker::Broker, error::ServiceError, jobs::event::State, lock, memory::Share};
+use crate::{broker::Broker, error::ServiceError, lock, memory::Share};
 
 /// Above this size of the waiting requests, new ones get a retriable error.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -23,17 +24,17 @@ const MAX_ROUND_REQUESTS: usize = 1024;
 
 pub(crate) enum Content {
     Batch(RecordBatch),
-    /// A job's event, and the states before and after it.
-    Event(ProducedRecord, State, State),
+    /// An event of the broker, and its key's states before and after it.
+    Event(ProducedRecord, KeyState, KeyState),
 }
 
 /// A record that was not stored, because an earlier one has its ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Duplicate {
-    /// For a job, the offset of the last record with its key.
+    /// For a key, the offset of its last record.
     pub(crate) offset: i64,
-    /// Whether the match is a job's ID, and not an `alluvium-id`.
-    pub(crate) is_job: bool,
+    /// Whether the match is a key that is in use, and not an `alluvium-id`.
+    pub(crate) is_key: bool,
 }
 
 #[derive(Clone, Debug)]

@@ -17,11 +17,11 @@ use super::{
     entry::{self, Entry, Term},
     file::KeyFile,
     inbox::Inbox,
+    lifecycle::{Lifecycle, Totals},
     tail::Tail,
 };
 use crate::{
     error::ServiceError,
-    jobs::event::JobCounts,
     lock,
     partitions::local_log::{corrupt, run_blocking},
     rpc::routing::REQUEST_TIMEOUT,
@@ -41,28 +41,34 @@ struct Entries {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Indexed {
     pub(crate) end: i64,
-    /// For a job topic, the counts as of `end`.
-    pub(crate) counts: JobCounts,
+    /// As of `end`, if the keys have a lifecycle.
+    pub(crate) totals: Totals,
 }
 
 pub(crate) struct IndexedPartition {
     pub(crate) partition: Arc<Partition>,
     pub(crate) epoch: i32,
+    pub(super) lifecycle: Option<&'static dyn Lifecycle>,
     entries: Mutex<Entries>,
     /// Held while the list of files is brought up to date.
     refreshing: Mutex<()>,
     /// `Ok(None)` while the index is loading, and an error once it is unloaded.
     pub(super) indexed: watch::Sender<Result<Option<Indexed>, ServiceError>>,
     pub(super) inbox: Inbox,
-    /// The requests that wait for a job's final event, by the hash of its key.
+    /// The requests that wait for a key's final event, by its hash.
     watchers: Mutex<HashMap<u128, Weak<Notify>>>,
 }
 
 impl IndexedPartition {
-    pub(super) fn new(partition: Arc<Partition>, epoch: i32) -> Self {
+    pub(super) fn new(
+        partition: Arc<Partition>,
+        epoch: i32,
+        lifecycle: Option<&'static dyn Lifecycle>,
+    ) -> Self {
         Self {
             partition,
             epoch,
+            lifecycle,
             entries: Mutex::default(),
             refreshing: Mutex::default(),
             indexed: watch::Sender::new(Ok(None)),
@@ -201,15 +207,15 @@ impl IndexedPartition {
         let known: HashMap<_, _> = before.iter().map(|it| (it.segment, it)).collect();
         let file = |segment| match known.get(&segment) {
             Some(file) if unreadable.is_some_and(|it| Arc::ptr_eq(it, file)) => {
-                KeyFile::build(&self.partition, segment).map(Arc::new)
+                KeyFile::build(&self.partition, self.lifecycle, segment).map(Arc::new)
             }
             // Free the memory of a file that could not be written, once the disk has room.
             Some(file) if !file.is_written() && self.partition.has_disk_space() => {
-                KeyFile::build(&self.partition, segment).map(Arc::new)
+                KeyFile::build(&self.partition, self.lifecycle, segment).map(Arc::new)
             }
             Some(file) => Ok(Arc::clone(file)),
             None => KeyFile::open(&self.partition, segment)
-                .map_or_else(|| KeyFile::build(&self.partition, segment), Ok)
+                .map_or_else(|| KeyFile::build(&self.partition, self.lifecycle, segment), Ok)
                 .map(Arc::new),
         };
         let files: Files = segments.into_iter().map(file).collect::<Result<_, _>>()?;
@@ -222,7 +228,7 @@ impl IndexedPartition {
 
     /// Reads a range of committed records into the index. Blocks.
     pub(super) fn read(&self, range: std::ops::Range<i64>) -> Result<(), ServiceError> {
-        entry::scan(&self.partition, range).map(|entries| self.add(&entries))
+        entry::scan(&self.partition, self.lifecycle, range).map(|entries| self.add(&entries))
     }
 
     pub(super) fn add(&self, added: &[Entry]) {
@@ -230,9 +236,12 @@ impl IndexedPartition {
             let tail = &mut lock(&self.entries).tail;
             added.iter().for_each(|entry| tail.add(*entry));
         }
+        let Some(lifecycle) = self.lifecycle else { return };
         let watchers = lock(&self.watchers);
-        let woken =
-            added.iter().filter(|it| it.state.is_final()).filter_map(|it| watchers.get(&it.hash)?.upgrade());
+        let woken = added
+            .iter()
+            .filter(|it| lifecycle.is_final(it.state))
+            .filter_map(|it| watchers.get(&it.hash)?.upgrade());
         woken.for_each(|it| it.notify_waiters());
     }
 

@@ -17,6 +17,7 @@ use super::{
     checks::{self, Check, Conflict},
     inbox::{Content, Decision, Duplicate},
     index::IndexedPartition,
+    lifecycle::lifecycle_of,
 };
 use crate::{
     admission::queue_length,
@@ -25,8 +26,8 @@ use crate::{
     partitions::{Topic, TopicCounters},
 };
 
-/// A job is delivered with its whole batch, so batches of jobs are kept small.
-const JOB_BATCH_BYTES: usize = 16 << 10;
+/// If keys have a lifecycle, records are read one by one, each with its whole batch.
+const SMALL_BATCH_BYTES: usize = 16 << 10;
 
 /// A Kafka producer's batch that has passed the rules of an indexed topic.
 pub(crate) struct Admitted {
@@ -48,7 +49,7 @@ pub(crate) fn admit(
     }
     let Validated::Whole(batch) = batch else { return Err(too_large()) };
     Ok(Admitted {
-        checks: checks::of_batch(topic, index, batch)?,
+        checks: checks::of_batch(broker, topic, index, batch)?,
         indexed: broker.state::<Keys>().open(broker, (topic.id(), index))?,
     })
 }
@@ -64,10 +65,11 @@ impl Admitted {
     pub(crate) fn submit(self, broker: &Broker, batch: RecordBatch, completion: Completion) {
         let (has_producer, log_start) =
             (batch.header().has_producer(), self.indexed.offsets().map_or(-1, |it| it.log_start));
+        let key_exists = self.indexed.lifecycle.map_or("", |it| it.key_exists());
         let reply = move |decision| {
             let result = match decision {
                 Ok(Decision::Stored(appended)) => Ok(appended),
-                Ok(Decision::Duplicates(all)) => original_offset(&all, has_producer)
+                Ok(Decision::Duplicates(all)) => original_offset(&all, has_producer, key_exists)
                     .map(|base_offset| Appended { base_offset, log_start, log_append_time: -1 }),
                 Ok(Decision::Conflict(conflict)) => Err(conflict.into()),
                 Err(error) => Err(error),
@@ -84,15 +86,19 @@ impl Admitted {
 
 /// A Produce response has one offset per batch, so it can only confirm a batch that was stored whole before. An idempotent
 /// producer gets an error even then: it would take its sequence numbers as used.
-fn original_offset(duplicates: &[Option<Duplicate>], has_producer: bool) -> Result<i64, ServiceError> {
+fn original_offset(
+    duplicates: &[Option<Duplicate>],
+    has_producer: bool,
+    key_exists: &str,
+) -> Result<i64, ServiceError> {
     let (at, first) =
         (0..).zip(duplicates).find_map(|(at, it)| Some((at, (*it)?))).ok_or(ErrorCode::InvalidRecord)?;
     let is_whole = (first.offset..)
         .zip(duplicates)
-        .all(|(offset, it)| it.is_some_and(|it| it.offset == offset && !it.is_job));
-    let reason = match first.is_job {
+        .all(|(offset, it)| it.is_some_and(|it| it.offset == offset && !it.is_key));
+    let reason = match first.is_key {
         _ if is_whole && !has_producer => return Ok(first.offset),
-        true => format!("record {at}: a job with this ID exists"),
+        true => format!("record {at}: {key_exists}"),
         false => format!("record {at}: its alluvium-id was already stored at offset {}", first.offset),
     };
     Err(ServiceError::new(ErrorCode::InvalidRecord, reason))
@@ -104,8 +110,8 @@ pub(crate) struct Placed {
     pub(crate) offset: i64,
     /// The record was not stored, because the one at `offset` has its `alluvium-id`.
     pub(crate) is_known_id: bool,
-    /// The job was not stored, because one with its key exists.
-    pub(crate) is_known_job: bool,
+    /// The record was not stored, because its key is in use.
+    pub(crate) is_known_key: bool,
 }
 
 /// Appends the records that are not duplicates. If any has a condition, they are stored together or not at all.
@@ -116,11 +122,12 @@ pub(super) async fn append_records(
 ) -> Result<Result<Vec<Placed>, Conflict>, ServiceError> {
     let (mut first_with, mut original, mut unique) = (HashMap::new(), Vec::new(), Vec::new());
     let mut is_conditional = false;
+    let lifecycle = lifecycle_of(broker, topic);
     for record in records {
         let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
-        let check =
-            Check::of(topic, Some(index), record.key.as_deref(), headers).map_err(ServiceError::invalid)?;
-        let names = || check.id.into_iter().chain(check.key.filter(|_| topic.config.has_jobs));
+        let check = Check::of(lifecycle, topic, Some(index), record.key.as_deref(), headers)
+            .map_err(ServiceError::invalid)?;
+        let names = || check.id.into_iter().chain(check.key.filter(|_| lifecycle.is_some()));
         let earlier = names().find_map(|name| first_with.get(&name).copied());
         original.push((earlier.unwrap_or(unique.len()), earlier.is_some()));
         if earlier.is_none() {
@@ -133,8 +140,8 @@ pub(super) async fn append_records(
         return Err(ServiceError::invalid("the records of a conditional append must have different IDs"));
     }
     let max_bytes = topic.config.max_message_bytes as usize;
-    let in_parallel = topic.config.has_jobs && !is_conditional;
-    let chunks = split(&unique, if in_parallel { max_bytes.min(JOB_BATCH_BYTES) } else { max_bytes });
+    let in_parallel = lifecycle.is_some() && !is_conditional;
+    let chunks = split(&unique, if in_parallel { max_bytes.min(SMALL_BATCH_BYTES) } else { max_bytes });
     if is_conditional && chunks.len() > 1 {
         let reason =
             format!("the records of a conditional append must fit into max.message.bytes={max_bytes}");
@@ -153,7 +160,7 @@ pub(super) async fn append_records(
         }
     }
     let of = |(at, is_repeated): (usize, bool)| match is_repeated {
-        true => Placed { is_known_id: true, is_known_job: topic.config.has_jobs, ..placed[at] },
+        true => Placed { is_known_id: true, is_known_key: lifecycle.is_some(), ..placed[at] },
         false => placed[at],
     };
     Ok(Ok(original.into_iter().map(of).collect()))
@@ -191,7 +198,8 @@ async fn append_chunk(
         };
         let validated = batch::validate_short(batch.to_bytes(), &rules, now_ms);
         let Validated::Whole(batch) = validated.map_err(AppendError::from)? else { return Err(too_large()) };
-        let (bytes, checks) = (batch.size(), checks::of_batch(topic, indexed.partition.index(), &batch)?);
+        let (bytes, checks) =
+            (batch.size(), checks::of_batch(broker, topic, indexed.partition.index(), &batch)?);
         let is_conditional = checks.iter().any(Check::is_conditional);
         match indexed.append(broker, Content::Batch(batch), checks).await? {
             // Dropping the duplicates would also drop their conditions.
@@ -211,8 +219,8 @@ async fn append_chunk(
             Decision::Duplicates(duplicates) => {
                 let mut duplicates = duplicates.into_iter();
                 remaining.retain(|at| match duplicates.next().flatten() {
-                    Some(Duplicate { offset, is_job }) => {
-                        placed[*at] = Placed { offset, is_known_id: !is_job, is_known_job: is_job };
+                    Some(Duplicate { offset, is_key }) => {
+                        placed[*at] = Placed { offset, is_known_id: !is_key, is_known_key: is_key };
                         false
                     }
                     None => true,

@@ -6,12 +6,12 @@ use std::{
     hash::{BuildHasher, Hasher},
 };
 
-use super::entry::Entry;
-use crate::{clock::entropy, jobs::event::State};
+use super::{entry::Entry, lifecycle::KeyState};
+use crate::clock::entropy;
 
 struct Link {
     offset: i64,
-    state: State,
+    state: KeyState,
     /// How many links earlier the previous one of the same hash is, or 0 if there is none.
     distance: u32,
 }

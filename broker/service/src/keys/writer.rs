@@ -26,6 +26,7 @@ use super::{
     entry::{Entry, Term},
     inbox::{Content, Decision, Duplicate, Request},
     index::{Indexed, IndexedPartition},
+    lifecycle::{INITIAL, Totals},
     memory::Account,
     window::Window,
 };
@@ -33,10 +34,6 @@ use crate::{
     admission::{queue_length, replicas::check_writable},
     broker::Broker,
     error::ServiceError,
-    jobs::{
-        event::{State, TOTALS, Totals},
-        store,
-    },
     partitions::{Topic, TopicCounters, local_log::run_blocking},
     tasks,
 };
@@ -139,8 +136,8 @@ impl Writer {
                 }
                 None => self.load(offsets.log_start..offsets.high_watermark).await?,
             }
-            if topic.config.has_jobs {
-                self.totals = store::last_totals(&self.indexed).await?;
+            if let Some(lifecycle) = self.indexed.lifecycle {
+                self.totals = Totals::load(&self.indexed, lifecycle).await?;
             }
             self.end = Some(offsets.high_watermark);
             self.publish(topic);
@@ -162,9 +159,7 @@ impl Writer {
     fn publish(&mut self, topic: &Topic) {
         let end = self.end.unwrap_or_default();
         self.window.note(end, Duration::from_millis(topic.config.dedupe_window_ms.unsigned_abs()));
-        self.indexed
-            .indexed
-            .send_modify(|it| *it = Ok(Some(Indexed { end, counts: self.totals.counts(end) })));
+        self.indexed.indexed.send_modify(|it| *it = Ok(Some(Indexed { end, totals: self.totals })));
     }
 
     /// Takes the requests for one round from the front of `requests`.
@@ -176,9 +171,8 @@ impl Writer {
         requests: &mut VecDeque<Request>,
     ) -> Round {
         let (mut round, mut written, mut event_bytes) = (Round::default(), HashSet::new(), 0);
-        let counts = self.totals.counts(end);
-        let mut unfinished = counts.pending + counts.running;
-        let limit = topic.config.has_jobs.then(|| queue_length::limit(&self.broker, topic.name())).flatten();
+        let mut unfinished = self.indexed.lifecycle.map_or(0, |it| self.totals.unfinished(it, end));
+        let limit = self.indexed.lifecycle.and_then(|_| queue_length::limit(&self.broker, topic.name()));
         while let Some(request) = requests.pop_front_if(|next| {
             let is_first = round.batches.is_empty() && round.events.is_empty();
             let depends = |it: &Check| it.expect_end.is_some() || it.reads().any(|it| written.contains(&it));
@@ -233,7 +227,7 @@ impl Writer {
                     || check.replaces_offset.is_some_and(|offset| offset != it.offset)
             };
             let by_key = check.key.and_then(|key| last.get(&key)).filter(is_taken);
-            by_id.or(by_key).map(|it| Duplicate { offset: it.offset, is_job: by_id.is_none() })
+            by_id.or(by_key).map(|it| Duplicate { offset: it.offset, is_key: by_id.is_none() })
         };
         if checks.iter().any(|check| duplicate(check).is_some()) {
             return Some(Decision::Duplicates(checks.iter().map(duplicate).collect()));
@@ -308,7 +302,9 @@ impl Writer {
             }
         }
         let Some(mut last) = records.pop().cloned() else { return (None, totals) };
-        last.headers.push((TOTALS.into(), Some(totals.encode())));
+        last.headers.extend(
+            self.indexed.lifecycle.map(|it| (it.totals_header().into(), Some(it.encode_totals(&totals)))),
+        );
         (pack(records.into_iter().chain([&last]), 1 << 30, None, self.broker.clock.now_ms()).pop(), totals)
     }
 
@@ -319,7 +315,7 @@ impl Writer {
         }
         let (mut entries, mut offset) = (Vec::new(), appended.base_offset);
         for request in requests {
-            let state = if let Content::Event(_, _, to) = request.content { to } else { State::Pending };
+            let state = if let Content::Event(_, _, to) = request.content { to } else { INITIAL };
             for check in &request.checks {
                 entries.extend(check.writes().map(|hash| Entry { hash, offset, state }));
                 offset += 1;

@@ -199,7 +199,7 @@ impl Call for SettleWithReports {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let Self { member, partition, reports, settlement } = self;
-        broker.state::<Queues>().settle_jobs(broker, &member, partition, reports, settlement).await
+        broker.state::<Queues>().settle_with_reports(broker, &member, partition, reports, settlement).await
     }
 
     fn affinity(&self, _: &Broker) -> Option<PartitionId> {

@@ -156,7 +156,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
         let reading::Scanned { range, records, .. } = scan.run(&hosted.partition, Waiting::ForDisk).ok()?;
         hosted
             .change(&broker, |queue, settings, now_ms| {
-                (*settings == before).then(|| queue.counted(range, &records, now_ms))
+                settings.scans_like(&before).then(|| queue.counted(range, &records, now_ms))
             })
             .ok()??
     });

@@ -1,7 +1,7 @@
 //! Writes the records that a share group failed to process to the group's dead-letter topic, adding the KIP-1191
 //! headers. Also converts dead-letter records back for a redrive, which resends them to their source topic.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use alluvium_formats::records::{
     self, bounded,
@@ -10,11 +10,11 @@ use alluvium_formats::records::{
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use consumer_groups::share::Cause;
+use futures_util::future::BoxFuture;
 use replication::Isolation;
 
 use super::{hosted::HostedQueue, settings::Settings};
 use crate::{
-    amqp,
     append::{
         api::produce,
         delivery_headers::{self, DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE},
@@ -23,7 +23,6 @@ use crate::{
     caller::Caller,
     configs::group_settings::takes_dead_letters,
     error::ServiceError,
-    jobs::attempts::reuse_headers,
     keys::checks::{INDEX_HEADERS, REUSE},
     partitions::local_log::{self, READ_BYTES, corrupt},
 };
@@ -41,26 +40,54 @@ pub(crate) struct Dead {
     pub(crate) offset: i64,
     /// The delivery count.
     pub(super) count: i16,
-    pub(super) cause: Cause,
+    pub(crate) cause: Cause,
     /// The failure reason given by the consumer.
     pub(super) reason: Option<Arc<str>>,
 }
 
-/// Writes dead-letter records for the first entries of `dead`, and returns the number of entries handled. Returns
-/// `None` if the group has no dead-letter topic for these records.
+/// What has become of a failed record.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Fate {
+    /// Its dead letter is committed.
+    Moved,
+    Dropped,
+    /// It stays in its queue, and is delivered again.
+    Kept,
+}
+
+/// Where the owner of a queue sends its failed records.
+pub(crate) trait Destination: Send + Sync {
+    /// Handles the first records of `dead`, which is sorted and not empty.
+    fn write<'a>(
+        &'a self,
+        broker: &'a Arc<Broker>,
+        queue: &'a HostedQueue,
+        dead: &'a [Dead],
+    ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>>;
+}
+
+/// Like `Destination::write`, for any queue.
 pub(super) async fn write(
     broker: &Arc<Broker>,
-    queue: &HostedQueue,
+    queue: &Arc<HostedQueue>,
+    settings: &Settings,
+    dead: &[Dead],
+) -> Result<Vec<Fate>, ServiceError> {
+    let written = match &settings.destination {
+        _ if settings.drops(dead[0].cause) => None,
+        Some(destination) => return destination.write(broker, queue, dead).await,
+        None => write_to_topic(broker, queue, settings, dead).await?,
+    };
+    Ok(written.map_or_else(|| vec![Fate::Dropped; dead.len()], |count| vec![Fate::Moved; count]))
+}
+
+/// Returns the number of records handled, or `None` if the group has no dead-letter topic for them.
+async fn write_to_topic(
+    broker: &Arc<Broker>,
+    queue: &Arc<HostedQueue>,
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Option<usize>, ServiceError> {
-    if let Some(declared) = settings.amqp.as_ref().filter(|it| it.options.dead_letter_exchange.is_some()) {
-        let (found, next) = read(queue, dead).await?;
-        let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
-        let causes = Vec::from_iter(found.iter().map(|record| cause(record.offset)));
-        amqp::dead_letters::write(broker, declared, found.into_iter().zip(causes)).await?;
-        return Ok(Some(dead.partition_point(|it| it.offset < next)));
-    }
     if settings.dead_letters.is_empty() {
         return Ok(None);
     }
@@ -76,7 +103,10 @@ pub(super) async fn write(
         return Ok(None);
     }
     let (found, next) = read(queue, dead).await?;
-    let reuse = reuse_headers(broker, queue, &found).await?;
+    let reuse = match &queue.driver {
+        Some(driver) => driver.reuse_headers(broker, queue, &found).await?,
+        None => HashMap::new(),
+    };
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
     let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
         let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);

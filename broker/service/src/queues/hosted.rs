@@ -16,11 +16,12 @@ use alluvium_security::log_limit::LineLimit;
 use consumer_groups::{
     assigned::PartitionId,
     share::{
-        Cause, Progress,
+        Progress,
         ledger::Lease,
         queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, jobs::Outcome, locks::LockTerms},
     },
 };
+use futures_util::future::OptionFuture;
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::{
     sync::{Notify, watch},
@@ -30,9 +31,11 @@ use tokio::{
 use super::{
     AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, Queues, ShareConsumer,
     counts::Counted,
-    dead_letters::{self, Dead},
+    dead_letters::{self, Dead, Fate},
+    driver::Driver,
     lock,
     memory::QUEUE_BYTES,
+    owner::owners,
     progress::{Store, StoreWithLocks},
     reading,
     settings::Settings,
@@ -47,11 +50,9 @@ use crate::{
     configs::group_settings::{DEAD_LETTERS, Reset},
     error::ServiceError,
     groups::coordinator_of,
-    jobs::attempts::Attempts,
     memory::{Budget, Share},
     partitions::local_log::{self, MAX_INLINE_BYTES},
     rpc::{Call, routing::REQUEST_TIMEOUT},
-    sqs::dead_letters::write_to_queue,
     tasks,
 };
 
@@ -99,7 +100,7 @@ pub(crate) struct HostedQueue {
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
-    pub(crate) attempts: Mutex<Attempts>,
+    pub(crate) driver: Option<Box<dyn Driver>>,
     pub(super) turns: Mutex<Turns>,
     /// Lock this after `state`.
     pub(super) traces: Mutex<Traces>,
@@ -136,9 +137,10 @@ impl HostedQueue {
             group: group.to_owned(),
             partition,
             epoch,
+            driver: owners(broker).find_map(|it| it.driver(&state.settings)),
             state: Mutex::new(state),
             held: Mutex::new(0),
-            attempts: Mutex::default(),
+
             turns: Mutex::default(),
             traces: Mutex::default(),
             readers: Notify::new(),
@@ -150,8 +152,7 @@ impl HostedQueue {
         broker.state::<Queues>().memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
         let (unset, ticket) =
             consumer.map(|it| (it.unset, broker.state::<Queues>().memory.ticket(it.user))).unzip();
-        let is_subscription = lock(&hosted.state).settings.mqtt_filter.is_some();
-        let unset = unset.map(|it| if is_subscription { Reset::Latest } else { it });
+        let unset = unset.map(|it| lock(&hosted.state).settings.default_reset.unwrap_or(it));
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
         tasks::spawn_on(hosted.partition.runtime(), async move {
             let Err(end) = tasks::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
@@ -287,8 +288,8 @@ impl HostedQueue {
             bytes => limit.bytes = limit.bytes.min(bytes),
         }
         lock(&self.turns).arrive();
-        if self.policy().runs_jobs {
-            return self.take_jobs(broker, (member, terms), limit, memory).await;
+        if let Some(driver) = &self.driver {
+            return self.take_driven(broker, &**driver, (member, terms), limit, memory).await;
         }
         let mut records = self.acquire(broker, (member, terms), limit, memory)?;
         if records.is_empty() {
@@ -341,10 +342,11 @@ impl HostedQueue {
         Ok(records)
     }
 
-    /// Acquires records until some are pending jobs. The commit of their events confirms the leadership.
-    async fn take_jobs(
+    /// Acquires records until the driver delivers some.
+    async fn take_driven(
         self: &Arc<Self>,
         broker: &Arc<Broker>,
+        driver: &dyn Driver,
         (member, terms): (&str, LockTerms),
         limit: &mut FetchLimit,
         memory: &mut Share,
@@ -357,7 +359,7 @@ impl HostedQueue {
                 return Ok(None);
             }
             let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
-            let started = self.start_attempts(broker, records, member, terms.duration_ms).await;
+            let started = driver.deliver(broker, self, records, member, terms.duration_ms).await;
             let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
             if !started.records.is_empty() {
                 memory.charge(started.batches.len());
@@ -451,7 +453,7 @@ impl HostedQueue {
         unset: Option<Reset>,
     ) -> Result<Infallible, ServiceError> {
         let log_end = self.offsets()?.log_end;
-        lock(&self.attempts).note_change_below(log_end);
+        self.driver.iter().for_each(|it| it.begin(log_end));
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
         let for_consumers = |error: ServiceError| match error.error {
@@ -471,7 +473,7 @@ impl HostedQueue {
             end = self.feed(&broker) => end,
             end = self.store(&broker, lease) => end,
             end = self.write_dead_letters(&broker) => end,
-            end = self.expire_jobs(&broker) => end,
+            Some(end) = OptionFuture::from(self.driver.as_ref().map(|it| it.run(&broker, &self))) => end,
             () = broker.stopping.wait() => Err(stopped_error()),
         };
         // Mark the queue as stopped before yielding, so that no consumer acquires locks that are about to be dropped.
@@ -481,7 +483,7 @@ impl HostedQueue {
 
     /// Reads record metadata from the log into the queue. Wakes waiting consumers, and this queue's other background
     /// tasks, when they have work.
-    async fn feed(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
+    async fn feed(self: &Arc<Self>, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         self.partition.wait(&self.feeding);
         let (mut log_start, mut has_read) = (0, true);
         loop {
@@ -495,7 +497,7 @@ impl HostedQueue {
                 let log = offsets.log_start..offsets.visible_to(settings.isolation);
                 // Records that are about to be read may turn out to be delayed, and then do not count.
                 if let Some(max) =
-                    settings.max_ready().filter(|_| !will_scan(broker, (queue, settings), log.end, now_ms))
+                    settings.max_ready.filter(|_| !will_scan(broker, (queue, settings), log.end, now_ms))
                 {
                     queue.drop_head(queue.ready_length(log, |it| self.partition.size_from(it), now_ms), max);
                 }
@@ -557,10 +559,8 @@ impl HostedQueue {
     fn report_dropped(&self, broker: &Broker, records: u64, settings: &Settings) {
         static LINES: LineLimit = LineLimit::new(5);
         broker.metrics.queue_dropped.inc_by(records);
-        // AMQP and SQS clients drop messages on purpose, with a reject or a time to live.
         if records > 0
-            && settings.amqp.is_none()
-            && settings.sqs.is_none()
+            && !settings.expects_drops
             && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
         {
             let (group, partition) = (&self.group, &self.partition);
@@ -575,23 +575,28 @@ impl HostedQueue {
         }
     }
 
-    async fn read(&self, broker: &Arc<Broker>, mut scan: reading::Scan) -> Result<(), ServiceError> {
-        if scan.settings.policy.runs_jobs {
-            scan.hash_below = lock(&self.attempts).begin_scan();
-        }
+    async fn read(
+        self: &Arc<Self>,
+        broker: &Arc<Broker>,
+        mut scan: reading::Scan,
+    ) -> Result<(), ServiceError> {
+        scan.hash_below = self.driver.as_ref().map_or(0, |it| it.begin_scan());
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
         let new = page.is_none().then_some(scan.range.start);
         let read = local_log::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
             (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {
-                // After an error, the jobs are checked when a worker acquires them.
-                let _ = self.check_jobs(broker, &mut records, &key_hashes).await;
+                if let Some(driver) = &self.driver {
+                    // After an error, the records are checked when a consumer acquires them.
+                    let _ = driver.check_scanned(broker, self, &mut records, &key_hashes).await;
+                }
                 _ = self.with(broker, |queue, settings, now_ms| {
                     // A purge may have moved the queue's end past the range.
-                    let is_current = *settings == before && queue.is_new(range.start) == page.is_none();
+                    let is_current =
+                        settings.scans_like(&before) && queue.is_new(range.start) == page.is_none();
                     is_current.then(|| queue.seen(range, &records, now_ms));
-                    settings.max_ready().inspect(|max| queue.drop_head(queue.known_length(), *max));
+                    settings.max_ready.inspect(|max| queue.drop_head(queue.known_length(), *max));
                     // An earlier leader may not have stored that a delayed job is finished.
                     cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?
@@ -609,7 +614,7 @@ impl HostedQueue {
             }
             (Err(_), None) => sleep(STORE_DELAY).await,
         }
-        self.end_scan(broker);
+        self.driver.iter().for_each(|it| it.end_scan(broker, self));
         Ok(())
     }
 
@@ -657,37 +662,22 @@ impl HostedQueue {
 
     /// Ends the wait of the first records of `dead`.
     async fn write_some(
-        &self,
+        self: &Arc<Self>,
         broker: &Arc<Broker>,
         settings: &Settings,
         dead: &[Dead],
     ) -> Result<(), ServiceError> {
-        let letters = match settings.sqs {
-            _ if settings.drops(dead[0].cause) => None,
-            Some(sqs)
-                if sqs.has_redrive
-                    || !settings.policy.has_dead_letters && dead[0].cause != Cause::TimeToLive =>
-            {
-                let (count, moved) =
-                    Box::pin(write_to_queue(broker, self, &settings.dead_letters, dead)).await?;
-                let changed = self.change(broker, |queue, _, now_ms| {
-                    dead[..count].iter().for_each(|it| match moved.binary_search(&it.offset) {
-                        Ok(_) => queue.archive_failed(it.offset, true),
-                        Err(_) => queue.revive(it.offset, now_ms + STORE_DELAY.as_millis() as i64),
-                    })
-                });
-                return changed.map(drop);
-            }
-            _ => dead_letters::write(broker, self, settings, dead).await?,
-        };
-        let handled = &dead[..letters.unwrap_or(dead.len())];
-        self.change(broker, |queue, _, _| {
-            handled.iter().for_each(|it| queue.archive_failed(it.offset, letters.is_some()))
-        })
-        .map(drop)
+        let fates = dead_letters::write(broker, self, settings, dead).await?;
+        let changed = self.change(broker, |queue, _, now_ms| {
+            dead.iter().zip(fates).for_each(|(it, fate)| match fate {
+                Fate::Kept => queue.revive(it.offset, now_ms + STORE_DELAY.as_millis() as i64),
+                Fate::Moved | Fate::Dropped => queue.archive_failed(it.offset, fate == Fate::Moved),
+            })
+        });
+        changed.map(drop)
     }
 
-    async fn write_dead_letters(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
+    async fn write_dead_letters(self: &Arc<Self>, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         let mut has_warned = false;
         loop {
             self.dead_lettering.notified().await;

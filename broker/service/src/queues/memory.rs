@@ -94,7 +94,7 @@ impl Memory {
     /// Whether memory allows the queue to read ahead. One with a length limit goes on a little longer, because it has to
     /// estimate the size of what it has not read.
     pub(super) fn may_scan(&self, broker: &Broker, queue: &Queue, settings: &Settings) -> bool {
-        let is_limited = settings.length_limit().is_some() && queue.ready_count() < SAMPLE_RECORDS;
+        let is_limited = settings.length_limit.is_some() && queue.ready_count() < SAMPLE_RECORDS;
         !queue.has_ready() || self.is_below(broker, if is_limited { 3 } else { 2 })
     }
 

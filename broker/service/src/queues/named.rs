@@ -10,27 +10,27 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
-use replication::metadata::features::{JOBS, QUEUES};
+use replication::{
+    Partition,
+    metadata::features::{JOBS, QUEUES},
+};
 
-use super::{Absent, Consumer, Queues, hosted::HostedQueue, progress::Begin};
+use super::{Absent, Consumer, Queues, hosted::HostedQueue, owner::owners, progress::Begin};
 use crate::{
     admission::queue_length,
-    amqp::Amqp,
     broker::Broker,
     caller::{Caller, START},
     configs::group_settings::{GroupSettings, Reset},
     error::ServiceError,
     feature_levels,
     groups::coordinator_of,
+    lock,
     partitions::Topic,
     read::api::leader_offsets,
     rpc::Call,
-    sqs::definition::{self, ENTRY},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// An SQS queue without consumers is loaded once in this many checks, so that the space of its expired messages is freed.
-const SQS_CHECKS: u64 = 900;
 
 /// Loads a named queue on the broker's own behalf, and keeps it loaded for a while.
 pub(super) fn open(
@@ -93,23 +93,18 @@ pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<
     topics.filter(|(_, indexes)| !indexes.is_empty()).collect()
 }
 
-/// Keeps the named queues loaded that have work without a consumer: jobs, a time to live, a length limit, or
-/// a dead-letter exchange or queue.
+/// Keeps the named queues loaded that have work without a consumer: a time to live, a length limit, or that of an owner.
 pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
     for round in 1_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let image = broker.node.metadata();
-        let topology = broker.state::<Amqp>().topology_of(&image);
+
         let has_work = |topic: &Topic| {
             let ttl_ms = || {
                 GroupSettings::of(&broker.config, &image, topic.name()).number::<i64>("share.record.ttl.ms")
             };
-            let options = topology.by_topic.get(&**topic.name()).map(|it| &it.options);
-            topic.config.has_jobs
-                || definition::dead_letter_queue(&image, topic.name()).is_some()
-                || round % SQS_CHECKS == 0 && image.catalog.get(topic.id(), ENTRY).is_some()
-                || options.is_some_and(|it| it.works_alone())
+            owners(&broker).any(|it| it.has_work(&broker, &image, topic, round))
                 || topic.has_queue() && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {
@@ -117,4 +112,10 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             indexes.into_iter().for_each(|index| _ = open(&broker, &topic, index));
         }
     }
+}
+
+/// The partition's named queue, if it is loaded.
+pub(crate) fn loaded(broker: &Broker, partition: &Partition) -> Option<Arc<HostedQueue>> {
+    let by_group = lock(&broker.state::<Queues>().by_group);
+    by_group.get(&**partition.topic())?.get(&(partition.topic_id(), partition.index())).cloned()
 }

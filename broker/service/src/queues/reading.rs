@@ -5,21 +5,17 @@ use std::{
     sync::Arc,
 };
 
-use alluvium_formats::{
-    mqtt,
-    records::bounded::{self, Bounded},
-};
+use alluvium_formats::records::bounded::{self, Bounded};
 use alluvium_tracing::{Parent, TRACEPARENT};
 use consumer_groups::share::queue::RecordMeta;
 use log_store::{RecordBatch, batch::compression::Codec, log::Waiting};
 use replication::{Isolation, Partition};
 use siphasher::sip::SipHasher13;
 
-use super::settings::Settings;
+use super::settings::{KeyFilter, Settings};
 use crate::{
     append::delivery_headers::{DeliveryOption, ONLY_GROUP, parse_delivery_header},
     error::ServiceError,
-    jobs::event::{STATE, State, Status},
     keys::entry::Term,
     partitions::local_log::{READ_BYTES, corrupt, read_as, would_block},
 };
@@ -46,7 +42,7 @@ pub(super) struct Scanned {
     pub(super) records: Vec<RecordMeta>,
     /// For each record below `Scan::hash_below`.
     pub(super) key_hashes: Vec<u128>,
-    /// The offsets of the jobs that events in the range have cancelled.
+    /// See `Settings::cancelled_by`.
     pub(super) cancelled: Vec<i64>,
 }
 
@@ -75,12 +71,7 @@ impl Scan {
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
-                    if let Ok(event) = &record
-                        && self.settings.policy.runs_jobs
-                        && State::of(event) == State::Cancelled
-                    {
-                        cancelled.push(Status::of(event).event.job);
-                    }
+                    cancelled.extend(record.as_ref().ok().and_then(self.settings.cancelled_by));
                     let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
                     if (offset..end).contains(&at)
                         && let Some(meta) = self.record_meta(batch, record)
@@ -97,7 +88,7 @@ impl Scan {
         Ok(Scanned { range: start..end, records, key_hashes, cancelled })
     }
 
-    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or is a job's event. Malformed
+    /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or skipped. Malformed
     /// headers are ignored. If the record is too large to load, all its headers are ignored.
     fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
         let (offset, timestamp) =
@@ -106,9 +97,10 @@ impl Scan {
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
         let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
         let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
-        if let Some(filter) = &self.settings.mqtt_filter {
-            let subject = record.as_ref().ok().and_then(|it| mqtt::subject_of(it.key));
-            subject.filter(|it| mqtt::matches(filter, it))?;
+        if let Some(KeyFilter { pattern, matches }) = &self.settings.key_filter
+            && !matches(pattern, record.as_ref().ok().and_then(|it| it.key))
+        {
+            return None;
         }
         let mut is_traced = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
@@ -120,7 +112,7 @@ impl Scan {
                 _ if self.settings.is_traced && name == TRACEPARENT.as_bytes() => {
                     is_traced = value.and_then(Parent::sampled).is_some()
                 }
-                _ if name == STATE && self.settings.skips_events => return None,
+                _ if self.settings.skipped_header == Some(name) => return None,
                 // Every job must reach a final state, so its own queue delivers it in any case.
                 _ if policy.runs_jobs => {}
                 _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {

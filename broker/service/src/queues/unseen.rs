@@ -40,11 +40,11 @@ impl Queues {
         offsets: Vec<i64>,
     ) -> Result<(), ServiceError> {
         let Some(queue) = self.load(broker, group, id).await? else { return Ok(()) };
-        if queue.policy().runs_jobs {
+        if let Some(driver) = &queue.driver {
             // `receive` uses a member ID only once, so this cannot end a later attempt.
             let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
             let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
-            return queue.settle_jobs(broker, member, reports, settlement).await.map(drop);
+            return driver.settle(broker, &queue, member, reports, settlement).await.map(drop);
         }
         queue.change(broker, |queue, _, now_ms| queue.give_back_restored(member, offsets, now_ms))?;
         queue.stored().await

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use alluvium_formats::sqs;
 use alluvium_security::log_limit::LineLimit;
+use consumer_groups::share::Cause;
+use futures_util::future::BoxFuture;
 
 use super::definition::Definition;
 use crate::{
@@ -13,15 +15,41 @@ use crate::{
     error::ServiceError,
     keys::checks::ID,
     queues::{
-        dead_letters::{Dead, dead_letter, read},
+        dead_letters::{Dead, Destination, Fate, dead_letter, read},
         hosted::HostedQueue,
     },
     schemas::validation::check_records,
 };
 
+/// `None` if the redrive policy was removed after the messages had failed.
+pub(super) struct DeadLetterQueue(pub(super) Option<String>);
+
+impl Destination for DeadLetterQueue {
+    fn write<'a>(
+        &'a self,
+        broker: &'a Arc<Broker>,
+        queue: &'a HostedQueue,
+        dead: &'a [Dead],
+    ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
+        Box::pin(async move {
+            let Some(target) = &self.0 else {
+                return Ok(vec![
+                    if dead[0].cause == Cause::TimeToLive { Fate::Dropped } else { Fate::Kept };
+                    dead.len()
+                ]);
+            };
+            let (count, moved) = write_to_queue(broker, queue, target, dead).await?;
+            Ok(dead[..count]
+                .iter()
+                .map(|it| moved.binary_search(&it.offset).map_or(Fate::Kept, |_| Fate::Moved))
+                .collect())
+        })
+    }
+}
+
 /// Moves the first records of `dead` to the dead-letter queue of an SQS queue. Returns the number of entries handled, and the
 /// offsets of those that were moved. The others have to stay in their queue, because the target is missing or rejects them.
-pub(crate) async fn write_to_queue(
+async fn write_to_queue(
     broker: &Arc<Broker>,
     queue: &HostedQueue,
     target: &str,
@@ -42,7 +70,7 @@ pub(crate) async fn write_to_queue(
         // A FIFO queue then stores the letter once, even if this write is repeated.
         let id = || (ID.into(), Some(sqs::id_at(topic, index, dead.offset).to_string().into()));
         letter[0].headers.extend(target.config.has_key_index.then(id));
-        let mut checked = validate_record(&target, &letter[0], broker.clock.now_ms());
+        let mut checked = validate_record(broker, &target, &letter[0], broker.clock.now_ms());
         if checked.is_ok() && target.config.schemas.validates_any() {
             checked = check_records(broker, &target, &letter).await;
         }

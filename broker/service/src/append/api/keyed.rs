@@ -87,7 +87,7 @@ pub(super) async fn append(
             appended.duplicates.extend(
                 placed
                     .as_ref()
-                    .is_ok_and(|it| it.is_known_job || it.is_known_id && is_repeated)
+                    .is_ok_and(|it| it.is_known_key || it.is_known_id && is_repeated)
                     .then_some(at),
             );
             results.insert(at, (index, placed.map(|it| it.offset)));

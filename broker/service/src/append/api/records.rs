@@ -96,7 +96,8 @@ async fn validate_and_append(
         let index = record.partition.unwrap_or_else(|| {
             record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
         });
-        validate_record(topic, record, now_ms).map_err(|it| it.of(format_args!("records[{at}]")))?;
+        validate_record(&caller.broker, topic, record, now_ms)
+            .map_err(|it| it.of(format_args!("records[{at}]")))?;
         by_partition.entry(index).or_default().push(at);
     }
     if topic.config.schemas.validates_any() {

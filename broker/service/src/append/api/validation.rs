@@ -6,16 +6,23 @@ use log_store::batch::{ProduceRules, RejectionReason};
 
 use crate::{
     append::delivery_headers::parse_delivery_header,
+    broker::Broker,
     error::ServiceError,
     keys::{
         checks::{Check, EXPECT, EXPECT_END},
+        lifecycle::lifecycle_of,
         require_index,
     },
     partitions::Topic,
 };
 
 /// Checks whether `append` would accept a record.
-pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), ServiceError> {
+pub fn validate_record(
+    broker: &Broker,
+    topic: &Topic,
+    record: &ProducedRecord,
+    now_ms: i64,
+) -> Result<(), ServiceError> {
     record.partition.map(|index| topic.check_partition(index)).transpose()?;
     validate_size(record, topic.config.max_message_bytes)?;
     ProduceRules::new(&topic.config, false)
@@ -25,7 +32,8 @@ pub fn validate_record(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> R
     if topic.config.has_key_index {
         // A job without a key gets an ID, which decides its partition.
         let partition = record.partition.filter(|_| record.key.is_some());
-        Check::of(topic, partition, record.key.as_deref(), headers).map_err(ServiceError::invalid)?;
+        Check::of(lifecycle_of(broker, topic), topic, partition, record.key.as_deref(), headers)
+            .map_err(ServiceError::invalid)?;
     } else if let Some((name, _)) = headers.find(|(name, _)| [EXPECT, EXPECT_END].contains(name)) {
         require_index(topic)
             .map_err(|it| it.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;

@@ -141,7 +141,7 @@ pub(crate) fn authorize_changes<'a>(
 ) -> Result<(), ErrorCode> {
     access.require(AlterConfigs, resource)?;
     let image = access.broker.node.metadata();
-    let now = GroupSettings::of(&access.broker.config, &image, resource.1).without_redrive();
+    let now = GroupSettings::of(&access.broker.config, &image, resource.1);
     for (name, value) in changes.filter(|_| resource.0 == Group) {
         let value = value.unwrap_or_default().trim();
         if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {

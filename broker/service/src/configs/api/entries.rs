@@ -131,7 +131,7 @@ fn topic_entry(
 
 pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
     let image = broker.node.metadata();
-    let settings = GroupSettings::of(&broker.config, &image, group);
+    let settings = GroupSettings::shown(broker, &image, group);
     let entry = |setting: &TopicSetting| {
         let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
         let of_broker = config::find(&format!("group.{name}"));

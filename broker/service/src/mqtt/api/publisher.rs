@@ -107,7 +107,7 @@ impl<T> Publisher<T> {
             }
             let record = message.into_record();
             for topic in retained.iter().chain([&topic]) {
-                validate_record(topic, &record, broker.clock.now_ms())?;
+                validate_record(broker, topic, &record, broker.clock.now_ms())?;
             }
             if topic.config.schemas.validates_any() {
                 check_records(broker, &topic, std::slice::from_ref(&record)).boxed().await?;

@@ -122,7 +122,7 @@ impl Transport for InBroker {
 
     async fn append(&self, topic: &str, mut records: Vec<ProducedRecord>) -> Result<usize, ServiceError> {
         let (topic, now_ms) = (find(&self.caller, topic, false).await?, self.caller.broker.clock.now_ms());
-        records.retain(|it| validate_record(&topic, it, now_ms).is_ok());
+        records.retain(|it| validate_record(&self.caller.broker, &topic, it, now_ms).is_ok());
         if topic.config.has_jobs {
             // An append keeps the first record with each ID, but only the last run of a job can be redriven.
             let last: HashMap<_, _> = records.iter().map(|it| it.key.clone()).zip(0..).collect();

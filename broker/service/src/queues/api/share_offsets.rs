@@ -77,7 +77,7 @@ pub async fn describe_share_offsets(
 pub fn dead_letter_topic(caller: &Caller, group_id: &str) -> Option<String> {
     let Caller { broker, context } = caller;
     let image = broker.node.metadata();
-    let topic = GroupSettings::of(&broker.config, &image, group_id).text(DEAD_LETTERS);
+    let topic = GroupSettings::shown(broker, &image, group_id).text(DEAD_LETTERS);
     (!topic.is_empty() && AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)))
         .then(|| topic.to_owned())
 }

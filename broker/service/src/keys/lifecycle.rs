@@ -1,0 +1,108 @@
+//! For topics whose keys go through states. The index stores a state with each entry, and a feature gives it a meaning.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use bytes::Bytes;
+use log_store::batch::record::Record;
+
+use super::{
+    checks::Check,
+    entry::{Entry, Term, header, visit},
+    index::IndexedPartition,
+};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    partitions::{
+        Topic,
+        local_log::{corrupt, run_blocking},
+    },
+};
+
+/// Below `STATES`. Key files store it.
+pub(crate) type KeyState = u8;
+
+pub(super) const STATES: usize = 8;
+
+/// The state that a client's record gives its key. Only the broker's events give others.
+pub(crate) const INITIAL: KeyState = 0;
+
+pub(crate) trait Lifecycle: Sync {
+    fn applies_to(&self, topic: &Topic) -> bool;
+
+    fn state_of(&self, record: &Record<'_>) -> KeyState;
+
+    fn is_final(&self, state: KeyState) -> bool;
+
+    /// Validates a header of a client's record that the index does not know, and adds its conditions to `check`.
+    fn check_header(&self, name: &[u8], value: &[u8], check: &mut Check) -> Result<(), String>;
+
+    fn check_key(&self, key: Option<&[u8]>) -> Result<(), String>;
+
+    /// Why a record is rejected whose key is in use.
+    fn key_exists(&self) -> &'static str;
+
+    /// The header in which the last event of each batch carries the partition's totals.
+    fn totals_header(&self) -> &'static [u8];
+
+    fn encode_totals(&self, totals: &Totals) -> Bytes;
+
+    fn decode_totals(&self, value: &[u8]) -> Option<Totals>;
+}
+
+pub(crate) fn lifecycle_of(broker: &Broker, topic: &Topic) -> Option<&'static dyn Lifecycle> {
+    broker.extensions::<dyn Lifecycle>().iter().copied().find(|it| it.applies_to(topic))
+}
+
+/// The running totals of a partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) events: u64,
+    /// The keys in each state, and 0 for `INITIAL`.
+    pub(crate) by_state: [u64; STATES],
+}
+
+impl Totals {
+    /// Reads them from the last event. Without one, the deleted offsets count as no keys.
+    pub(super) async fn load(
+        indexed: &Arc<IndexedPartition>,
+        lifecycle: &'static dyn Lifecycle,
+    ) -> Result<Self, ServiceError> {
+        let mut totals = None;
+        if let Some(Entry { offset, .. }) = indexed.last(&[indexed.hash(Term::Totals)]).await?[0] {
+            let read = run_blocking(&indexed.partition, move |partition| {
+                let mut found = None;
+                visit(partition, &[offset], |record| {
+                    found = Some(
+                        header(&record, lifecycle.totals_header()).and_then(|it| lifecycle.decode_totals(it)),
+                    );
+                    ControlFlow::Break(())
+                })?;
+                found
+                    .map(|it| it.ok_or_else(|| corrupt(format!("invalid totals at offset {offset}"))))
+                    .transpose()
+            });
+            totals = read.await?;
+        }
+        Ok(totals.unwrap_or(Self { events: indexed.offsets()?.log_start.unsigned_abs(), ..Self::default() }))
+    }
+
+    /// Counts an event.
+    pub(super) fn add(&mut self, from: KeyState, to: KeyState) {
+        self.events += 1;
+        self.by_state[usize::from(from)] = self.by_state[usize::from(from)].saturating_sub(1);
+        self.by_state[usize::from(to)] += u64::from(to != INITIAL);
+    }
+
+    /// The keys in a state, in a log that ends at `end`. Each offset that is not an event began in `INITIAL`.
+    pub(crate) fn count(&self, state: KeyState, end: i64) -> u64 {
+        match state {
+            INITIAL => end.unsigned_abs().saturating_sub(self.events + self.by_state.iter().sum::<u64>()),
+            _ => self.by_state[usize::from(state)],
+        }
+    }
+
+    pub(super) fn unfinished(&self, lifecycle: &dyn Lifecycle, end: i64) -> u64 {
+        (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it)).map(|it| self.count(it, end)).sum()
+    }
+}
