@@ -10,6 +10,7 @@
 mod erased;
 mod inbound;
 pub(crate) mod kafka;
+pub(crate) mod leader_log;
 mod outbound;
 pub(crate) mod record;
 pub(crate) mod routing;

@@ -1,16 +1,15 @@
 //! Creates, reads and appends to MQTT's three topics, on the broker's own behalf.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use alluvium_formats::{
     mqtt::{self, Message},
-    records::{bounded, json::ProducedRecord},
+    records::json::ProducedRecord,
 };
 use alluvium_protocol::ErrorCode;
 use futures_util::FutureExt;
-use replication::{FetchWaiter, Isolation, Partition, metadata::features::MQTT};
+use replication::metadata::features::MQTT;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::{
@@ -21,21 +20,17 @@ use crate::{
     error::ServiceError,
     feature_levels,
     keys::checks::ID,
-    partitions::{
-        Topic,
-        local_log::{self, READ_BYTES, corrupt},
-    },
+    partitions::Topic,
     rpc::{
-        Call,
+        leader_log::{self, LeaderLog, LogRead, ReadFrom, ScanLimits},
         record::WireRecord,
-        routing::{RetryBackoff, RouteTarget},
+        routing::RetryBackoff,
     },
     topics,
 };
 
 /// How much of the log one query looks at.
 const MAX_SCANNED_BYTES: usize = 8 << 20;
-const MAX_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Log {
@@ -124,79 +119,39 @@ pub(crate) struct Chunk {
     pub(crate) end: i64,
 }
 
+impl LogRead for Query {
+    fn position(&self) -> ReadFrom {
+        ReadFrom {
+            topic: self.topic,
+            offset: self.from,
+            epoch: None,
+            confirms: self.confirms,
+            waits: self.waits,
+        }
+    }
+}
+
 impl Query {
     /// Asks the leader, and retries during a failover. Fails with RESOURCE_NOT_FOUND if the topic has been deleted.
     pub(crate) async fn read(self, broker: &Arc<Broker>) -> Result<Chunk, ServiceError> {
-        let attempt = || async {
-            let topic = broker.partitions.topic_by_id(self.topic).ok_or_else(deleted)?;
-            self.clone().send(broker, RouteTarget::Leader(&topic.info, 0)).await
-        };
-        RetryBackoff::new().retry(attempt).await
+        RetryBackoff::new().retry(|| leader_log::read(broker, self.clone())).await?.ok_or_else(deleted)
     }
 
     /// Runs on the leader.
     pub(super) async fn run(self, broker: &Broker) -> Result<Chunk, ServiceError> {
-        let topic = broker.partitions.topic_by_id(self.topic).ok_or(ErrorCode::UnknownTopicId)?;
-        let partition = broker.partitions.replica(&topic, 0)?;
-        if self.confirms || self.from > partition.offsets()?.high_watermark {
-            partition.confirm_leadership().await?;
-        }
-        if self.waits {
-            let waiter = Arc::<FetchWaiter>::default();
-            partition.wait(&waiter);
-            if partition.offsets()?.high_watermark == self.from {
-                let _ = timeout(MAX_WAIT, waiter.wake.notified()).await;
-            }
-        }
-        let offsets = partition.offsets()?;
-        let (start, end) = (offsets.log_start, offsets.high_watermark);
-        if (end + 1..=offsets.log_end).contains(&self.from) {
-            return Err(ErrorCode::LeaderNotAvailable.into());
-        }
-        let chunk = Chunk { records: Vec::new(), next: self.from.clamp(start.min(end), end), start, end };
-        if self.max_bytes == 0 || chunk.next == end {
-            return Ok(chunk);
-        }
-        local_log::run_blocking(&partition, move |partition| self.scan(partition, chunk)).await
-    }
-
-    fn scan(self, partition: &Arc<Partition>, mut chunk: Chunk) -> Result<Chunk, ServiceError> {
-        let is_wanted = |key: Option<&[u8]>| {
+        let log = LeaderLog::open(broker, self.position()).await?;
+        let Self { filters, max_bytes, .. } = self;
+        // Each filter takes time for each record.
+        let scanned_bytes = MAX_SCANNED_BYTES / filters.as_ref().map_or(1, |it| it.len() / 8 + 1);
+        let is_wanted = move |key: Option<&[u8]>| {
             let key = || str::from_utf8(key?).ok();
-            self.filters.as_ref().is_none_or(|all| {
+            filters.as_ref().is_none_or(|all| {
                 key().is_some_and(|key| all.iter().any(|filter| mqtt::matches(filter, key)))
             })
         };
-        // Each filter takes time for each record.
-        let mut scannable = MAX_SCANNED_BYTES / self.filters.as_ref().map_or(1, |it| it.len() / 8 + 1);
-        let mut room = self.max_bytes;
-        while chunk.next < chunk.end && scannable > 0 {
-            let (batches, next) = local_log::read(
-                partition,
-                chunk.next,
-                READ_BYTES.min(scannable),
-                Isolation::ReadUncommitted,
-            )?;
-            for batch in &batches {
-                scannable = scannable.saturating_sub(batch.size());
-                let visited = bounded::for_each(batch, |record| {
-                    if let Some(record) =
-                        record.ok().filter(|it| it.offset >= chunk.next && is_wanted(it.key))
-                    {
-                        let record = WireRecord::from(record);
-                        (room, chunk.next) = (room.saturating_sub(record.size()), record.offset + 1);
-                        chunk.records.push(record);
-                    }
-                    if room == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-                });
-                visited.map_err(corrupt)?;
-                if room == 0 {
-                    return Ok(chunk);
-                }
-            }
-            chunk.next = next;
-        }
-        Ok(chunk)
+        let (records, next) =
+            log.records(ScanLimits { returned_bytes: max_bytes, scanned_bytes }, is_wanted).await?;
+        Ok(Chunk { records, next, start: log.offsets.log_start, end: log.offsets.high_watermark })
     }
 }
 

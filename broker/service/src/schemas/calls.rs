@@ -15,7 +15,11 @@ use super::{
 use crate::{
     broker::Broker,
     error::ServiceError,
-    rpc::{self, Call, CallId, routing::REQUEST_TIMEOUT},
+    rpc::{
+        self, Call, CallId,
+        leader_log::{LogRead, ReadFrom},
+        routing::REQUEST_TIMEOUT,
+    },
 };
 
 pub(super) fn register(broker: &mut Broker) {
@@ -33,6 +37,18 @@ pub(super) struct ReadSchemas {
     pub(super) confirms: bool,
 }
 
+impl LogRead for ReadSchemas {
+    fn position(&self) -> ReadFrom {
+        ReadFrom {
+            topic: self.topic,
+            offset: self.offset,
+            epoch: Some(self.epoch),
+            confirms: self.confirms,
+            waits: false,
+        }
+    }
+}
+
 impl Call for ReadSchemas {
     type Response = Option<Chunk>;
     const ID: CallId = CallId::Nested(26, 0);
@@ -40,7 +56,7 @@ impl Call for ReadSchemas {
     const TIMEOUT: Option<Duration> = Some(Duration::from_millis(2500));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        follower::read(broker, self.topic, (self.offset, self.epoch), self.confirms).await
+        follower::read(broker, self.position()).await
     }
 }
 

@@ -25,10 +25,10 @@ use crate::{
     error::ServiceError,
     partitions::{Topic, local_log::corrupt},
     rpc::{
-        Call,
-        routing::{RetryBackoff, RouteTarget},
+        leader_log::{self, LeaderLog, ReadFrom},
+        routing::RetryBackoff,
     },
-    tasks::{self, blocking::run_cancellable},
+    tasks,
     topics::ownership::registry_topic,
 };
 
@@ -162,8 +162,8 @@ async fn extend(
     let allows_gaps = loaded.offset == 0;
     loop {
         let call = ReadSchemas { topic: topic.id(), offset: loaded.offset, epoch: loaded.epoch, confirms };
-        let sent = call.send(broker, RouteTarget::Leader(&topic.info, 0)).await;
-        let Some(Chunk { batches, end, epoch }) = sent? else {
+        let read = leader_log::read(broker, call).await?.ok_or(ErrorCode::LeaderNotAvailable)?;
+        let Some(Chunk { batches, end, epoch }) = read else {
             return Ok(None);
         };
         let has_gap;
@@ -221,39 +221,14 @@ fn refresh(broker: Weak<Broker>) -> BoxFuture<'static, ()> {
 }
 
 /// Serves `ReadSchemas` on the leader.
-pub(super) async fn read(
-    broker: &Broker,
-    topic: Uuid,
-    (offset, epoch): (i64, i32),
-    confirms: bool,
-) -> Result<Option<Chunk>, ServiceError> {
-    let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
-    let partition = broker.partitions.replica(&topic, 0)?;
-    if confirms {
-        partition.confirm_leadership().await?;
+pub(super) async fn read(broker: &Broker, from: ReadFrom) -> Result<Option<Chunk>, ServiceError> {
+    let log = LeaderLog::open(broker, from).await?;
+    if log.is_truncated {
+        return Ok(None);
     }
-    let offsets = partition.offsets()?;
-    if offset > 0 {
-        // An unconfirmed leader may be a former one, whose log is merely behind.
-        if offsets.epoch < epoch && !confirms {
-            return Err(ErrorCode::NotLeaderOrFollower.into());
-        }
-        let is_cut = epoch != offsets.epoch
-            && partition.end_offset_for_epoch(epoch)?.is_some_and(|(_, end)| end < offset);
-        if is_cut || offset > offsets.high_watermark {
-            return if confirms { Ok(None) } else { Err(ErrorCode::NotLeaderOrFollower.into()) };
-        }
-    }
-    let (start, end) = (offset.max(offsets.log_start), offsets.high_watermark);
-    let batches = match start < end {
-        true => {
-            let read = move || {
-                records::joined(&partition.read_applied(start, CHUNK_BYTES, end)?)
-                    .map_err(|it| corrupt(it.to_string()))
-            };
-            run_cancellable(read).await.ok_or(ReplicationError::Stopping)??
-        }
-        false => Bytes::new(),
-    };
-    Ok(Some(Chunk { batches, end, epoch: offsets.epoch }))
+    Ok(Some(Chunk {
+        batches: log.batches(CHUNK_BYTES).await?,
+        end: log.offsets.high_watermark,
+        epoch: log.offsets.epoch,
+    }))
 }

@@ -1,0 +1,158 @@
+//! Reads a topic with one partition from its leader, for a node that keeps a view of it.
+
+use std::{
+    ops::{ControlFlow, Range},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_formats::records::{self, bounded};
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use replication::{FetchWaiter, Isolation, Offsets, Partition};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::{Call, record::WireRecord, routing::RouteTarget};
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    partitions::local_log::{self, READ_BYTES, corrupt, run_blocking},
+};
+
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// Where a reader is.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadFrom {
+    pub(crate) topic: Uuid,
+    pub(crate) offset: i64,
+    /// The leader epoch of its last read. Without it, a truncation is noticed only while the log is shorter than before.
+    pub(crate) epoch: Option<i32>,
+    /// Whether the read must include every append that has been acknowledged.
+    pub(crate) confirms: bool,
+    /// Whether to wait a moment if there is nothing to read.
+    pub(crate) waits: bool,
+}
+
+/// A call whose handler opens a `LeaderLog`.
+pub(crate) trait LogRead: Call {
+    fn position(&self) -> ReadFrom;
+}
+
+/// Asks the leader once. Returns `None` if the topic has been deleted.
+pub(crate) async fn read<R: LogRead>(
+    broker: &Arc<Broker>,
+    read: R,
+) -> Result<Option<R::Response>, ServiceError> {
+    let Some(topic) = broker.partitions.topic_by_id(read.position().topic) else { return Ok(None) };
+    read.send(broker, RouteTarget::Leader(&topic.info, 0)).await.map(Some)
+}
+
+/// The committed records after a reader's position, on the leader.
+pub(crate) struct LeaderLog {
+    partition: Arc<Partition>,
+    pub(crate) offsets: Offsets,
+    /// The reader's position, moved into the log.
+    next: i64,
+    /// Whether an unclean election has removed records that the reader has seen.
+    pub(crate) is_truncated: bool,
+}
+
+/// Limits `LeaderLog::records`. The last record or batch may exceed them.
+pub(crate) struct ScanLimits {
+    pub(crate) returned_bytes: usize,
+    pub(crate) scanned_bytes: usize,
+}
+
+impl LeaderLog {
+    pub(crate) async fn open(broker: &Broker, from: ReadFrom) -> Result<Self, ServiceError> {
+        let topic = broker.partitions.topic_by_id(from.topic).ok_or(ErrorCode::UnknownTopicId)?;
+        let partition = broker.partitions.replica(&topic, 0)?;
+        let known = partition.offsets()?;
+        // A former leader's log may merely be behind.
+        if from.confirms
+            || from.offset > known.high_watermark
+            || from.offset > 0 && from.epoch > Some(known.epoch)
+        {
+            partition.confirm_leadership().await?;
+        }
+        if from.waits {
+            let waiter = Arc::<FetchWaiter>::default();
+            partition.wait(&waiter);
+            if partition.offsets()?.high_watermark == from.offset {
+                let _ = timeout(MAX_WAIT, waiter.wake.notified()).await;
+            }
+        }
+        let offsets = partition.offsets()?;
+        let epoch_end = from.epoch.map(|it| partition.end_offset_for_epoch(it)).transpose()?.flatten();
+        let is_truncated =
+            from.offset > offsets.log_end || epoch_end.is_some_and(|(_, end)| end < from.offset);
+        if !is_truncated && from.offset > offsets.high_watermark {
+            return Err(ErrorCode::LeaderNotAvailable.into());
+        }
+        let next = from.offset.max(offsets.log_start).min(offsets.high_watermark);
+        Ok(Self { partition, offsets, next, is_truncated })
+    }
+
+    /// Whole batches, as they are stored. The first may exceed `max_bytes`.
+    pub(crate) async fn batches(&self, max_bytes: usize) -> Result<Bytes, ServiceError> {
+        let unread = self.next..self.offsets.high_watermark;
+        if unread.is_empty() {
+            return Ok(Bytes::new());
+        }
+        run_blocking(&self.partition, move |it| {
+            records::joined(&it.read_applied(unread.start, max_bytes, unread.end)?).map_err(corrupt)
+        })
+        .await
+    }
+
+    /// The records whose keys are wanted, and the offset at which to continue.
+    pub(crate) async fn records(
+        &self,
+        limits: ScanLimits,
+        is_wanted: impl Fn(Option<&[u8]>) -> bool + Send + 'static,
+    ) -> Result<(Vec<WireRecord>, i64), ServiceError> {
+        let unread = self.next..self.offsets.high_watermark;
+        if unread.is_empty() || limits.returned_bytes == 0 {
+            return Ok((Vec::new(), self.next));
+        }
+        run_blocking(&self.partition, move |it| scan(it, unread, limits, is_wanted)).await
+    }
+}
+
+fn scan(
+    partition: &Arc<Partition>,
+    mut unread: Range<i64>,
+    mut left: ScanLimits,
+    is_wanted: impl Fn(Option<&[u8]>) -> bool,
+) -> Result<(Vec<WireRecord>, i64), ServiceError> {
+    let mut found = Vec::new();
+    while !unread.is_empty() && left.scanned_bytes > 0 {
+        let (batches, next) = local_log::read(
+            partition,
+            unread.start,
+            READ_BYTES.min(left.scanned_bytes),
+            Isolation::ReadUncommitted,
+        )?;
+        for batch in &batches {
+            left.scanned_bytes = left.scanned_bytes.saturating_sub(batch.size());
+            let visited = bounded::for_each(batch, |record| {
+                if let Some(record) = record.ok().filter(|it| it.offset >= unread.start && is_wanted(it.key))
+                {
+                    let record = WireRecord::from(record);
+                    left.returned_bytes = left.returned_bytes.saturating_sub(record.size());
+                    unread.start = record.offset + 1;
+                    found.push(record);
+                }
+                if left.returned_bytes == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            visited.map_err(corrupt)?;
+            if left.returned_bytes == 0 {
+                return Ok((found, unread.start));
+            }
+        }
+        unread.start = next;
+    }
+    Ok((found, unread.start))
+}
