@@ -4,7 +4,7 @@ use std::{
     process::Command,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde_json::{Value, json};
@@ -95,8 +95,16 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
     assert_eq!(held.len(), 2, "{partitions}");
 
     nodes.cluster.end(2, StopMode::Killed);
+    let killed = Instant::now();
+    // By now, a renewal has failed on the offline partition. That must not delay the report of a lost lock on another.
+    thread::sleep(Duration::from_secs(4));
+    let lost = held.remove(0);
+    client.call("Queues/Settle", json!({"queue": "q", "verdicts": [verdict(&lost, "ACK")]})).unwrap();
+    let settled = Instant::now();
+    assert_eq!(worker.until("failures")[0]["receipt"], lost["receipt"]);
+    assert!(settled.elapsed() < Duration::from_secs(12), "{:?}", settled.elapsed());
     // A lock lasts for 30 s.
-    thread::sleep(Duration::from_secs(33));
+    thread::sleep(Duration::from_secs(33).saturating_sub(killed.elapsed()));
     for delivery in &held {
         worker.send(json!({"verdicts": [verdict(delivery, "ACK")]}));
         assert_eq!(worker.next(), Ok(Some(finished(delivery))));

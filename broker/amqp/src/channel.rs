@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use alluvium_service::{
     memory::Share,
-    operations::amqp::{AmqpError, REPLY_QUEUE, ReplyCode::*, Verdict},
+    operations::amqp::{AmqpError, Disposition, REPLY_QUEUE, ReplyCode::*},
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -35,7 +35,7 @@ pub(crate) enum Command {
         id: MethodId,
         tag: u64,
         is_multiple: bool,
-        verdict: Verdict,
+        disposition: Disposition,
     },
     Request {
         id: MethodId,
@@ -56,7 +56,7 @@ pub(crate) enum Command {
 struct Transaction {
     publishes: Vec<Publish>,
     bytes: usize,
-    verdicts: Vec<(u64, Unacked, Verdict)>,
+    dispositions: Vec<(u64, Unacked, Disposition)>,
 }
 
 struct Channel {
@@ -143,7 +143,9 @@ impl Channel {
         }
         let (method, result) = match command {
             Command::Publish(publish, permit) => (PUBLISH, self.publish(*publish, permit).await),
-            Command::Settle { id, tag, is_multiple, verdict } => (id, self.settle(tag, is_multiple, verdict)),
+            Command::Settle { id, tag, is_multiple, disposition } => {
+                (id, self.settle(tag, is_multiple, disposition))
+            }
             Command::Request { id, request, no_wait, .. } => {
                 (id, Box::pin(self.request(id, *request, no_wait)).await)
             }
@@ -177,11 +179,11 @@ impl Channel {
         Ok(())
     }
 
-    fn settle(&mut self, tag: u64, is_multiple: bool, verdict: Verdict) -> Result<(), AmqpError> {
+    fn settle(&mut self, tag: u64, is_multiple: bool, disposition: Disposition) -> Result<(), AmqpError> {
         for (tag, unacked) in self.consumers.remove_unacked(tag, is_multiple)? {
             match &mut self.transaction {
-                Some(transaction) => transaction.verdicts.push((tag, unacked, verdict)),
-                None => unacked.settle(verdict),
+                Some(transaction) => transaction.dispositions.push((tag, unacked, disposition)),
+                None => unacked.settle(disposition),
             }
         }
         Ok(())
@@ -196,8 +198,8 @@ impl Channel {
     }
 
     fn roll_back(&mut self) {
-        let verdicts = self.transaction.iter_mut().flat_map(|it| std::mem::take(it).verdicts);
-        self.consumers.restore_unacked(verdicts.map(|(tag, unacked, _)| (tag, unacked)));
+        let dispositions = self.transaction.iter_mut().flat_map(|it| std::mem::take(it).dispositions);
+        self.consumers.restore_unacked(dispositions.map(|(tag, unacked, _)| (tag, unacked)));
     }
 
     /// Ends the consumers, and returns the unacknowledged messages to their queues.

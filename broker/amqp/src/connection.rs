@@ -274,8 +274,8 @@ impl Connection<'_> {
                 );
             }
             // Acknowledgements free memory, so they never wait for it.
-            Method::Settle { tag, is_multiple, verdict } => {
-                self.forward(channel, Command::Settle { id, tag, is_multiple, verdict }).await
+            Method::Settle { tag, is_multiple, disposition } => {
+                self.forward(channel, Command::Settle { id, tag, is_multiple, disposition }).await
             }
             Method::Request { request, no_wait } => {
                 let memory = content::reserve(&self.budget, bytes, 0).await?;

@@ -4,7 +4,7 @@ use alluvium_formats::amqp::{
     table::Table,
     wire::{Malformed, long_string, short_string, text},
 };
-use alluvium_service::operations::amqp::{Exchange, QueueFlags, ReplyCode, Verdict};
+use alluvium_service::operations::amqp::{Disposition, Exchange, QueueFlags, ReplyCode};
 use bytes::{Buf, Bytes};
 
 use crate::frame::Fault;
@@ -52,7 +52,7 @@ pub(crate) enum Method {
     Settle {
         tag: u64,
         is_multiple: bool,
-        verdict: Verdict,
+        disposition: Disposition,
     },
     /// A method with an answer, which `no_wait` suppresses.
     Request {
@@ -151,7 +151,7 @@ impl Method {
     }
 
     fn decode_fields(id: MethodId, input: &mut Bytes) -> Result<Option<Self>, Malformed> {
-        let requeued = |requeues| if requeues { Verdict::Requeue } else { Verdict::Reject };
+        let requeued = |requeues| if requeues { Disposition::Release } else { Disposition::Reject };
         Ok(Some(match id {
             (CONNECTION, 11) => Self::StartOk {
                 properties: Table::decode(input)?,
@@ -178,16 +178,16 @@ impl Method {
             (BASIC, 80) => Self::Settle {
                 tag: input.try_get_u64()?,
                 is_multiple: bits::<1>(input)?[0],
-                verdict: Verdict::Ack,
+                disposition: Disposition::Accept,
             },
             (BASIC, 90) => Self::Settle {
                 tag: input.try_get_u64()?,
                 is_multiple: false,
-                verdict: requeued(bits::<1>(input)?[0]),
+                disposition: requeued(bits::<1>(input)?[0]),
             },
             (BASIC, 120) => {
                 let (tag, [is_multiple, requeues]) = (input.try_get_u64()?, bits(input)?);
-                Self::Settle { tag, is_multiple, verdict: requeued(requeues) }
+                Self::Settle { tag, is_multiple, disposition: requeued(requeues) }
             }
             _ => match Request::decode(id, input)? {
                 Some((request, no_wait)) => Self::Request { request: Box::new(request), no_wait },

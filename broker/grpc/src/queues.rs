@@ -28,7 +28,7 @@ const CONCURRENT_SETTLEMENTS: usize = 64;
 const SHARED_RESULT_BYTES: usize = 64 << 10;
 const SHARED_PROGRESS_BYTES: usize = 256;
 /// What a verdict takes while it is applied, besides its request.
-const VERDICT_BYTES: usize = 800;
+pub(crate) const VERDICT_BYTES: usize = 800;
 /// A partition without a leader must not delay the next renewal until the locks on the others have expired.
 pub(crate) const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 

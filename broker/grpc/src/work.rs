@@ -22,7 +22,8 @@ use alluvium_service::{
     lock,
     memory::Share,
     operations::queues::{
-        NOTE_INTERVAL, Receipt, find_resumed, give_back, note_resumed, release_unless_resumed,
+        HoldTerms, Lock, LockHolder, NOTE_INTERVAL, Receipt, Unrenewed, find_resumed, give_back,
+        note_resumed, release_unless_resumed,
     },
 };
 use futures_util::FutureExt;
@@ -36,13 +37,20 @@ use crate::{
     inbox::Inbox,
     messages::{Action, Failure, ReceiveRequest, Verdict, WorkRequest, WorkResponse},
     outbox::Outbox,
-    queues::{RENEW_TIMEOUT, apply, receive, validate},
+    queues::{RENEW_TIMEOUT, VERDICT_BYTES, apply, receive, validate},
     records::RESPONSE_RECORDS,
     status::{Code, Status},
     topics::has_next,
 };
 
 const LOCK_MS: i64 = 30_000;
+const TERMS: HoldTerms = HoldTerms {
+    renewal_ms: Some(LOCK_MS),
+    renewal_timeout: RENEW_TIMEOUT,
+    retries_renewal: false,
+    call_timeout: None,
+    is_consumer: true,
+};
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_MS: u32 = 2000;
@@ -56,6 +64,7 @@ struct Worker<'a> {
     user: &'a User,
     outbox: &'a Outbox,
     queue: String,
+    locks: LockHolder,
     state: Mutex<State>,
     /// Signals new credit, or a change in the number of held or resumed records.
     may_deliver: Notify,
@@ -64,11 +73,10 @@ struct Worker<'a> {
 #[derive(Default)]
 struct State {
     credit: usize,
-    held: HashSet<String>,
     /// The records that this stream has taken over from another, until their verdicts succeed or their locks are lost.
-    resumed: HashSet<String>,
+    resumed: HashSet<Lock>,
     /// The held records of a response that is not sent in full yet.
-    unsent: Vec<String>,
+    unsent: Vec<Lock>,
 }
 
 /// Requests that have arrived together, and share their commits.
@@ -100,7 +108,8 @@ impl Requests {
 pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
     let (WorkRequest { queue, topic, credit, verdicts }, _, memory) = inbox.first().await?;
     validate(&verdicts)?;
-    let worker = Worker { user, outbox, queue, state: Mutex::default(), may_deliver: Notify::new() };
+    let locks = LockHolder::new(Caller::clone(user), queue.clone(), TERMS);
+    let worker = Worker { user, outbox, queue, locks, state: Mutex::default(), may_deliver: Notify::new() };
     // A renewal can wait for a failover, and a report for the worker. Neither may hold up the other.
     let (lost, reports) = mpsc::unbounded_channel();
     let result = async {
@@ -115,17 +124,17 @@ pub(crate) async fn work(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
     };
     result.await.inspect_err(|status| {
         if matches!(status.code, Code::Unavailable | Code::Unauthenticated) {
-            lock(&worker.state).held.clear();
+            worker.locks.forget_all();
         }
     })
 }
 
-fn parsed<'a>(receipts: impl IntoIterator<Item = &'a String>) -> Vec<Receipt> {
-    receipts.into_iter().filter_map(|it| Receipt::parse(it)).collect()
+fn lock_of(receipt: &str) -> Option<Lock> {
+    Receipt::parse(receipt).map(Lock::from)
 }
 
-fn renewal(receipt: String) -> Verdict {
-    Verdict { receipt, action: Action::Renew.into(), duration_ms: Some(LOCK_MS), ..Verdict::default() }
+fn receipts_of<'a>(locks: impl IntoIterator<Item = &'a Lock>) -> Vec<Receipt> {
+    locks.into_iter().cloned().map(Receipt::from).collect()
 }
 
 impl Worker<'_> {
@@ -164,7 +173,11 @@ impl Worker<'_> {
         let failed = HashMap::<&str, ErrorCode>::from_iter(failures.iter().map(|it| (&*it.1.receipt, it.0)));
         // The worker still holds a record whose verdict has failed, unless the lock is lost.
         let is_unsettled = |it: &str| failed.get(it).is_some_and(|it| *it != ErrorCode::InvalidRecordState);
-        lock(&self.state).held.extend(was_held.into_iter().filter(|it| is_unsettled(it)));
+        was_held
+            .into_iter()
+            .filter(|it| is_unsettled(it))
+            .filter_map(lock_of)
+            .for_each(|it| _ = self.locks.hold(it));
         let succeeded = renewing.difference(&ending).filter(|it| !failed.contains_key(*it));
         renewed.extend(succeeded.map(|it| (*it).to_owned()));
         self.resume(renewed).await;
@@ -175,10 +188,12 @@ impl Worker<'_> {
     }
 
     /// Returns those of `ending` that were held. A renewal that fails because of their verdicts must not be reported as a loss.
-    fn add_credit_and_stop_renewing(&self, credit: u32, ending: &HashSet<&str>) -> Vec<String> {
+    fn add_credit_and_stop_renewing<'a>(&self, credit: u32, ending: &HashSet<&'a str>) -> Vec<&'a str> {
         let mut state = lock(&self.state);
         state.credit = state.credit.saturating_add(credit as usize);
-        let was_held = Vec::from_iter(ending.iter().filter_map(|it| state.held.take(*it)));
+        let was_held = Vec::from_iter(
+            ending.iter().copied().filter(|it| lock_of(it).is_some_and(|it| self.locks.forget(&it))),
+        );
         if credit > 0 || !was_held.is_empty() {
             self.may_deliver.notify_one();
         }
@@ -207,12 +222,18 @@ impl Worker<'_> {
     /// Takes over the renewed records that another stream holds: those that it has delivered, or resumed from this one.
     async fn resume(&self, renewed: HashSet<String>) {
         let (mut taken, own): (Vec<_>, Vec<_>) = {
-            let State { held, resumed, .. } = &mut *lock(&self.state);
-            resumed.retain(|it| held.contains(it));
-            renewed.into_iter().filter(|it| !resumed.contains(it)).partition(|it| held.insert(it.clone()))
+            let resumed = &mut lock(&self.state).resumed;
+            resumed.retain(|it| self.locks.holds(it));
+            renewed
+                .iter()
+                .filter_map(|it| lock_of(it))
+                .filter(|it| !resumed.contains(it))
+                .partition(|it| self.locks.hold(it.clone()))
         };
-        taken.extend(find_resumed(self.user, &self.queue, parsed(&own)).await.iter().map(Receipt::to_string));
-        let receipts = parsed(&taken);
+        taken.extend(
+            find_resumed(self.user, &self.queue, receipts_of(&own)).await.into_iter().map(Lock::from),
+        );
+        let receipts = receipts_of(&taken);
         lock(&self.state).resumed.extend(taken);
         self.may_deliver.notify_one();
         note_resumed(self.user, &self.queue, receipts).await;
@@ -222,9 +243,9 @@ impl Worker<'_> {
         let mut _memory;
         loop {
             self.user.check()?;
-            let (credit, held, resumed) = Some(lock(&self.state))
-                .map(|it| (it.credit, it.held.len(), it.resumed.len()))
-                .unwrap_or_default();
+            let held = self.locks.count();
+            let credit = lock(&self.state).credit;
+            let resumed = lock(&self.state).resumed.len();
             _memory = self.user.budget().charge((held + resumed) * RECEIPT_BYTES);
             let limit = credit.min(RESPONSE_RECORDS.saturating_sub(held)) as u32;
             if limit == 0 {
@@ -240,7 +261,7 @@ impl Worker<'_> {
             };
             let deliveries = match receive(self.user, request).await.map_err(Status::from) {
                 Ok(received) => received.deliveries,
-                Err(status) if status.code == Code::Unavailable && !lock(&self.state).held.is_empty() => {
+                Err(status) if status.code == Code::Unavailable && self.locks.count() > 0 => {
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
@@ -250,8 +271,8 @@ impl Worker<'_> {
                 {
                     let mut state = lock(&self.state);
                     state.credit -= deliveries.len().min(state.credit);
-                    state.held.extend(deliveries.iter().map(|it| it.receipt.clone()));
-                    state.unsent.extend(deliveries.iter().map(|it| it.receipt.clone()));
+                    state.unsent.extend(deliveries.iter().filter_map(|it| lock_of(&it.receipt)));
+                    state.unsent.iter().for_each(|it| _ = self.locks.hold(it.clone()));
                 }
                 self.outbox.send(WorkResponse { deliveries, ..WorkResponse::default() }).await?;
                 lock(&self.state).unsent.clear();
@@ -263,10 +284,10 @@ impl Worker<'_> {
         let mut deadline = Instant::now() + RENEW_TIMEOUT;
         loop {
             sleep(RENEW_INTERVAL).await;
-            let held = lock(&self.state).held.clone();
-            let (count, renewals) = (held.len(), held.into_iter().map(renewal).collect());
-            let mut failures = apply(self.user, &self.queue, renewals).await?;
-            if count == 0 || failures.iter().filter(|it| it.0.is_retriable()).count() < count {
+            let count = self.locks.count();
+            let _memory = self.user.budget().charge(count * VERDICT_BYTES);
+            let mut failures = self.locks.renew().await;
+            if count == 0 || failures.iter().filter(|it| it.error.error.is_retriable()).count() < count {
                 deadline = Instant::now() + RENEW_TIMEOUT;
             } else if Instant::now() >= deadline {
                 // The locks last long enough for the worker to try another node.
@@ -274,21 +295,24 @@ impl Worker<'_> {
                     .because("this broker cannot renew the locks: resume the records on another one"));
             }
             let mut state = lock(&self.state);
-            failures.retain(|(error, it)| !error.is_retriable() && state.held.remove(&it.receipt));
-            failures.iter().for_each(|(_, it)| _ = state.resumed.remove(&it.receipt));
+            failures.retain(|it| !it.error.error.is_retriable() && self.locks.forget(&it.lock));
+            failures.iter().for_each(|it| _ = state.resumed.remove(&it.lock));
             if !failures.is_empty() {
                 self.may_deliver.notify_one();
-                let _ = lost.send(WorkResponse {
-                    failures: failures.into_iter().map(|it| it.1).collect(),
-                    ..WorkResponse::default()
+                let failures = failures.into_iter().map(|Unrenewed { lock, error, is_cancelled }| Failure {
+                    receipt: Receipt::from(lock).to_string(),
+                    error: error.error.name().to_owned(),
+                    message: error.reason,
+                    cancelled: is_cancelled,
                 });
+                let _ = lost.send(WorkResponse { failures: failures.collect(), ..WorkResponse::default() });
             }
         }
     }
 
     async fn fence(&self) -> Result<(), Status> {
         loop {
-            let resumed = parsed(&lock(&self.state).resumed);
+            let resumed = receipts_of(&lock(&self.state).resumed);
             tokio::join!(sleep(NOTE_INTERVAL), note_resumed(self.user, &self.queue, resumed));
         }
     }
@@ -304,12 +328,18 @@ impl Worker<'_> {
 impl Drop for Worker<'_> {
     /// Each release counts as a delivery attempt, because the record may be what ended the worker.
     fn drop(&mut self) {
-        let State { mut held, unsent, .. } = std::mem::take(&mut *lock(&self.state));
-        unsent.iter().for_each(|it| _ = held.remove(it));
-        give_back(self.user, &self.queue, parsed(&unsent).into_iter());
+        let unsent = std::mem::take(&mut lock(&self.state).unsent);
+        unsent.iter().for_each(|it| _ = self.locks.forget(it));
+        let held = self.locks.forget_all();
+        give_back(self.user, &self.queue, receipts_of(&unsent).into_iter());
         let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
         if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
-            runtime.spawn(release_unless_resumed(caller, queue, parsed(&held), "the worker's stream ended"));
+            runtime.spawn(release_unless_resumed(
+                caller,
+                queue,
+                receipts_of(&held),
+                "the worker's stream ended",
+            ));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!  declare, bind, consume ──> `controller`: plans the `changes` ──> definitions in the metadata ──> `topology` on each node
 //!  publish ──> `routing` on the publisher's node ──> `copies`: one for each queue ──> the queue's topic
-//!  deliver, acknowledge ──> `reader`: holds and renews locks ──> the share group's queue ──> `dead_letters`
+//!  deliver, acknowledge ──> `reader`: takes and holds locks ──> the share group's queue ──> `dead_letters`
 //! ```
 //! A queue is a topic with a share group of the same name. An exchange stores nothing.
 //!

@@ -10,8 +10,8 @@ use std::{
 };
 
 use alluvium_service::operations::amqp::{
-    AmqpError, Delivery, Mailbox, Position, REPLY_QUEUE, Reader, ReplyCode::*, Subscription,
-    SubscriptionState, Taken, Verdict,
+    AmqpError, Delivery, Disposition, Lock, Mailbox, REPLY_QUEUE, Reader, ReplyCode::*, Subscription,
+    SubscriptionState, Taken,
 };
 use futures_util::future::OptionFuture;
 use tokio::{
@@ -47,7 +47,7 @@ impl Counter {
 
 pub(super) struct Unacked {
     reader: Arc<Reader>,
-    position: Position,
+    lock: Lock,
     /// Set if the queue has a consumer timeout.
     deadline: Option<Instant>,
     /// The consumer's and the channel's. A message from `basic.get` counts against no prefetch limit.
@@ -55,13 +55,13 @@ pub(super) struct Unacked {
 }
 
 impl Unacked {
-    fn new(reader: Arc<Reader>, position: Position, counters: Option<[Counter; 2]>) -> Self {
+    fn new(reader: Arc<Reader>, lock: Lock, counters: Option<[Counter; 2]>) -> Self {
         let deadline = reader.consumer_timeout().map(|it| Instant::now() + it);
-        Self { reader, position, deadline, _counters: counters }
+        Self { reader, lock, deadline, _counters: counters }
     }
 
-    pub(super) fn settle(self, verdict: Verdict) {
-        self.reader.settle(self.position, verdict);
+    pub(super) fn settle(self, disposition: Disposition) {
+        self.reader.settle(self.lock, disposition);
     }
 }
 
@@ -307,9 +307,9 @@ impl Consumers {
         consumer.may_find = !deliveries.is_empty();
         let reader = &consumer.subscription.reader;
         self.client.outbox.reserve(deliveries.iter().map(|it| it.message.body.len() + FRAME_BYTES).sum());
-        for Delivery { message, position, is_redelivered } in deliveries {
+        for Delivery { message, lock, is_redelivered } in deliveries {
             if consumer.state != SubscriptionState::Active || self.is_paused {
-                reader.settle(position, Verdict::Unsent);
+                reader.settle(lock, Disposition::Unsent);
                 continue;
             }
             self.last_tag += 1;
@@ -321,10 +321,10 @@ impl Consumers {
             };
             self.client.outbox.send(self.channel, &deliver);
             if consumer.no_ack {
-                reader.settle(position, Verdict::Ack);
+                reader.settle(lock, Disposition::Accept);
             } else {
                 let counters = Some([consumer.unacked.clone(), self.channel_unacked.clone()]);
-                self.unacked.insert(self.last_tag, Unacked::new(Arc::clone(reader), position, counters));
+                self.unacked.insert(self.last_tag, Unacked::new(Arc::clone(reader), lock, counters));
             }
         }
         if consumer.may_find {
@@ -338,7 +338,7 @@ impl Consumers {
     pub(super) async fn get(&mut self, queue: &str, no_ack: bool) -> Result<(), AmqpError> {
         let reader = self.reader(queue).await?;
         let (mut taken, remaining) = self.client.session.get(&reader).await?;
-        let Some(Delivery { message, position, is_redelivered }) = taken.deliveries.pop() else {
+        let Some(Delivery { message, lock, is_redelivered }) = taken.deliveries.pop() else {
             self.client.outbox.send(self.channel, &Reply::GetEmpty);
             return Ok(());
         };
@@ -348,8 +348,8 @@ impl Consumers {
             &Reply::GetOk { tag: self.last_tag, is_redelivered, message: &message, remaining },
         );
         match no_ack {
-            true => reader.settle(position, Verdict::Ack),
-            false => _ = self.unacked.insert(self.last_tag, Unacked::new(reader, position, None)),
+            true => reader.settle(lock, Disposition::Accept),
+            false => _ = self.unacked.insert(self.last_tag, Unacked::new(reader, lock, None)),
         }
         Ok(())
     }
@@ -376,10 +376,10 @@ impl Consumers {
     }
 
     pub(super) fn requeue_all(&mut self) {
-        std::mem::take(&mut self.unacked).into_values().for_each(|it| it.settle(Verdict::Requeue));
+        std::mem::take(&mut self.unacked).into_values().for_each(|it| it.settle(Disposition::Release));
     }
 
-    /// Waits until the verdicts so far are stored.
+    /// Waits until the dispositions so far are stored.
     pub(super) async fn flush(&self) -> Result<(), AmqpError> {
         for reader in self.readers.values() {
             reader.flush().await?;

@@ -131,9 +131,9 @@ impl Channel {
         if self.publisher.has_overflowed {
             return Err(PreconditionFailed.because("partial tx completion"));
         }
-        let verdicts =
-            self.transaction.replace(Transaction::default()).into_iter().flat_map(|it| it.verdicts);
-        verdicts.for_each(|(_, unacked, verdict)| unacked.settle(verdict));
+        let dispositions =
+            self.transaction.replace(Transaction::default()).into_iter().flat_map(|it| it.dispositions);
+        dispositions.for_each(|(_, unacked, disposition)| unacked.settle(disposition));
         self.consumers.flush().await
     }
 }

@@ -22,11 +22,12 @@ use super::{
 };
 pub use crate::amqp::{
     error::{AmqpError, ReplyCode},
-    reader::{Delivery, Position, Taken, Verdict},
+    reader::{Delivery, Taken},
     replies::{Mailbox, REPLY_QUEUE},
     topology::{Binding, Destination, Exchange, Name},
 };
 use crate::caller::Caller;
+pub use crate::queues::api::{Disposition, Lock};
 
 /// A connection to a virtual host. Its exclusive queues end with it.
 pub struct Session {

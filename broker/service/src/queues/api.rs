@@ -4,6 +4,7 @@
 //! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
+mod holder;
 mod manage;
 mod receive;
 pub mod redrive;
@@ -16,6 +17,7 @@ mod share_offsets;
 mod undelivered;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub use holder::{Disposition, HoldTerms, Lock, LockHolder, Unrenewed};
 pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
 pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};

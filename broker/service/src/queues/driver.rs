@@ -3,6 +3,7 @@
 use std::{any::Any, collections::HashMap, convert::Infallible, ops::Range, sync::Arc};
 
 use alluvium_formats::records::json::ConsumedRecord;
+use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use consumer_groups::share::queue::{RecordMeta, receipts::Settlement};
 use futures_util::future::BoxFuture;
@@ -24,6 +25,18 @@ pub struct Report {
 pub(crate) enum Rejection {
     LockLost,
     Cancelled,
+}
+
+impl From<Rejection> for ServiceError {
+    fn from(rejection: Rejection) -> Self {
+        let reason = match rejection {
+            Rejection::LockLost => {
+                "the lock for a receipt has expired, or its record was already acknowledged"
+            }
+            Rejection::Cancelled => "the job was cancelled",
+        };
+        Self::new(ErrorCode::InvalidRecordState, reason)
+    }
 }
 
 pub(crate) type Driven<'a, T> = BoxFuture<'a, Result<T, ServiceError>>;

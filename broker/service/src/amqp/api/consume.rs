@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use replication::metadata::access::Quota;
 
 use super::{
-    AmqpError, Mailbox, Position, Session, Taken, Verdict,
+    AmqpError, Disposition, Lock, Mailbox, Session, Taken,
     access::{Operation, require_queue},
 };
 use crate::{
@@ -21,14 +21,8 @@ use crate::{
     rpc::routing::RetryBackoff,
 };
 
-/// Takes messages from a queue, and keeps them locked until they get a verdict or it is dropped.
-pub struct Reader(Arc<Member>);
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.0.close();
-    }
-}
+/// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
+pub struct Reader(Member);
 
 impl Reader {
     /// False once the queue is deleted, even if another one has its name.
@@ -44,7 +38,7 @@ impl Reader {
 
     /// Whether it holds no message.
     pub fn is_idle(&self) -> bool {
-        self.0.is_idle()
+        self.0.locks.count() == 0
     }
 
     fn authorize(&self) -> Result<(), AmqpError> {
@@ -60,7 +54,7 @@ impl Reader {
     /// Do not cancel this call, or the messages stay locked for ten seconds.
     pub async fn take(&self, limit: usize) -> Result<Taken, AmqpError> {
         self.authorize()?;
-        let Member { caller, queue, .. } = &*self.0;
+        let Member { caller, queue, .. } = &self.0;
         if !byte_rate::charge(caller, Quota::Fetch, 0).is_zero() {
             return Ok(Taken::default());
         }
@@ -86,13 +80,13 @@ impl Reader {
         Ok(taken)
     }
 
-    pub fn settle(&self, position: Position, verdict: Verdict) {
-        self.0.settle(position, verdict);
+    pub fn settle(&self, lock: Lock, disposition: Disposition) {
+        self.0.locks.settle(lock, disposition);
     }
 
-    /// Waits until the verdicts so far are stored.
+    /// Waits until the dispositions so far are stored.
     pub async fn flush(&self) -> Result<(), AmqpError> {
-        Ok(self.0.flush().await?)
+        Ok(self.0.locks.flush().await?)
     }
 }
 
@@ -113,7 +107,7 @@ pub enum SubscriptionState {
 
 impl Subscription {
     pub fn state(&self) -> SubscriptionState {
-        let Member { caller, queue, .. } = &*self.reader.0;
+        let Member { caller, queue, .. } = &self.reader.0;
         let (topology, own) = (known_topology(&caller.broker), self.token.owner);
         let Some(all) = topology.consumers.get(&queue.name).filter(|it| it.contains_key(&own)) else {
             return SubscriptionState::Cancelled;
@@ -133,7 +127,7 @@ impl Session {
 
     /// Takes one message, and counts those that are left. Finds none only if the queue is empty.
     pub async fn get(&self, reader: &Reader) -> Result<(Taken, u64), AmqpError> {
-        let (member, retries) = (&*reader.0, RetryBackoff::new());
+        let (member, retries) = (&reader.0, RetryBackoff::new());
         reader.authorize()?;
         self.touch(&member.queue).await?;
         byte_rate::throttle(&self.caller, Quota::Fetch).await;

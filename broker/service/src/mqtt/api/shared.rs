@@ -1,21 +1,16 @@
 //! A session's member of a shared subscription, which is a share group that skips the other subjects.
 
 use std::{
-    collections::{BTreeMap, HashSet},
-    sync::{Arc, Mutex},
+    collections::BTreeMap,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use alluvium_formats::{mqtt::Message, records::json::ConsumedRecord};
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::queue::{AckType, receipts::Settlement};
 use replication::metadata::features::QUEUES;
-use tokio::{
-    sync::mpsc,
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 use uuid::Uuid;
 
 use super::MEMORY_INTERVAL;
@@ -24,60 +19,51 @@ use crate::{
     error::ServiceError,
     feature_levels,
     groups::{Groups, coordinator_of},
-    lock,
     memory::{Share, Transfer},
     mqtt::{
         Mqtt,
         logs::{Entry, Log},
     },
     queues::{
-        api::{Delivery, Receipt, ReceiveOptions, WAIT_BYTES, acknowledge, receive},
+        api::{Delivery, Disposition, HoldTerms, Lock, LockHolder, ReceiveOptions, WAIT_BYTES, receive},
         progress::Begin,
     },
-    rpc::{Call, routing::RetryBackoff},
-    tasks,
+    rpc::Call,
 };
 
 const MAX_BATCH: usize = 32;
 /// If the client's node fails, another member gets its messages after this long.
 const LOCK_MS: i64 = 10_000;
-const RENEW_INTERVAL: Duration = Duration::from_millis(2500);
-
-/// The receipts of the claims that exist, and the verdicts of those that have ended.
-#[derive(Default)]
-struct Locks {
-    held: HashSet<String>,
-    verdicts: Vec<(String, Option<AckType>)>,
-}
-
-/// Shared by a member and its claims. The channel wakes `settle`, and ends it after the last of them.
-#[derive(Clone)]
-struct Holder(Arc<Mutex<Locks>>, mpsc::Sender<()>);
+const TIMEOUT: Duration = Duration::from_millis(2500);
+const TERMS: HoldTerms = HoldTerms {
+    renewal_ms: None,
+    renewal_timeout: TIMEOUT,
+    retries_renewal: false,
+    call_timeout: Some(TIMEOUT),
+    is_consumer: true,
+};
 
 /// A message that is locked for this client. Dropping the claim returns the message to its group.
 pub struct Claim {
-    receipt: String,
-    verdict: Option<AckType>,
-    holder: Holder,
+    lock: Lock,
+    disposition: Disposition,
+    holder: Arc<LockHolder>,
 }
 
 impl Claim {
     /// From now on, it counts as a delivery attempt.
     pub(super) fn note_sent(&mut self) {
-        self.verdict = Some(AckType::Release);
+        self.disposition = Disposition::Release;
     }
 
     pub fn accept(mut self) {
-        self.verdict = Some(AckType::Accept);
+        self.disposition = Disposition::Accept;
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let locks = &mut *lock(&self.holder.0);
-        locks.held.remove(&self.receipt);
-        locks.verdicts.push((std::mem::take(&mut self.receipt), self.verdict));
-        let _ = self.holder.1.try_send(());
+        self.holder.settle(self.lock.clone(), self.disposition);
     }
 }
 
@@ -160,9 +146,9 @@ impl Acquirer {
         // The feed checks the ACLs and charges the quota, for each message.
         let mut caller = caller.forwarded();
         caller.context.is_broker_request = true;
-        let ((sender, batches), (wake, woken), locks) = (mpsc::channel(1), mpsc::channel(1), Arc::default());
-        tasks::spawn(settle(caller.clone(), group.to_owned(), Arc::clone(&locks), woken));
-        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, Holder(locks, wake));
+        let (sender, batches) = mpsc::channel(1);
+        let holder = Arc::new(LockHolder::start(caller.clone(), group.to_owned(), TERMS));
+        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, holder);
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
@@ -173,7 +159,7 @@ async fn take(
     group: String,
     max_records: usize,
     batches: mpsc::Sender<Batch>,
-    holder: Holder,
+    holder: Arc<LockHolder>,
 ) {
     let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
     let mut options =
@@ -195,8 +181,9 @@ async fn take(
         };
         let message = |Delivery { record, receipt, .. }| {
             let ConsumedRecord { offset, timestamp, key, value, headers, .. } = record;
-            let claim = Claim { receipt: receipt.to_string(), verdict: None, holder: holder.clone() };
-            lock(&holder.0).held.insert(claim.receipt.clone());
+            let claim =
+                Claim { lock: receipt.into(), disposition: Disposition::Unsent, holder: Arc::clone(&holder) };
+            holder.hold(claim.lock.clone());
             Some((
                 Arc::new(Entry {
                     message: Message::of_record(key.as_deref(), value, &headers)?,
@@ -208,39 +195,5 @@ async fn take(
         };
         let messages = Vec::from_iter(acquired.records.drain(..).filter_map(message)).into_iter();
         room.send(Batch { messages, _memory: std::mem::take(&mut acquired.memory) });
-    }
-}
-
-/// Sends the verdicts, and renews the locks of the claims. If that fails for long, the messages are delivered again.
-async fn settle(caller: Caller, group: String, locks: Arc<Mutex<Locks>>, mut woken: mpsc::Receiver<()>) {
-    let send = async |ack_type, receipts: &[String]| {
-        let receipts = receipts.iter().filter_map(|it| Receipt::parse(it)).collect();
-        let sent =
-            acknowledge(&caller, &group, receipts, Settlement { ack_type, delay_ms: None, reason: None });
-        // A leader that takes longer has probably been replaced.
-        timeout(RENEW_INTERVAL, sent).await.map_err(|_| ErrorCode::RequestTimedOut)?.map_err(|it| it.error)
-    };
-    let verdicts = async {
-        while woken.recv().await.is_some() {
-            let mut verdicts = std::mem::take(&mut lock(&locks).verdicts);
-            for ack_type in [Some(AckType::Accept), Some(AckType::Release), None] {
-                let receipts = Vec::from_iter(verdicts.extract_if(.., |it| it.1 == ack_type).map(|it| it.0));
-                let retries = RetryBackoff::new();
-                while let Err(error) = send(ack_type, &receipts).await
-                    && retries.back_off(error).await.is_ok()
-                {}
-            }
-        }
-    };
-    let renewals = async {
-        loop {
-            sleep(RENEW_INTERVAL).await;
-            let held = Vec::from_iter(lock(&locks).held.iter().cloned());
-            let _ = send(Some(AckType::Renew), &held).await;
-        }
-    };
-    tokio::select! {
-        () = verdicts => {}
-        () = renewals => {}
     }
 }

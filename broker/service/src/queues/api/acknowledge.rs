@@ -1,6 +1,6 @@
 //! Acknowledges records without a share session. Each record is identified by the `Receipt` it was delivered with.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
@@ -29,11 +29,11 @@ const REASON_BYTES: usize = 1024;
 const MAX_RECEIPT_BYTES: usize = 1024;
 const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_PROGRESS_BYTES: usize = 1024;
-const MAX_CONCURRENT_CALLS: usize = 64;
+pub(super) const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Identifies one delivery of a record. Valid on any node until the record's lock expires.
 pub struct Receipt {
-    pub(crate) member: String,
+    pub(crate) member: Arc<str>,
     pub(crate) partition: PartitionId,
     pub(crate) offset: i64,
     /// What the worker of a job sends with its acknowledgement.
@@ -49,7 +49,7 @@ impl Receipt {
         let [member, topic, index, offset] = text.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
         let partition = (topic.parse().ok()?, index.parse().ok()?);
         let receipt = Self {
-            member: member.to_owned(),
+            member: member.into(),
             partition,
             offset: offset.parse().ok()?,
             report: Report::default(),
@@ -97,7 +97,7 @@ pub async fn acknowledge(
         let calls = chunk.iter().map(|((member, partition), positions)| {
             acknowledge_partition(
                 caller,
-                ShareConsumer { group: group.to_owned(), member: member.clone() },
+                ShareConsumer { group: group.to_owned(), member: member.to_string() },
                 *partition,
                 positions.iter().map(|(offset, (_, report))| (*offset, report.clone())).collect(),
                 &settlement,
@@ -114,13 +114,7 @@ pub async fn acknowledge(
             {
                 failed.push(position);
                 cancelled.extend((rejection == Rejection::Cancelled).then_some(position));
-                let reason = match rejection {
-                    Rejection::LockLost => {
-                        "the lock for a receipt has expired, or its record was already acknowledged"
-                    }
-                    Rejection::Cancelled => "the job was cancelled",
-                };
-                first_error.get_or_insert_with(|| ServiceError::new(ErrorCode::InvalidRecordState, reason));
+                first_error.get_or_insert_with(|| rejection.into());
             }
         }
     }
@@ -177,8 +171,27 @@ fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
         .is_some_and(|it| it.config.has_jobs && **it.name() == *group)
 }
 
-/// Acknowledges offsets at the partition leader. Returns those for which the consumer no longer held a lock.
+/// Like `settle_at_leader`. If records that no consumer has seen cannot be returned now, that goes on in the background.
 pub(super) async fn acknowledge_partition(
+    caller: &Caller,
+    consumer: ShareConsumer,
+    partition: PartitionId,
+    reports: Vec<(i64, Report)>,
+    settlement: &Settlement,
+) -> Result<Vec<(i64, Rejection)>, ServiceError> {
+    let is_unseen = settlement.ack_type.is_none() && !runs_jobs(caller, &consumer.group, partition);
+    let unseen = is_unseen.then(|| (consumer.clone(), reports.iter().map(|(offset, _)| *offset).collect()));
+    let settled = settle_at_leader(caller, consumer, partition, reports, settlement).await;
+    if let Some((consumer, offsets)) =
+        unseen.filter(|_| settled.as_ref().is_err_and(|it| it.error.is_retriable()))
+    {
+        unseen::give_back(&caller.broker, consumer, partition, offsets);
+    }
+    settled
+}
+
+/// Acknowledges offsets at the partition leader. Returns those for which the consumer no longer held a lock.
+pub(super) async fn settle_at_leader(
     caller: &Caller,
     consumer: ShareConsumer,
     partition: PartitionId,
@@ -195,19 +208,6 @@ pub(super) async fn acknowledge_partition(
         return settle.send_with_retries(&caller.broker, leader).await;
     }
     let offsets = Vec::from_iter(reports.into_iter().map(|(offset, _)| offset));
-    let settle = Settle {
-        consumer: consumer.clone(),
-        partition,
-        offsets: offsets.clone(),
-        settlement: settlement.clone(),
-    };
-    match settle.send(&caller.broker, leader).await {
-        Err(error) if settlement.ack_type.is_none() && error.error.is_retriable() => {
-            unseen::give_back(&caller.broker, consumer, partition, offsets);
-            Err(error)
-        }
-        settled => {
-            settled.map(|lost: Vec<i64>| lost.into_iter().map(|it| (it, Rejection::LockLost)).collect())
-        }
-    }
+    let settle = Settle { consumer, partition, offsets, settlement: settlement.clone() };
+    Ok(settle.send(&caller.broker, leader).await?.into_iter().map(|it| (it, Rejection::LockLost)).collect())
 }

@@ -242,10 +242,11 @@ pub(crate) async fn deliveries(
         pick(taken.batches, (&topic.info.name, index), bytes_left, |offset| counts.contains_key(&offset))
             .map_err(corrupt)?;
     memory.push(caller.budget().charge(picked.memory));
+    let member = Arc::from(&*consumer.member);
     let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: Receipt {
-            member: consumer.member.clone(),
+            member: Arc::clone(&member),
             partition: (topic.info.id, index),
             offset: record.offset,
             report: Report::default(),

@@ -102,7 +102,7 @@ async fn count_notes(
 ) -> Result<(i32, Vec<u32>), ServiceError> {
     authorize(caller, queue, id).await?;
     let topic = caller.broker.partitions.topic_by_id(id).ok_or(ErrorCode::UnknownTopicId)?;
-    let locks = receipts.iter().map(|it| (it.member.clone(), it.offset)).collect();
+    let locks = receipts.iter().map(|it| (it.member.to_string(), it.offset)).collect();
     let call = CountNotes { group: queue.to_owned(), partition, locks, is_note };
     call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, topic.check_partition(index)?))
         .await

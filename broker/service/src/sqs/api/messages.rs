@@ -48,7 +48,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
         let mut offsets = Vec::from_iter(positions.iter().map(|at| receipts[*at].0.offset));
         offsets.sort_unstable();
         offsets.dedup();
-        call((*member).clone(), *partition, offsets, *value)
+        call(member.to_string(), *partition, offsets, *value)
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.1))
     });
     let mut results =
