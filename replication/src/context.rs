@@ -1,6 +1,7 @@
 //! The state that a node's components share: options, storage, local replicas, metadata and peer connections. `events` keeps
 //! the recent leader changes and replica moves, and `selection` picks the replicas that a control loop must visit.
 pub(crate) mod events;
+pub(crate) mod metadata_store;
 pub(crate) mod selection;
 
 use std::{
@@ -11,16 +12,18 @@ use std::{
 use log_store::{ReplicaId, data_directory::DataDirectory};
 use uuid::Uuid;
 
-use self::events::Events;
+use self::{events::Events, metadata_store::MetadataStore};
 use crate::{
     NodeOptions, Partition,
-    metadata::{BrokerInfo, MetadataImage, TopicInfo, store::MetadataStore},
-    partition::replicas::Replicas,
-    peers::{PeerTransport, registry::PeerVersion},
-    storage::{
-        flusher::Flusher,
-        space::{DiskSpace, Space},
+    metadata::{BrokerInfo, MetadataImage, TopicInfo},
+    partition::{
+        replicas::Replicas,
+        storage::{
+            flusher::Flusher,
+            space::{DiskSpace, Space},
+        },
     },
+    peers::{PeerTransport, registry::PeerVersion},
     supervise, tasks,
 };
 

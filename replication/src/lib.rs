@@ -48,21 +48,25 @@ macro_rules! test_hook {
     ($($statements:tt)*) => {};
 }
 
+mod appends;
 mod cleaner;
 pub mod cluster;
 mod context;
+mod controller;
 pub mod doctor;
 pub mod error;
+mod fuzz;
 mod membership;
 pub mod metadata;
+mod net;
 pub mod node;
+mod node_progress;
 mod options;
 pub mod partition;
 mod peers;
 pub mod raft;
 pub mod recover;
 mod retention;
-pub mod storage;
 mod supervisor;
 mod tasks;
 #[cfg(test)]
@@ -73,9 +77,6 @@ pub mod workers;
 /// cannot choose.
 type SeedlessMap<K, V> =
     std::collections::HashMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;
-
-#[doc(hidden)]
-pub use peers::fuzz::peer_frames as fuzz_peer_frames;
 
 use std::{
     sync::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard},
@@ -95,16 +96,19 @@ pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use node::Node;
 pub use options::{ClusterOptions, NodeOptions, Tuning};
-pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use partition::key_files::SealedSegment;
-pub use partition::producers::{ProducerPosition, VerificationGuard};
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::cancellation::Cancellation;
-pub use peers::net::{PeerEncryption, Stream};
-pub use storage::flusher::FlusherStats;
-pub use storage::space::DiskSpace;
 pub use supervisor::supervise;
 pub use workers::Worker;
+
+pub use self::appends::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
+pub use self::appends::producers::{ProducerPosition, VerificationGuard};
+#[doc(hidden)]
+pub use self::fuzz::peer_frames as fuzz_peer_frames;
+pub use self::net::{PeerEncryption, Stream};
+pub use self::partition::storage::flusher::FlusherStats;
+pub use self::partition::storage::space::DiskSpace;
 
 /// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

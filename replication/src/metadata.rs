@@ -20,14 +20,10 @@
 
 pub mod access;
 pub mod catalog;
-pub(crate) mod controller;
-pub(crate) mod controller_client;
 pub mod definitions;
-mod delta;
+pub(crate) mod delta;
 pub mod features;
-mod producer_ids;
-mod record;
-pub(crate) mod store;
+pub(crate) mod record;
 mod tombstones;
 
 use std::{
@@ -330,15 +326,15 @@ pub struct MetadataImage {
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
-    deleted_topics: tombstones::Tombstones,
+    pub(crate) deleted_topics: tombstones::Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
-    broker_configs: OrdMap<Option<i32>, Configs>,
+    pub(crate) broker_configs: OrdMap<Option<i32>, Configs>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
-    by_plain_name: OrdMap<String, Arc<str>>,
+    pub(crate) by_plain_name: OrdMap<String, Arc<str>>,
     /// The number of replicas on each node that has any.
-    replica_counts: OrdMap<i32, u64>,
+    pub(crate) replica_counts: OrdMap<i32, u64>,
     /// The number of replica IDs allocated so far.
-    allocated_replica_ids: u64,
+    pub(crate) allocated_replica_ids: u64,
     /// The first unallocated producer ID.
     pub(crate) next_producer_id: i64,
     /// Decommissioned data directories, which may never rejoin.

@@ -12,6 +12,7 @@
 //! Its slow operations return boxed futures. An `async fn` is compiled in each crate that awaits it, with all that it
 //! calls, and that would include openraft.
 
+pub(crate) mod markers;
 pub(crate) mod start;
 
 use std::{collections::HashSet, fmt, ops::Range, sync::Arc, time::Duration};
@@ -39,17 +40,16 @@ use crate::{
         repair::Repair,
     },
     context::{NodeContext, events::Event},
+    controller::{Controller, client::ControllerClient},
     membership::{Membership, health::Assessment, heartbeat::Leader},
     metadata::{
         Configs, MetadataError, MetadataImage, NewTopic, TopicInfo,
         access::{Access, AccessChange},
-        controller::Controller,
-        controller_client::ControllerClient,
         features::FeatureChange,
     },
+    partition::storage::space::DiskSpace,
     peers::known_loss,
     retention::Retention,
-    storage::space::DiskSpace,
     tasks,
 };
 

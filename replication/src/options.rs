@@ -5,7 +5,7 @@ use log_store::{ReplicaId, Threshold, config::LogConfig, disk::Disk, recovery::P
 
 use crate::{
     metadata::{BrokerInfo, Configs},
-    peers::net::{Net, PeerEncryption, Tcp},
+    net::{Net, PeerEncryption, Tcp},
 };
 
 /// A node's configuration and injected dependencies, including its clocks and randomness.

@@ -26,23 +26,24 @@
 //! | `recover`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
 
 mod aborted;
+pub(crate) mod adapters;
 pub(crate) mod append;
 pub(crate) mod changes;
 mod compacted;
-pub mod completion;
 mod corruption;
+pub(crate) mod election;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;
-pub(crate) mod producers;
+mod marks;
 #[cfg(test)]
 mod rebuild;
 mod recover;
-mod rejections;
 mod replica;
 pub(crate) mod replicas;
 mod restart;
 mod saved_producers;
 mod status;
+pub mod storage;
 mod trim;
 pub(crate) mod unsent;
 
@@ -56,9 +57,8 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
 use log_store::{
-    GroupState, Log, LogId, LogSlice, ReplicaId, Vote,
+    GroupState, Log, LogSlice, ReplicaId,
     config::LogConfig,
     leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
@@ -70,26 +70,25 @@ use uuid::Uuid;
 
 use self::{
     aborted::ClosedSegments,
+    adapters::state_machine::StateMachine,
     append::Submit,
     changes::Changes,
-    completion::{Appended, Ticket},
     hibernation::Hibernation,
-    producers::Producers,
+    marks::{Marks, Role},
     restart::Restart,
+    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
     unsent::Unsent,
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError, lock,
-    metadata::METADATA_TOPIC_ID,
-    raft::{
-        entry::TypeConfig,
-        invariants::Invariants,
-        snapshot::{Members, SnapshotContents},
-        state_machine::StateMachine,
+    ReplicationError,
+    appends::{
+        completion::{Appended, Ticket},
+        producers::Producers,
     },
-    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
+    lock,
+    raft::entry::TypeConfig,
 };
 
 /// Which records consumers can see.
@@ -155,84 +154,6 @@ pub(crate) struct Expired {
     pub(crate) log_start: i64,
     /// The retention limit that was exceeded, for logging.
     pub(crate) reason: String,
-}
-
-/// The current role of this replica.
-#[derive(Clone, Debug)]
-enum Role {
-    /// A leader that has applied an entry of its own term.
-    Serving,
-    /// A follower, or a new leader that has not yet applied an entry of its own term.
-    Waiting,
-    /// The topic was deleted.
-    Deleted,
-    /// A segment write failed or the Raft task crashed. The replica will be restarted.
-    Broken(String),
-    /// The storage is corrupt, or an invariant was violated.
-    Failed(String),
-    /// The node is stopping.
-    Stopping,
-}
-
-impl Role {
-    fn error(&self) -> Option<ReplicationError> {
-        match self {
-            Self::Serving => None,
-            Self::Waiting => Some(ReplicationError::NotLeader),
-            Self::Deleted => Some(ReplicationError::TopicDeleted),
-            Self::Broken(reason) | Self::Failed(reason) => Some(ReplicationError::Storage(reason.clone())),
-            Self::Stopping => Some(ReplicationError::Stopping),
-        }
-    }
-
-    /// Whether the role is terminal.
-    fn is_final(&self) -> bool {
-        matches!(self, Self::Deleted | Self::Failed(_) | Self::Stopping)
-    }
-}
-
-/// A replica's role, Raft state and watermarks, protected by a single lock.
-#[derive(Debug)]
-struct Marks {
-    role: Role,
-    vote: Option<Vote>,
-    /// The term that this replica leads, set as soon as its vote is committed.
-    leading: Option<u64>,
-    epoch: i32,
-    committed: Option<LogId>,
-    applied: Option<LogId>,
-    membership: Members,
-    /// Whether this replica is the only voter.
-    alone: bool,
-    log_start: i64,
-    /// The log start offset that a `Trim` entry or a snapshot has set. `log_start` follows the high watermark up to
-    /// it: a snapshot can end below it, and so can the compacted entries before the `Trim` (`BatchHeader::part`).
-    trimmed_to: i64,
-    high_watermark: i64,
-    /// The first offset of the earliest open transaction.
-    unstable: Option<i64>,
-    durable: Option<LogId>,
-    durable_end: i64,
-    /// Where to take the next snapshot. No snapshot is taken while this is `None`.
-    boundary: Option<(Boundary, Members)>,
-    /// The index up to which `Partition::release` last asked openraft to purge.
-    purge_target: u64,
-    /// openraft does not purge entries that it may need to send, so a lagging follower can block a purge. This is the
-    /// index of the previously requested purge if that purge is still blocked, and 0 otherwise.
-    blocked_purge_target: u64,
-    snapshot: Option<SnapshotContents>,
-    /// The index at which the producer state was last saved with a checkpoint.
-    producers_saved: u64,
-    invariants: Invariants,
-}
-
-/// The end of a segment, where a snapshot can be taken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Boundary {
-    /// The last entry that the snapshot replaces.
-    log_id: LogId,
-    /// Offset of the first record that is kept.
-    next_offset: i64,
 }
 
 /// Everything that is needed to open a partition.
@@ -311,7 +232,7 @@ pub struct Partition {
     /// On the leader: the commit status, a `Commits` value stored as `u8`.
     commits: AtomicU8,
     candidacy: crate::cluster::elections::Candidacy,
-    takeover: crate::cluster::elections::Takeover,
+    takeover: self::election::Takeover,
     /// Set if this replica's log conflicts with the leader's log. This replica may then hold acknowledged records that
     /// no other replica has.
     has_diverged: AtomicBool,
@@ -720,73 +641,6 @@ impl Offsets {
     }
 }
 
-impl Marks {
-    fn new(state: &GroupState, applied: Option<LogId>) -> Self {
-        Self {
-            role: Role::Waiting,
-            vote: state.vote,
-            leading: None,
-            epoch: state.vote.map_or(0, |vote| epoch_of(vote.term)),
-            committed: applied,
-            applied,
-            membership: Members::default(),
-            alone: false,
-            log_start: state.log_start,
-            trimmed_to: state.log_start,
-            high_watermark: state.log_start,
-            unstable: None,
-            durable: state.end.last,
-            durable_end: state.end.next_offset,
-            boundary: None,
-            purge_target: 0,
-            blocked_purge_target: 0,
-            snapshot: None,
-            producers_saved: 0,
-            invariants: Invariants::new(state.vote, applied, applied),
-        }
-    }
-
-    /// Moves the log start offset toward `offset`, as far as the high watermark allows.
-    fn trim_to(&mut self, offset: i64) {
-        self.trimmed_to = self.trimmed_to.max(offset);
-        self.log_start = self.log_start.max(self.trimmed_to.min(self.high_watermark));
-    }
-
-    /// Called for a term that begins at `offset`. After an unclean election, the offsets from there on belong to new
-    /// records, which an earlier trim must not delete. Otherwise the `Trim` entry is still to come. The metadata has no
-    /// such elections, and must not be read before the rewrite at `trimmed_to`.
-    fn begin_term(&mut self, topic: Uuid, offset: i64) {
-        if topic != METADATA_TOPIC_ID {
-            self.trimmed_to = self.trimmed_to.min(offset).max(self.log_start);
-        }
-    }
-
-    /// The last stable offset, which bounds `read_committed` fetches.
-    fn last_stable(&self) -> i64 {
-        // The first records of an open transaction may have been deleted, so never return less than the log start
-        // offset.
-        self.unstable
-            .map_or(self.high_watermark, |offset| offset.max(self.log_start).min(self.high_watermark))
-    }
-
-    fn take_snapshot(
-        &mut self,
-        log_id: Option<LogId>,
-        next_offset: i64,
-        members: Members,
-    ) -> SnapshotContents {
-        let contents = SnapshotContents {
-            log_id,
-            membership: members,
-            next_offset,
-            log_start: self.trimmed_to,
-            producers: Bytes::new(),
-        };
-        self.snapshot = Some(contents.clone());
-        contents
-    }
-}
-
 /// Waits for a Raft task to exit. A task that panics reports no error, so a closed metrics channel also counts as an
 /// exit.
 pub(crate) async fn ended(raft_handle: &RaftHandle) {
@@ -798,7 +652,5 @@ pub(crate) async fn ended(raft_handle: &RaftHandle) {
     }
 }
 
-/// Converts a Raft term to a leader epoch. It always fits, because votes with terms above `i32::MAX` are rejected.
-fn epoch_of(term: u64) -> i32 {
-    i32::try_from(term).unwrap_or(i32::MAX)
-}
+/// A partition, as (topic ID, index).
+pub(crate) type PartitionKey = (Uuid, i32);

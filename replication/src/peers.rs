@@ -16,18 +16,14 @@
 //! `probe` identifies the node at an address. `cancellation` ends forwarded client requests that nobody waits for.
 
 pub(crate) mod cancellation;
-mod codec;
+pub(crate) mod codec;
 pub(crate) mod frame;
-pub(crate) mod fuzz;
 pub(crate) mod known_loss;
 mod link;
 pub(crate) mod lost_writes;
-mod movable;
-pub(crate) mod net;
 pub(crate) mod probe;
 pub(crate) mod registry;
 mod relay;
-mod resolver;
 mod server;
 
 use std::{
@@ -58,11 +54,11 @@ use self::{
     frame::{APPEND, Hello},
     link::{Dialer, Link},
     lost_writes::LostWriteDetector,
-    net::Net,
 };
 use crate::{
     NodeOptions, Partition, Worker, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
+    net::Net,
     partition::replicas::Replicas,
     raft::{
         entry::TypeConfig,

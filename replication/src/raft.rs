@@ -4,12 +4,8 @@
 //! encodes snapshots. [`invariants`] checks Raft's safety properties at run time.
 pub(crate) mod entry;
 pub mod invariants;
-pub(crate) mod log;
 pub(crate) mod merged;
-mod pipeline;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
-pub(crate) mod state_machine;
-pub(crate) mod throttle;
 pub(crate) mod transport;
 pub(crate) mod window;

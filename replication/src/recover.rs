@@ -28,8 +28,14 @@ use uuid::Uuid;
 use crate::{
     NodeOptions, PeerEncryption, ReplicationError,
     context::NodeContext,
-    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
-    node::Unopened,
+    metadata::{
+        BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
+        record::UNKNOWN_DIRECTORIES,
+    },
+    node::{
+        Unopened,
+        markers::{is_interrupted, is_superseded, remove},
+    },
     partition::replicas::Confirmation::Confirmed,
     peers::{known_loss, lost_writes::former_incarnation, probe::probe},
 };
@@ -40,10 +46,6 @@ const SKIPPED_IDS: u32 = 1 << 24;
 /// How many metadata replica IDs to skip. Each node that joined the cluster used one such ID, possibly without the
 /// survivor's knowledge.
 const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
-/// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
-/// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
-/// metadata replica ID.
-pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
@@ -162,25 +164,6 @@ impl Report {
             running.keys().map(i32::to_string).collect::<Vec<_>>().join(", ")
         )))
     }
-}
-
-/// Whether a recovery of the directory was begun and not finished.
-pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
-}
-
-/// Whether this node's metadata replica must be replaced with that of another surviving node.
-pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
-}
-
-/// Durably removes a file of the data directory, if it exists.
-pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreError> {
-    let (disk, path) = (&*options.disk, options.data_dir.join(name));
-    if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
-        disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
-    }
-    disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))
 }
 
 /// Recovers a stopped node's data directory. With a `Disk` that does not persist writes, this is a dry run.

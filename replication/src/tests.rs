@@ -41,9 +41,13 @@ use crate::{
     Acks, AppendResult, Completion, CompletionQueue, FetchWaiter, Isolation, Node, NodeOptions, Partition,
     ReplicationError, Tuning, Waiting,
     metadata::{BrokerInfo, MetadataError, NewTopic},
-    partition::{PartitionSetup, replicas::FileDisposition},
-    raft::{entry::TypeConfig, log::RaftLog, state_machine::StateMachine},
-    storage::flusher::{AfterDurable, Work},
+    partition::{
+        PartitionSetup,
+        adapters::{log::RaftLog, state_machine::StateMachine},
+        replicas::FileDisposition,
+        storage::flusher::{AfterDurable, Work},
+    },
+    raft::entry::TypeConfig,
 };
 
 /// A directory in memory, unless `TMPDIR` is set or the system has none. The random tests simulate their crashes, and would
@@ -994,7 +998,7 @@ async fn a_late_checkpoint_leaves_the_next_topic_alone() {
         entries.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
     };
     let before = files();
-    crate::storage::background::write_indexes(&former);
+    crate::partition::storage::background::write_indexes(&former);
     assert_eq!(files(), before);
     node.abandon();
     drop((former, again, node));

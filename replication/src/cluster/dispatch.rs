@@ -15,8 +15,9 @@ use super::{
 use crate::{
     Partition,
     context::NodeContext,
+    controller::client::ControllerClient,
     membership::Membership,
-    metadata::{MetadataRecord, controller_client::ControllerClient},
+    metadata::MetadataRecord,
     peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, cancellation::Cancellation, unreachable},
 };
 

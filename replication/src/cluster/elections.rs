@@ -20,7 +20,6 @@
 mod balance;
 mod candidate;
 mod scan;
-mod takeover;
 pub(crate) mod unclean;
 
 use std::{
@@ -35,15 +34,16 @@ use log_store::{ReplicaId, Threshold, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
 use self::scan::Scan;
-pub(crate) use self::{balance::balance_leaders, candidate::Candidacy, takeover::Takeover};
+pub(crate) use self::{balance::balance_leaders, candidate::Candidacy};
 use super::placement::NodeState;
 use crate::{
     Partition,
-    context::{NodeContext, selection::PartitionKey},
+    context::NodeContext,
+    controller::Controller,
     lock,
     membership::Membership,
-    metadata::{MetadataImage, TopicInfo, controller::Controller},
-    partition::Health,
+    metadata::{MetadataImage, TopicInfo},
+    partition::{Health, PartitionKey, election::Step},
     peers::NodeRequest,
     tasks,
 };
@@ -106,7 +106,7 @@ struct ElectionTimer {
     /// The replica's vote at the last check.
     vote: Option<Vote>,
     /// The new leader's progress toward its first commit at the last check.
-    step: takeover::Step,
+    step: Step,
     /// The number of term changes without a leader being elected, which determines the election backoff. The count
     /// restarts whenever the Raft group has a leader or lacks a majority.
     terms: u32,

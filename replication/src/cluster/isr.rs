@@ -13,10 +13,11 @@ use crate::{
     FlusherStats, Partition,
     context::{
         NodeContext,
-        selection::{Cursor, PartitionKey, SharedPartitions, Subset},
+        selection::{Cursor, SharedPartitions, Subset},
     },
     membership::Membership,
     metadata::{MetadataImage, TopicInfo},
+    partition::PartitionKey,
     tasks,
 };
 

@@ -10,7 +10,7 @@ use tokio::{sync::mpsc, time::timeout};
 use crate::{
     FetchWaiter, ReplicationError,
     context::{CATCH_UP, NodeContext, selection::Subset},
-    metadata::controller_client::ControllerClient,
+    controller::client::ControllerClient,
     partition::replicas::Confirmation,
     tasks,
 };

@@ -34,8 +34,9 @@ use super::reconfiguration::Reconfiguration;
 use crate::{
     ReplicationError,
     context::NodeContext,
+    controller::Controller,
     membership::{Membership, replica_stats::Survey},
-    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo, controller::Controller},
+    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo},
 };
 
 /// How often moves are planned.

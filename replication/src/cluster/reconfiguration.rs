@@ -32,11 +32,10 @@ use super::elections::Elections;
 use crate::{
     Partition, ReplicationError,
     context::NodeContext,
+    controller::{Controller, client::ControllerClient},
     lock,
     membership::Membership,
-    metadata::{
-        Gone, MetadataImage, MetadataRecord, controller::Controller, controller_client::ControllerClient,
-    },
+    metadata::{Gone, MetadataImage, MetadataRecord},
     peers::{NodeRequest, TIMEOUT},
     tasks,
 };

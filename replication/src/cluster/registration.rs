@@ -15,11 +15,9 @@ use super::{bootstrap::log_throttled, repair::Repair};
 use crate::{
     FetchWaiter, ReplicationError,
     context::NodeContext,
+    controller::{Controller, client::ControllerClient},
     membership::Membership,
-    metadata::{
-        BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, controller::Controller,
-        controller_client::ControllerClient,
-    },
+    metadata::{BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo},
     partition::replicas::Confirmation::Confirmed,
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };

@@ -28,9 +28,10 @@ use super::{elections::Elections, placement::Plan};
 use crate::{
     NodeFault, Partition, ReplicationError,
     context::{NodeContext, selection::Subset},
+    controller::{Controller, client::ControllerClient},
     lock,
     membership::{Membership, replica_stats::Survey},
-    metadata::{MetadataImage, TopicInfo, controller::Controller, controller_client::ControllerClient},
+    metadata::{MetadataImage, TopicInfo},
     partition::Health,
     peers::{NodeRequest, TIMEOUT},
 };

@@ -7,16 +7,12 @@ use std::{
 };
 
 use tokio::time::Instant;
-use uuid::Uuid;
 
 use super::NodeContext;
-use crate::{Partition, metadata::MetadataImage};
+use crate::{Partition, metadata::MetadataImage, partition::PartitionKey};
 
 /// A [`Subset`] is rebuilt this often, as a safeguard against a change that was not recorded.
 const REBUILD_INTERVAL: Duration = Duration::from_secs(600);
-
-/// A partition, as (topic ID, index).
-pub(crate) type PartitionKey = (Uuid, i32);
 
 /// A reader's position in the log of local changes.
 #[derive(Default)]

@@ -19,9 +19,8 @@ use super::{
 use crate::{
     NodeFault, Partition,
     metadata::TopicInfo,
-    partition::replicas::CHANGES_PER_START_MS,
+    partition::{replicas::CHANGES_PER_START_MS, storage::background::Job},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
-    storage::background::Job,
     supervise, tasks,
 };
 

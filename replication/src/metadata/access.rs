@@ -10,14 +10,13 @@ use std::{fmt, sync::Arc};
 use imbl::OrdMap;
 
 use self::acl::{Acl, Acls};
-use super::{MetadataError, MetadataRecord, controller::Controller};
 
 /// The feature flag that is enabled when a cluster first stores users, ACLs or quotas.
 pub const FEATURE: &str = "security.version";
 /// Maximum number of changes in one atomic operation, as in Kafka.
-const MAX_CHANGES: usize = 10_000;
+pub(crate) const MAX_CHANGES: usize = 10_000;
 /// Maximum total size of one operation's records, which are written as one batch.
-const MAX_BYTES: usize = 1_000_000;
+pub(crate) const MAX_BYTES: usize = 1_000_000;
 
 /// Defines an enum whose variants have a name and a numeric code, used on the wire and on disk.
 macro_rules! numbered {
@@ -217,38 +216,5 @@ impl Access {
             .chain(quotas)
             .chain(keys)
             .collect()
-    }
-}
-
-impl Controller {
-    /// Calls `plan` on the latest state, commits its changes atomically, and returns its result.
-    ///
-    /// # Errors
-    /// This node is not the controller, there are too many changes, or a node's version is too old.
-    pub(crate) async fn change_access<T: Send + 'static>(
-        self: &Arc<Self>,
-        plan: impl FnOnce(&Access) -> (Vec<AccessChange>, T) + Send + 'static,
-    ) -> Result<T, MetadataError> {
-        let controller = Arc::clone(self);
-        self.run_to_completion(async move {
-            let change_lock = controller.change_lock().await?;
-            let image = controller.context.metadata();
-            let (changes, result) = plan(&image.access);
-            if changes.is_empty() {
-                return Ok(result);
-            }
-            let mut records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
-            if records.len() > MAX_CHANGES
-                || records.iter().map(|it| it.encode().len()).sum::<usize>() > MAX_BYTES
-            {
-                return Err(MetadataError::Limit(format!(
-                    "a request may make at most {MAX_CHANGES} changes of {MAX_BYTES} bytes in total: split it"
-                )));
-            }
-            records.splice(..0, controller.first_use(FEATURE)?);
-            controller.commit_and_reconcile(&change_lock, &records).await?;
-            Ok(result)
-        })
-        .await
     }
 }

@@ -1,13 +1,11 @@
 //! The catalog: small named objects that belong to a topic, such as the schedules of a job queue or the attributes of
 //! an SQS queue. The broker defines their contents. They are deleted together with their topic.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use imbl::OrdMap;
 use uuid::Uuid;
 
-use super::{MetadataError, MetadataRecord, controller::Controller, features};
+use super::MetadataError;
 
 pub const MAX_ENTRY_BYTES: usize = 6 << 10;
 const MAX_ENTRIES_PER_TOPIC: usize = 1000;
@@ -44,7 +42,7 @@ impl Catalog {
         }
     }
 
-    fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), MetadataError> {
+    pub(crate) fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), MetadataError> {
         let is_new = self.get(topic, name).is_none();
         let reason = if name.len() + value.len() > MAX_ENTRY_BYTES {
             format!("a catalog entry has at most {MAX_ENTRY_BYTES} bytes")
@@ -56,39 +54,5 @@ impl Catalog {
             return Ok(());
         };
         Err(MetadataError::Limit(reason))
-    }
-}
-
-impl Controller {
-    /// Stores a catalog entry, or deletes it if `value` is `None`. Does nothing, and returns false, unless `is_expected` holds
-    /// for the entry's current value.
-    ///
-    /// # Errors
-    /// [`MetadataError::UnknownTopic`], [`MetadataError::Limit`].
-    pub(crate) async fn set_catalog_entry(
-        self: &Arc<Self>,
-        topic: Uuid,
-        name: String,
-        value: Option<Bytes>,
-        is_expected: impl FnOnce(Option<&Bytes>) -> bool + Send + 'static,
-    ) -> Result<bool, MetadataError> {
-        let controller = Arc::clone(self);
-        self.run_to_completion(async move {
-            let change_lock = controller.change_lock().await?;
-            let image = controller.context.metadata();
-            image.topics_by_id.get(&topic).ok_or(MetadataError::UnknownTopic)?;
-            if image.catalog.get(topic, &name) == value.as_ref() {
-                return Ok(true);
-            }
-            if !is_expected(image.catalog.get(topic, &name)) {
-                return Ok(false);
-            }
-            value.iter().try_for_each(|value| image.catalog.check_limits(topic, &name, value))?;
-            let mut records = Vec::from_iter(controller.first_use(features::JOBS)?);
-            records.push(MetadataRecord::CatalogEntry { topic, name, value });
-            controller.commit_and_reconcile(&change_lock, &records).await?;
-            Ok(true)
-        })
-        .await
     }
 }

@@ -1,40 +1,8 @@
 //! Definitions: keys and values whose contents the broker defines. They hold AMQP's exchanges, queues, bindings and
 //! consumers. Unlike catalog entries, they belong to no topic, and a change can depend on all of them.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-
-use super::{MetadataError, MetadataImage, MetadataRecord, controller::Controller, features};
 
 pub type Definitions = imbl::OrdMap<Bytes, Bytes>;
 /// Keys with their new values. `None` deletes the key.
 pub type Edits = Vec<(Bytes, Option<Bytes>)>;
-
-impl Controller {
-    /// Commits the edits that `plan` derives from the current image, and returns its other result. Edits of more than
-    /// 256 KiB take several commits, so each prefix of them must be valid.
-    ///
-    /// # Errors
-    /// This node is not the controller, or the feature cannot be enabled.
-    pub(crate) async fn change_definitions<T: Send + 'static>(
-        self: &Arc<Self>,
-        plan: impl FnOnce(&MetadataImage) -> (Edits, T) + Send + 'static,
-    ) -> Result<T, MetadataError> {
-        let controller = Arc::clone(self);
-        self.run_to_completion(async move {
-            let change_lock = controller.change_lock().await?;
-            let (edits, result) = plan(&controller.context.metadata());
-            if edits.is_empty() {
-                return Ok(result);
-            }
-            let mut records = Vec::from_iter(controller.first_use(features::AMQP)?);
-            records.extend(edits.into_iter().map(|(key, value)| MetadataRecord::Definition { key, value }));
-            for records in MetadataRecord::chunks(&records) {
-                controller.commit_and_reconcile(&change_lock, records).await?;
-            }
-            Ok(result)
-        })
-        .await
-    }
-}

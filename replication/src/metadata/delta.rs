@@ -76,7 +76,7 @@ impl TopicDelta {
 }
 
 /// Replaces topic records with deltas where possible. `image` must be the state to which the records will be applied.
-pub(super) fn shorten(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<MetadataRecord> {
+pub(crate) fn shorten(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<MetadataRecord> {
     use MetadataRecord::{Topic, TopicChanged, TopicDeleted};
     let mut seen = BTreeSet::new();
     let mut delta = |record: &MetadataRecord| match record {

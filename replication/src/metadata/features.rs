@@ -7,9 +7,9 @@
 //! ```
 //! Until a level is raised, nodes can be downgraded.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
-use super::{MetadataError, MetadataImage, MetadataRecord, controller::Controller};
+use super::MetadataError;
 
 /// Levels by feature name. A missing feature has level 0 (disabled).
 pub type Levels = BTreeMap<String, i16>;
@@ -136,7 +136,7 @@ impl FeatureLevels {
 
     /// Validates a feature change and returns the new feature levels. `nodes` holds the levels that each node supports.
     /// The value is `None` for a node with which there has been no handshake.
-    fn changed(
+    pub(crate) fn changed(
         &self,
         change: &FeatureChange,
         nodes: &BTreeMap<i32, Option<Levels>>,
@@ -180,76 +180,6 @@ impl FeatureLevels {
             levels.insert(name.clone(), *level);
         }
         Ok(levels)
-    }
-}
-
-impl Controller {
-    /// Applies the changes atomically, or only validates them if `validate_only` is set.
-    ///
-    /// # Errors
-    /// `MetadataError::Feature` if a change is rejected.
-    pub(crate) async fn change_features(
-        self: &Arc<Self>,
-        changes: Vec<FeatureChange>,
-        validate_only: bool,
-    ) -> Result<(), MetadataError> {
-        let controller = Arc::clone(self);
-        self.run_to_completion(async move {
-            let change_lock = controller.change_lock().await?;
-            let planned = controller.plan_features(&controller.context.metadata(), &changes)?;
-            let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
-            tracing::info!(levels = ?after.levels, "feature levels changed");
-            controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Features(after)]).await?;
-            Ok(())
-        })
-        .await
-    }
-
-    /// The record that enables features at level 1, or `None` if they are already enabled.
-    pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
-        self.first_use_of(&self.context.metadata(), [name])
-    }
-
-    /// Like [`Self::first_use`], for several features and a planned image.
-    pub(crate) fn first_use_of<'a>(
-        &self,
-        image: &MetadataImage,
-        names: impl IntoIterator<Item = &'a str>,
-    ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let missing = names.into_iter().filter(|name| !image.features.levels.contains_key(*name));
-        let raises: Vec<_> =
-            missing.map(|name| FeatureChange { name: name.to_owned(), level: 1, lowers: false }).collect();
-        if raises.is_empty() {
-            return Ok(None);
-        }
-        Ok(self.plan_features(image, &raises)?.map(MetadataRecord::Features))
-    }
-
-    /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.
-    fn plan_features(
-        &self,
-        image: &MetadataImage,
-        changes: &[FeatureChange],
-    ) -> Result<Option<FeatureLevels>, MetadataError> {
-        let nodes = self.known_levels(image);
-        let mut after = (*image.features).clone();
-        for change in changes {
-            after.levels = after.changed(change, &nodes)?;
-        }
-        // Use the metadata offset as the feature epoch, because that offset only increases.
-        Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
-    }
-
-    /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no
-    /// handshake.
-    fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
-        let known_to = |node: i32| {
-            if node == self.context.node_id() {
-                return Some(known());
-            }
-            self.context.peer_transport.as_ref()?.registry.levels_of(node)
-        };
-        image.brokers.keys().map(|node| (*node, known_to(*node))).collect()
     }
 }
 

@@ -464,3 +464,8 @@ fn get_list<T>(
 fn malformed(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
+
+/// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
+/// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
+/// metadata replica ID.
+pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();

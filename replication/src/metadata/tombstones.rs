@@ -11,7 +11,7 @@ const MAX_TOMBSTONES: Threshold<usize> = Threshold::new("deleted topics", 20..=5
 
 /// The IDs of the most recently deleted topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tombstones {
+pub(crate) struct Tombstones {
     oldest_first: Vector<Uuid>,
     ids: OrdSet<Uuid>,
 }

@@ -13,7 +13,7 @@ use log_store::{
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::Node;
+use super::{Node, markers};
 use crate::{
     ClusterOptions, ReplicationError, Worker,
     cleaner::{Cleaner, compact_logs},
@@ -29,18 +29,24 @@ use crate::{
         repair::{Repair, repair_replicas},
         scrub::scrub_segments,
     },
-    context::{NodeContext, events::Events},
+    context::{NodeContext, events::Events, metadata_store::MetadataStore},
+    controller::{Controller, client::ControllerClient},
     membership::{
         Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress,
         threads::watch_threads,
     },
     metadata::{
         BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
-        controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
+        features,
     },
     options::NodeOptions,
-    partition::replicas::Confirmation::Confirmed,
-    partition::replicas::{FileDisposition, Replicas, stop_raft_tasks},
+    partition::{
+        replicas::{Confirmation::Confirmed, FileDisposition, Replicas, stop_raft_tasks},
+        storage::{
+            flusher::{Faults, Flusher, FlusherSetup},
+            space::Space,
+        },
+    },
     peers::{
         PeerRuntimes, PeerTransport, cannot_return,
         frame::Hello,
@@ -48,12 +54,7 @@ use crate::{
         lost_writes::{LostWriteDetector, Run},
     },
     raft::transport::{NoPeers, Transport},
-    recover,
     retention::Retention,
-    storage::{
-        flusher::{Faults, Flusher, FlusherSetup},
-        space::Space,
-    },
     supervise, tasks,
 };
 
@@ -96,11 +97,11 @@ impl Unopened {
         transport: Arc<dyn Transport>,
     ) -> Result<Self, ReplicationError> {
         let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
-        let is_superseded = options.cluster.is_some() && recover::is_superseded(&options);
+        let is_superseded = options.cluster.is_some() && markers::is_superseded(&options);
         let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
         // `alluvium recover --new-cluster` first changes the cluster ID of the data directory, and only then the
         // cluster ID in the metadata log. So the two IDs may differ during a recovery.
-        let is_recovering = recover::is_interrupted(&options) || recover::is_superseded(&options);
+        let is_recovering = markers::is_interrupted(&options) || markers::is_superseded(&options);
         let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
         let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
         let own = match (recovered.groups.iter().find(is_metadata), &options.cluster) {
@@ -218,7 +219,7 @@ impl Unopened {
             tracing::warn!("{loss}. The node will rejoin and replicate its records from the others");
             known_loss::write(&self.options, self.own, &loss);
             self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
-            recover::remove(&self.options, REJOINING)?;
+            markers::remove(&self.options, REJOINING)?;
             self.joins = true;
         } else if contacted.map(|()| is_new)? && peer_transport.registry.has_found_cluster() {
             let Hello { address, directory, .. } = peer_transport.registry.own();
@@ -243,10 +244,10 @@ impl Unopened {
             Some(held) => {
                 self.replicas.remove_replica(self.replicas.unopened(&held), FileDisposition::Replaced).await?
             }
-            None if !recover::is_superseded(&self.options) => return Ok(()),
+            None if !markers::is_superseded(&self.options) => return Ok(()),
             None => {}
         }
-        Ok(recover::remove(&self.options, SUPERSEDED)?)
+        Ok(markers::remove(&self.options, SUPERSEDED)?)
     }
 
     /// Cleans up after a rejected start, removing the data directory if this start created it.
@@ -331,7 +332,7 @@ fn needs_peers(options: &NodeOptions) -> ReplicationError {
 /// written.
 fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
     let dir = options.data_dir.display();
-    if recover::is_interrupted(options) {
+    if markers::is_interrupted(options) {
         return Err(ReplicationError::Rejected(format!(
             "'alluvium recover' was interrupted on {dir}: run it again"
         )));

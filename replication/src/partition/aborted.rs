@@ -15,7 +15,7 @@ use log_store::{
     producer_state::{EndedTransaction, ProducerState},
 };
 
-use super::{Boundary, Partition, recover::producers_at};
+use super::{Partition, marks::Boundary, recover::producers_at};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{ReplicationError, lock};

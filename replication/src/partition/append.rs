@@ -13,15 +13,16 @@ use tokio::{
     task::unconstrained,
 };
 
-use super::{
-    Partition, RaftHandle,
-    completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
-    producers::{Admission, VerificationGuard},
-};
+use super::{Partition, RaftHandle};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ProducerPosition, ReplicationError, lock,
+    ProducerPosition, ReplicationError,
+    appends::{
+        completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
+        producers::{Admission, VerificationGuard},
+    },
+    lock,
     raft::entry::{Proposal, Responder},
     tasks,
 };

@@ -9,12 +9,17 @@ use std::{sync::Arc, time::Duration};
 use log_store::{LogId, coverage};
 use openraft::raft::AppendEntriesRequest;
 
-use super::{Partition, Role, recover::HEADS_AT_A_TIME, replicas::RaftSetup};
+use super::{
+    Partition,
+    adapters::log::{RaftLog, applied_entry},
+    marks::Role,
+    recover::HEADS_AT_A_TIME,
+    replicas::RaftSetup,
+};
 use crate::{
     ReplicationError, lock,
     raft::{
         entry::{TypeConfig, from_raft, vote_from_raft},
-        log::{RaftLog, applied_entry},
         merged::last_entry,
     },
 };

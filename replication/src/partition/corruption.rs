@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::Partition;
-use crate::{lock, storage::background::Check};
+use super::{Partition, storage::background::Check};
+use crate::lock;
 
 /// If an offset is read again after at least this long, the CRCs of the second read are checked. Quicker repeats are
 /// normal when several consumers tail the log.

@@ -24,8 +24,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Partition, RaftHandle, Role, append::Submit, replicas::RaftSetup, status::Follower};
-use crate::{ReplicationError, lock, storage::flusher::Work, tasks};
+use super::{
+    Partition, RaftHandle, append::Submit, marks::Role, replicas::RaftSetup, status::Follower,
+    storage::flusher::Work,
+};
+use crate::{ReplicationError, lock, tasks};
 
 /// Batches fail after waiting this long for a waking leader to reach a majority.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);

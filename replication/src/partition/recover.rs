@@ -13,16 +13,20 @@ use log_store::{GroupState, Log, LogId, Threshold, coverage, log::EntryHead, pro
 use openraft::StoredMembership;
 
 use super::{
-    Boundary, Marks, Partition, PartitionSetup, Role, aborted::marker_at, producers::Producers,
+    Partition, PartitionSetup,
+    aborted::marker_at,
+    marks::{Boundary, Marks, Role},
     saved_producers,
+    storage::background::Files,
 };
 use crate::{
-    ReplicationError, lock,
+    ReplicationError,
+    appends::producers::Producers,
+    lock,
     raft::{
         entry::{Payload, to_raft},
         snapshot::SnapshotContents,
     },
-    storage::background::Files,
 };
 
 impl Partition {

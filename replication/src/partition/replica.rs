@@ -16,30 +16,31 @@ use openraft::{EmptyNode, Membership, StoredMembership};
 use tokio::sync::oneshot;
 
 use super::{
-    Boundary, Commits, EIO, Marks, Partition, RaftHandle, Role, Unreadable,
+    Commits, EIO, Partition, PartitionKey, RaftHandle, Unreadable,
     aborted::{Closed, marker_at},
     append::Submit,
     changes::Changed,
-    completion::{Acks, Appended, Completion, Ticket},
-    epoch_of,
-    producers::{Producers, log_append_time},
+    marks::{Boundary, Marks, Role, epoch_of},
     recover::producers_at,
+    storage::{
+        background::Job,
+        flusher::{AfterDurable, Work},
+        lane::Lane,
+    },
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError,
-    context::selection::PartitionKey,
+    appends::{
+        completion::{Acks, Appended, Completion, Ticket},
+        producers::{Producers, log_append_time},
+    },
     lock,
     raft::{
         entry::{Applied, Payload, to_raft},
         invariants::{Invariants, Violation},
         snapshot::{Members, SnapshotContents},
-    },
-    storage::{
-        background::Job,
-        flusher::{AfterDurable, Work},
-        lane::Lane,
     },
     tasks,
 };

@@ -44,27 +44,21 @@ use self::{
     removal::Leaving,
 };
 use super::{
-    PartitionSetup,
+    PartitionKey, PartitionSetup,
+    adapters::{network::Peers, throttle::Throttle},
     changes::{ChangeLog, Changes},
-};
-use crate::{
-    NodeOptions, Partition, ReplicationError, Worker,
-    context::selection::PartitionKey,
-    lock,
-    membership::progress::NodeProgress,
-    metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
-    peers::lost_writes::LastCommits,
-    raft::{
-        throttle::Throttle,
-        transport::{Peers, Transport},
-    },
-    read,
     storage::{
         flusher::{AfterDurable, Flusher, Work},
         lane::Lane,
         space::Space,
     },
-    tasks, write,
+};
+use crate::{
+    NodeOptions, Partition, ReplicationError, Worker, lock,
+    metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
+    node_progress::NodeProgress,
+    raft::transport::Transport,
+    read, tasks, write,
 };
 
 /// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore
@@ -630,6 +624,9 @@ pub(crate) fn log_config(topic: &TopicInfo, defaults: &LogConfig) -> LogConfig {
         defaults.clone()
     })
 }
+
+/// The last committed entry of each replica on this node.
+pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
 
 #[cfg(test)]
 mod tests {

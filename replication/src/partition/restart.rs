@@ -13,7 +13,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
-use super::{Partition, RaftHandle, Role, ended};
+use super::{Partition, RaftHandle, ended, marks::Role};
 use crate::{ReplicationError, lock, tasks};
 
 /// A replica whose Raft task crashes more often than this within [`CRASH_WINDOW`] stays offline.

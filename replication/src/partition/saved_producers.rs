@@ -14,13 +14,15 @@ use log_store::{
     GroupState, Log, LogId, batch::crc32c, data_directory::SAVED_PRODUCERS, producer_state::ProducerState,
 };
 
-use super::{Boundary, Partition, Role, recover::boundary_at};
-#[cfg(test)]
-use crate::tests::planted::{self, Bug};
-use crate::{
-    Tuning, lock,
+use super::{
+    Partition,
+    marks::{Boundary, Role},
+    recover::boundary_at,
     storage::background::{Files, Job},
 };
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{Tuning, lock};
 
 impl Partition {
     /// Returns a job that saves the current producer state, or `None` if no save is due. `end` is the log end recorded

@@ -14,12 +14,13 @@ use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::a
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
-    Commits, Health, Offsets, Partition, Role,
-    completion::{Acks, AppendResult, Completion, Ticket},
-    epoch_of,
+    Commits, Health, Offsets, Partition,
+    marks::{Role, epoch_of},
 };
 use crate::{
-    ReplicationError, lock,
+    ReplicationError,
+    appends::completion::{Acks, AppendResult, Completion, Ticket},
+    lock,
     metadata::TopicInfo,
     raft::{
         entry::{Committed, Payload, Proposal, Responder, TypeConfig, from_raft},
@@ -190,7 +191,7 @@ impl Partition {
         &self.candidacy
     }
 
-    pub(crate) fn takeover(&self) -> &crate::cluster::elections::Takeover {
+    pub(crate) fn takeover(&self) -> &super::election::Takeover {
         &self.takeover
     }
 
@@ -287,7 +288,7 @@ impl Partition {
     /// Queues a background CRC check of a segment. Reads of a corrupt batch then fail, and `Partition::corruption` reports
     /// it.
     pub(crate) fn schedule_segment_check(self: &Arc<Self>, segment: i64) {
-        self.files.check(self, crate::storage::background::Check::Segment(segment));
+        self.files.check(self, super::storage::background::Check::Segment(segment));
     }
 
     /// The current voters as known locally; empty if the Raft group is not initialized.

@@ -5,7 +5,10 @@ use std::sync::{Arc, atomic::Ordering};
 use futures_util::future::BoxFuture;
 use log_store::{LogId, Threshold, config::LogConfig, coverage, retention::retention_start};
 
-use super::{Boundary, Expired, Marks, Offsets, Partition};
+use super::{
+    Expired, Offsets, Partition,
+    marks::{Boundary, Marks},
+};
 use crate::{
     ReplicationError, lock,
     raft::{

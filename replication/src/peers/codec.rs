@@ -123,7 +123,7 @@ pub(super) fn put_append(request: AppendEntriesRequest<TypeConfig>) -> io::Resul
     Ok(pieces)
 }
 
-pub(super) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<TypeConfig>> {
+pub(crate) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let whole = bytes.clone();
     let at = |bytes: &Bytes| whole.len() - bytes.len();
     let (mut crc, mut covered) = (Crc32c::default(), 0);
@@ -186,7 +186,7 @@ pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Chun
     vec![out.freeze()]
 }
 
-pub(super) fn get_appended(bytes: &mut Bytes) -> io::Result<AppendEntriesResponse<TypeConfig>> {
+pub(crate) fn get_appended(bytes: &mut Bytes) -> io::Result<AppendEntriesResponse<TypeConfig>> {
     Ok(match bytes.try_get_u8()? {
         0 => AppendEntriesResponse::Success,
         1 => AppendEntriesResponse::PartialSuccess(get_log_id(bytes)?),
@@ -204,7 +204,7 @@ pub(super) fn put_vote_request(request: &VoteRequest<TypeConfig>) -> Chunks {
     vec![out.freeze()]
 }
 
-pub(super) fn get_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
+pub(crate) fn get_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
     let bytes = &mut bytes;
     let (vote, last_log_id) = (get_vote(bytes)?, get_log_id(bytes)?);
     Ok(VoteRequest { vote, last_log_id, leadership_transfer: bytes.try_get_u8()? != 0 })
@@ -218,7 +218,7 @@ pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Chunks {
     vec![out.freeze()]
 }
 
-pub(super) fn get_voted(bytes: &mut Bytes) -> io::Result<VoteResponse<TypeConfig>> {
+pub(crate) fn get_voted(bytes: &mut Bytes) -> io::Result<VoteResponse<TypeConfig>> {
     let (vote, vote_granted) = (get_vote(bytes)?, bytes.try_get_u8()? != 0);
     Ok(VoteResponse { vote, vote_granted, last_log_id: get_log_id(bytes)? })
 }
@@ -231,7 +231,7 @@ pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -
     vec![out.freeze()]
 }
 
-pub(super) fn get_transfer_leader(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
+pub(crate) fn get_transfer_leader(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
     let bytes = &mut bytes;
     let (from, to) = (get_vote(bytes)?, bytes.try_get_u64()?);
     Ok(TransferLeaderRequest::new(from, to, get_log_id(bytes)?))
@@ -249,7 +249,7 @@ pub(super) fn put_snapshot(
     vec![out.freeze(), snapshot.snapshot.producers]
 }
 
-pub(super) fn get_snapshot(
+pub(crate) fn get_snapshot(
     mut bytes: Bytes,
 ) -> io::Result<(VoteOf<TypeConfig>, SnapshotOf<TypeConfig, SnapshotContents>)> {
     let vote = get_vote(&mut bytes)?;
@@ -266,7 +266,7 @@ pub(super) fn put_installed(response: &SnapshotResponse<TypeConfig>) -> Chunks {
     vec![out.freeze()]
 }
 
-pub(super) fn get_installed(bytes: &mut Bytes) -> io::Result<SnapshotResponse<TypeConfig>> {
+pub(crate) fn get_installed(bytes: &mut Bytes) -> io::Result<SnapshotResponse<TypeConfig>> {
     Ok(SnapshotResponse { vote: get_vote(bytes)? })
 }
 

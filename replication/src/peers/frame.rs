@@ -182,7 +182,7 @@ pub(super) async fn write_hello(stream: &mut (impl AsyncWrite + Unpin), hello: &
 }
 
 /// Reads the peer's handshake message.
-pub(super) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
+pub(crate) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
     if stream.read_u32().await? != MAGIC {
         return Err(malformed("the peer is not a node of Alluvium"));
     }
@@ -204,7 +204,7 @@ pub(super) async fn write_rejection(stream: &mut (impl AsyncWrite + Unpin), reas
 }
 
 /// Reads the handshake result: a rejection reason, or an empty string if accepted.
-pub(super) async fn read_rejection(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+pub(crate) async fn read_rejection(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     String::from_utf8(read_short(stream).await?.to_vec()).map_err(io::Error::other)
 }
 
@@ -227,7 +227,7 @@ async fn read_short(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> 
 
 /// Reads the messages of a connection.
 #[derive(Default)]
-pub(super) struct Messages(BytesMut);
+pub(crate) struct Messages(BytesMut);
 
 impl Messages {
     /// The number of bytes received but not yet returned.
@@ -236,7 +236,7 @@ impl Messages {
     }
 
     /// Reads the next message, without its length prefix. Returns `None` at end of stream. Cancel-safe.
-    pub(super) async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
+    pub(crate) async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
         loop {
             let missing = match self.0.first_chunk() {
                 Some(len) => {
@@ -263,7 +263,7 @@ impl Messages {
 }
 
 /// A received peer request.
-pub(super) struct Request {
+pub(crate) struct Request {
     pub(super) kind: u8,
     pub(super) number: u64,
     pub(super) replica: ReplicaId,
@@ -271,7 +271,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn decode(mut message: Bytes) -> io::Result<Self> {
+    pub(crate) fn decode(mut message: Bytes) -> io::Result<Self> {
         let crc = message.try_get_u32()?;
         let whole = message.clone();
         let bytes = &mut message;
@@ -326,7 +326,7 @@ fn seal(mut head: BytesMut, body: &[Bytes], covered: &[Bytes]) -> io::Result<Byt
 }
 
 /// Decodes a response into (status, correlation ID, body).
-pub(super) fn decode_response(mut message: Bytes) -> io::Result<(u8, u64, Bytes)> {
+pub(crate) fn decode_response(mut message: Bytes) -> io::Result<(u8, u64, Bytes)> {
     check(message.try_get_u32()?, &message)?;
     let (status, number) = (message.try_get_u8()?, message.try_get_u64()?);
     Ok((status, number, message))

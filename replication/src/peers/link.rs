@@ -29,9 +29,13 @@ use super::{
     frame::{
         Hello, Messages, Outgoing, decode_response, read_hello, read_rejection, request_head, write_hello,
     },
-    net::{Net, Stream},
 };
-use crate::{lock, raft::transport::Channel, tasks};
+use crate::{
+    lock,
+    net::{Net, Stream},
+    raft::transport::Channel,
+    tasks,
+};
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

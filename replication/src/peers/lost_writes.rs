@@ -36,7 +36,7 @@ use log_store::{
 use uuid::Uuid;
 
 use super::frame::Hello;
-use crate::lock;
+use crate::{lock, partition::replicas::LastCommits};
 
 const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;
@@ -84,9 +84,6 @@ fn replica_of(node: &Hello) -> u64 {
 }
 
 type Rounds = BTreeMap<Uuid, Known>;
-
-/// The last committed entry of each replica on this node.
-pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
 
 /// Detects peers that have lost writes, by tracking the number (`round`) of each peer's last durable WAL group commit.
 #[derive(Debug, Default)]

@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use super::{
     frame::{Hello, read_hello, write_hello},
     lost_writes::Run,
-    net::{Net, PeerEncryption, Tcp},
 };
+use crate::net::{Net, PeerEncryption, Tcp};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The node ID that marks a handshake as a probe.

@@ -24,9 +24,11 @@ use super::{
 };
 use crate::{
     Partition, ReplicationError, lock,
-    metadata::{Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, features::Levels},
+    metadata::{
+        Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, features::Levels,
+        record::UNKNOWN_DIRECTORIES,
+    },
     raft::transport::Target,
-    recover::UNKNOWN_DIRECTORIES,
 };
 
 /// What a peer's handshake shows about its version.

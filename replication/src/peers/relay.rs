@@ -10,8 +10,8 @@ use std::{io, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
-use super::{HANDSHAKE_TIMEOUT, PeerTransport, net::Stream};
-use crate::{raft::transport::Channel, read};
+use super::{HANDSHAKE_TIMEOUT, PeerTransport};
+use crate::{net::Stream, raft::transport::Channel, read};
 
 /// Bytes that are copied at a time in each direction.
 const BUFFER_BYTES: usize = 64 << 10;

@@ -24,12 +24,11 @@ use super::{
     frame::{
         APPEND, Hello, Messages, Outgoing, Request, read_hello, response_head, write_hello, write_rejection,
     },
-    id_in_use,
-    net::Stream,
-    probe,
+    id_in_use, probe,
 };
 use crate::{
     Worker,
+    net::Stream,
     raft::{entry::TypeConfig, transport::Channel},
     tasks,
 };

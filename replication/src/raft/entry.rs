@@ -34,7 +34,7 @@ use openraft::{
 };
 
 use super::runtime::Runtime;
-use crate::partition::completion::{Appended, Ticket};
+use crate::appends::completion::{Appended, Ticket};
 
 /// The openraft type configuration shared by all Raft groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

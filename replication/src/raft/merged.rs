@@ -18,12 +18,12 @@ type Request = AppendEntriesRequest<TypeConfig>;
 /// How many of a merged batch's entries one request lists one by one.
 const EXPANDED_ENTRIES: Threshold<u32> = Threshold::new("expanded entries", 1..=1024);
 
-pub(super) fn skipped(log_id: LogId) -> RaftEntry {
+pub(crate) fn skipped(log_id: LogId) -> RaftEntry {
     RaftEntry { log_id: to_raft(log_id), payload: Payload::Skipped }
 }
 
 /// Removes the placeholders from a request.
-pub(super) fn remove_skipped(request: &mut Request) {
+pub(crate) fn remove_skipped(request: &mut Request) {
     let is_skipped = |entry: &RaftEntry| matches!(entry.payload, Payload::Skipped);
     if let [first, .., last] = &request.entries[..]
         && is_skipped(first)
@@ -42,7 +42,7 @@ fn count(entry: &RaftEntry) -> u32 {
 }
 
 /// The last entry that an element of a request stands for.
-pub(super) fn last_of(entry: &RaftEntry) -> LogId {
+pub(crate) fn last_of(entry: &RaftEntry) -> LogId {
     let first = from_raft(&entry.log_id);
     LogId { index: first.index.saturating_add(u64::from(count(entry) - 1)), ..first }
 }

@@ -30,18 +30,18 @@ impl Default for Window {
 
 impl Window {
     /// Whether a leader may send a request to a follower that has not responded to the previous one yet.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.used.load(Relaxed) < self.size.load(Relaxed)
     }
 
-    pub(super) fn take(self: &Arc<Self>, bytes: u64) -> Pipelined {
+    pub(crate) fn take(self: &Arc<Self>, bytes: u64) -> Pipelined {
         self.used.fetch_add(bytes, Relaxed);
         Pipelined { window: Arc::clone(self), bytes, sent: Instant::now() }
     }
 }
 
 /// Counts a request against its window until it is dropped.
-pub(super) struct Pipelined {
+pub(crate) struct Pipelined {
     window: Arc<Window>,
     bytes: u64,
     sent: Instant,

@@ -73,9 +73,11 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
-    partition::replicas::Confirmation::Confirmed,
+    partition::{
+        replicas::Confirmation::Confirmed,
+        storage::flusher::{Faults, Mutation},
+    },
     raft::runtime::chance,
-    storage::flusher::{Faults, Mutation},
     tasks,
 };
 

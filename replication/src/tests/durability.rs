@@ -35,19 +35,20 @@ use super::{
 };
 use crate::{
     Acks, Completion, CompletionQueue, Node, Partition, ReplicationError,
+    appends::completion::Ticket,
     metadata::{MetadataError, MetadataRecord, NewTopic, REWRITE_BATCH, REWRITE_RECORDS, TopicInfo},
     node::Opened,
-    partition::completion::Ticket,
+    partition::{
+        adapters::{log::RaftLog, state_machine::StateMachine},
+        storage::{
+            background::{Files, Job},
+            flusher::{Fatal, Faults, Mutation, Work},
+        },
+    },
     raft::{
         entry::{to_raft, vote_to_raft},
-        log::RaftLog,
         snapshot::SnapshotContents,
-        state_machine::StateMachine,
         transport::NoPeers,
-    },
-    storage::{
-        background::{Files, Job},
-        flusher::{Fatal, Faults, Mutation, Work},
     },
     tasks,
 };
@@ -929,7 +930,7 @@ fn is_log_of_orders(path: &Path) -> bool {
 #[test]
 fn writeback_follows_the_write_rate() {
     let dir = tempfile::tempdir().unwrap();
-    let fatal: crate::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
+    let fatal: crate::partition::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
     let files = Files::start(
         Arc::new(TestDisk::default()),
         dir.path().to_owned(),

@@ -7,10 +7,8 @@ use log_store::LogId;
 use super::{Clock, batch, options, reopened, small_segments};
 use crate::{
     Node, Partition,
-    raft::{
-        entry::{Payload, RaftEntry, to_raft},
-        log::RaftLog,
-    },
+    partition::adapters::log::RaftLog,
+    raft::entry::{Payload, RaftEntry, to_raft},
 };
 
 /// An empty partition whose Raft task is stopped, so that a test can play the leader.

@@ -24,16 +24,16 @@ use crate::{
     Partition,
     node::Opened,
     options::NodeOptions,
-    partition::PartitionSetup,
-    raft::{
-        entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},
-        log::RaftLog,
+    partition::{
+        PartitionSetup,
+        adapters::log::RaftLog,
+        storage::{
+            flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
+            lane::Lane,
+            space::Space,
+        },
     },
-    storage::{
-        flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
-        lane::Lane,
-        space::Space,
-    },
+    raft::entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},
     tasks,
 };
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::{Clock, batch, options, partition, reopened, sequenced};
 use crate::{
     Acks, AppendResult, Completion, Isolation, Node, Partition, ReplicationError, VerificationGuard, Waiting,
-    partition::producers::{Admission, Producers},
+    appends::producers::{Admission, Producers},
 };
 
 const PRODUCER: i64 = 7;

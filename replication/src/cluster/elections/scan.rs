@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use super::Elections;
 use crate::{
     Partition,
-    context::selection::{Cursor, PartitionKey, SharedPartitions},
+    context::selection::{Cursor, SharedPartitions},
+    partition::PartitionKey,
 };
 
 /// The delay of a full scan: this minimum, or longer on a node with many replicas.

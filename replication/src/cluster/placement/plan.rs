@@ -14,7 +14,7 @@ use super::{Move, NodeState, Pinning, meter::Meter};
 use crate::{
     membership::replica_stats::Survey,
     metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo},
-    raft::throttle::FAR_BEHIND,
+    partition::adapters::throttle::FAR_BEHIND,
 };
 
 /// Maximum number of concurrent reassignments.

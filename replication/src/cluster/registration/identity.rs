@@ -17,7 +17,8 @@ use log_store::{ReplicaId, coverage};
 use super::Registration;
 use crate::{
     cluster::placement::Plan,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, store::ChangeGuard},
+    context::metadata_store::ChangeGuard,
+    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo},
     peers::{Failure, NodeRequest, id_in_use, unreachable},
 };
 

@@ -14,8 +14,10 @@ use openraft::{
 
 use crate::{
     Partition, ReplicationError,
-    partition::ended,
-    raft::{log::RaftLog, state_machine::StateMachine, transport::Peers},
+    partition::{
+        adapters::{log::RaftLog, network::Peers, state_machine::StateMachine},
+        ended,
+    },
     tasks,
 };
 

@@ -32,7 +32,7 @@ use super::raft_task::stop_raft_tasks;
 use crate::{
     NodeOptions, Partition, ReplicationError, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
-    storage::{
+    partition::storage::{
         background::{DiskWork, Job},
         flusher::{AfterDurable, Flusher, Work},
     },

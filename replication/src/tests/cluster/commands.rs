@@ -11,9 +11,8 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{Configs, MetadataError},
-    storage::flusher::Mutation,
-    tests::disk::Event,
-    tests::{batch, sequenced},
+    partition::storage::flusher::Mutation,
+    tests::{batch, disk::Event, sequenced},
 };
 
 impl Cluster {

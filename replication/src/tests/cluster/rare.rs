@@ -24,7 +24,7 @@ use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
     NodeOptions, Tuning,
     metadata::{Configs, NewTopic},
-    storage::flusher::Mutation,
+    partition::storage::flusher::Mutation,
     tests::planted::{self, Bug},
 };
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::{Cluster, CrashKind, contents, on_virtual_time, sleep_ms};
 use crate::{
     metadata::{MetadataImage, MetadataRecord, REWRITE_BATCH, REWRITE_RECORDS},
-    partition::replicas::Confirmation::{Confirmed, Unconfirmed},
-    storage::flusher::Mutation,
+    partition::{
+        replicas::Confirmation::{Confirmed, Unconfirmed},
+        storage::flusher::Mutation,
+    },
     tests::batch,
 };
 

@@ -19,8 +19,11 @@ use crate::{
     Partition, ReplicationError,
     cluster::placement::{Move, Pinning},
     metadata::{Configs, MetadataError, NewTopic},
-    raft::{entry::vote_to_raft, log::RaftLog},
-    storage::flusher::{AfterDurable, Work},
+    partition::{
+        adapters::log::RaftLog,
+        storage::flusher::{AfterDurable, Work},
+    },
+    raft::entry::vote_to_raft,
     tests::{batch, sequenced},
 };
 

@@ -17,8 +17,10 @@ use tokio::{
 };
 
 use super::{faults::LARGE_FRAME, network::Network};
-use crate::peers::net::{Net, Stream};
-use crate::tasks;
+use crate::{
+    net::{Net, Stream},
+    tasks,
+};
 
 /// Maximum bytes in flight in each direction.
 const WINDOW: usize = 256 << 10;

@@ -14,11 +14,13 @@ use openraft::{
     type_config::alias::{LogIdOf, SnapshotOf, StoredMembershipOf},
 };
 
-use super::{
-    entry::{Applied, Payload, TypeConfig, from_raft},
-    snapshot::{Meta, SnapshotContents},
+use crate::{
+    Partition,
+    raft::{
+        entry::{Applied, Payload, TypeConfig, from_raft},
+        snapshot::{Meta, SnapshotContents},
+    },
 };
-use crate::Partition;
 
 /// Number of entries that are applied under one lock.
 const APPLY_BATCH: Threshold<usize> = Threshold::new("entries to apply", 1..=256);

@@ -11,11 +11,12 @@ use arc_swap::ArcSwap;
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
-use super::{
-    Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features,
-    producer_ids::{Entropy, ProducerIdAllocator},
+use crate::{
+    Partition, ReplicationError,
+    controller::producer_ids::{Entropy, ProducerIdAllocator},
+    lock,
+    metadata::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features},
 };
-use crate::{Partition, ReplicationError, lock};
 
 /// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
 const REWRITE_BYTES: Threshold<u64> = Threshold::new("metadata rewrite bytes", 4096..=32 << 20);
@@ -118,7 +119,7 @@ impl MetadataStore {
     }
 
     /// Whether the image lacks a committed record. This happens when a change was reported as failed but did commit.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         // Return `false` if the metadata Raft group has stopped. The next change then fails anyway, and that failure
         // restarts the Raft group.
         self.metadata.offsets().is_ok_and(|offsets| offsets.high_watermark > self.image().next_offset)

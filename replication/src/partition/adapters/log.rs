@@ -27,16 +27,16 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{
-    entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
-    invariants::{Invariants, Violation},
-    merged::{last_of, skipped},
-};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
     Partition,
-    storage::flusher::{AfterDurable, Work},
+    partition::storage::flusher::{AfterDurable, Work},
+    raft::{
+        entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
+        invariants::{Invariants, Violation},
+        merged::{last_of, skipped},
+    },
     tasks,
 };
 
@@ -98,7 +98,7 @@ impl RaftLog {
         io::Error::other(violation)
     }
 
-    fn stored(&self, entry: RaftEntry) -> (Entry, Option<crate::partition::completion::Ticket>) {
+    fn stored(&self, entry: RaftEntry) -> (Entry, Option<crate::appends::completion::Ticket>) {
         let log_id = from_raft(&entry.log_id);
         test_hook! {
             if self.blank_as_batch && matches!(entry.payload, Payload::Blank) {

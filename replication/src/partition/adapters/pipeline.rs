@@ -26,14 +26,18 @@ use openraft::{
 };
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::{
-    entry::{TypeConfig, to_raft},
-    merged::{expand, has_merged, last_entry, remove_skipped},
-    throttle::Backlog,
-    transport::{AppendReply, Channel, Peer, RpcFuture},
-    window::Pipelined,
+use super::{network::Peer, throttle::Backlog};
+use crate::{
+    Partition,
+    metadata::METADATA_TOPIC_ID,
+    partition::hibernation::StayAwake,
+    raft::{
+        entry::{TypeConfig, to_raft},
+        merged::{expand, has_merged, last_entry, remove_skipped},
+        transport::{AppendReply, Channel, RpcFuture},
+        window::Pipelined,
+    },
 };
-use crate::{Partition, metadata::METADATA_TOPIC_ID, partition::hibernation::StayAwake};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -71,7 +75,7 @@ struct InFlight<'a> {
     pipelined: Option<Pipelined>,
 }
 
-pub(super) struct Pipeline<'a, S> {
+pub(crate) struct Pipeline<'a, S> {
     peer: &'a Peer,
     input: Option<S>,
     next: Option<Next>,

@@ -8,7 +8,7 @@ use std::{
 use log_store::Threshold;
 
 use super::{Durable, Flusher, RETRY_BACKOFF, round::STORED_TO_WAL_RATIO};
-use crate::{lock, read, storage::background::Job, wait};
+use crate::{lock, partition::storage::background::Job, read, wait};
 
 /// Unless the node is busy, a checkpoint starts once recovery would have to replay this many bytes, even if the WAL has
 /// space left.

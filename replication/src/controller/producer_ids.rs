@@ -7,27 +7,27 @@ use std::sync::Arc;
 
 use log_store::producer_state::FIRST_SINGLE_USE;
 
-use super::PRODUCER_ID_BLOCK;
+use crate::metadata::PRODUCER_ID_BLOCK;
 
 /// A burst of allocations can put the IDs ahead of the clock by this many blocks. No restore is as fast.
 const MAX_BURST: i64 = 100;
 /// The largest random gap, in blocks. The clock catches up with it within a day.
 const MAX_GAP: u64 = 1 << 26;
 
-pub(super) type Entropy = Arc<dyn Fn() -> u64 + Send + Sync>;
+pub(crate) type Entropy = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-pub(super) struct ProducerIdAllocator {
+pub(crate) struct ProducerIdAllocator {
     entropy: Entropy,
     has_allocated: bool,
 }
 
 impl ProducerIdAllocator {
-    pub(super) fn new(entropy: Entropy) -> Self {
+    pub(crate) fn new(entropy: Entropy) -> Self {
         Self { entropy, has_allocated: false }
     }
 
     /// The first ID of the next block. `unallocated` is the first ID that is free according to the metadata.
-    pub(super) fn next_block(&self, unallocated: i64, now_ms: i64) -> i64 {
+    pub(crate) fn next_block(&self, unallocated: i64, now_ms: i64) -> i64 {
         let by_clock = now_ms.saturating_mul(PRODUCER_ID_BLOCK).min(FIRST_SINGLE_USE / 2);
         // If a wrong clock has left the IDs ahead of the time, only chance can keep two starts from one backup apart.
         match !self.has_allocated && unallocated > by_clock + MAX_BURST * PRODUCER_ID_BLOCK {
@@ -36,7 +36,7 @@ impl ProducerIdAllocator {
         }
     }
 
-    pub(super) fn committed(&mut self) {
+    pub(crate) fn committed(&mut self) {
         self.has_allocated = true;
     }
 }

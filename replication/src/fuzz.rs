@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{codec, frame};
+use crate::peers::{codec, frame};
 
 /// The first byte selects the parser. Bodies are parsed without their frames, because a fuzzer cannot guess checksums.
 pub fn peer_frames(input: &[u8]) {

@@ -8,6 +8,13 @@
 //! ```
 //! The change lock serializes metadata changes. It is not held while files are removed.
 
+mod access;
+mod catalog;
+pub(crate) mod client;
+mod definitions;
+mod feature_levels;
+pub(crate) mod producer_ids;
+
 #[cfg(test)]
 mod tests;
 
@@ -20,13 +27,16 @@ use log_store::{
 };
 use uuid::Uuid;
 
-use super::{
-    Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
-    TopicInfo, features, store::ChangeGuard,
-};
 use crate::{
-    ReplicationError, context::NodeContext, membership::Membership,
-    partition::replicas::Confirmation::Confirmed, tasks,
+    ReplicationError,
+    context::{NodeContext, metadata_store::ChangeGuard},
+    membership::Membership,
+    metadata::{
+        Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
+        TopicInfo, features,
+    },
+    partition::replicas::Confirmation::Confirmed,
+    tasks,
 };
 
 /// How long topic creation waits for leaders to be elected.

@@ -19,7 +19,9 @@ use log_store::{LogId, ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::DiskWork, wait, wait_for};
+use crate::{
+    Partition, lock, partition::storage::background::DiskWork, raft::entry::TypeConfig, wait, wait_for,
+};
 
 /// A work item from a Raft group.
 pub(crate) struct Work {

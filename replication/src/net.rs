@@ -1,5 +1,8 @@
 //! The peer network: TCP with optional TLS, behind a trait so that simulations can replace it.
 
+mod movable;
+mod resolver;
+
 use std::{
     fmt, io,
     net::TcpListener,
@@ -12,7 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{movable::Movable, resolver::Resolver};
+use self::{movable::Movable, resolver::Resolver};
 use crate::lock;
 
 /// A bidirectional byte stream.

@@ -17,7 +17,7 @@ use crate::{
 
 /// A new leader's progress as this follower sees it: (term, index). The index is the highest log index that the leader
 /// has probed on this follower. It becomes `u64::MAX` once the leader has committed an entry in its term.
-pub(super) type Step = (u64, u64);
+pub(crate) type Step = (u64, u64);
 
 #[derive(Default)]
 pub(crate) struct Takeover(Mutex<Step>);
@@ -31,7 +31,7 @@ impl Takeover {
         *step = (term, index).max(*step);
     }
 
-    pub(super) fn step(&self) -> Step {
+    pub(crate) fn step(&self) -> Step {
         *lock(&self.0)
     }
 }

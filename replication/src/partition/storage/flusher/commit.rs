@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 use super::{Durable, Flusher, RETRY_BACKOFF, checkpoint::IDLE_WAL_FILES, queue::AfterDurable, round::Round};
 use crate::{
     Partition, lock,
+    partition::storage::{background::Job, lane::Lane},
     raft::entry::TypeConfig,
-    storage::{background::Job, lane::Lane},
     wait_for,
 };
 

@@ -4,11 +4,11 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use bytes::{Buf, Bytes};
 use log_store::Threshold;
 
-use super::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK};
 use crate::{
     ReplicationError,
     context::{CATCH_UP, NodeContext},
     membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
+    metadata::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK},
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT},
     raft::transport::Target,
 };

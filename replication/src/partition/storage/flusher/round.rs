@@ -19,7 +19,7 @@ use super::{
     segment_sync::{LARGE_BATCH, Synced},
     segment_write::Writes,
 };
-use crate::storage::{background::Job, write_behind::stop_after};
+use crate::partition::storage::{background::Job, write_behind::stop_after};
 
 /// An idle node may keep WAL files up to the total size of its segments divided by this ratio. A node with a lot of
 /// data then need not create WAL files at the next write burst.

@@ -1,0 +1,42 @@
+//! Changes users, ACLs and quotas.
+
+use std::sync::Arc;
+
+use super::Controller;
+use crate::metadata::{
+    MetadataError, MetadataRecord,
+    access::{Access, AccessChange, FEATURE, MAX_BYTES, MAX_CHANGES},
+};
+
+impl Controller {
+    /// Calls `plan` on the latest state, commits its changes atomically, and returns its result.
+    ///
+    /// # Errors
+    /// This node is not the controller, there are too many changes, or a node's version is too old.
+    pub(crate) async fn change_access<T: Send + 'static>(
+        self: &Arc<Self>,
+        plan: impl FnOnce(&Access) -> (Vec<AccessChange>, T) + Send + 'static,
+    ) -> Result<T, MetadataError> {
+        let controller = Arc::clone(self);
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
+            let image = controller.context.metadata();
+            let (changes, result) = plan(&image.access);
+            if changes.is_empty() {
+                return Ok(result);
+            }
+            let mut records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
+            if records.len() > MAX_CHANGES
+                || records.iter().map(|it| it.encode().len()).sum::<usize>() > MAX_BYTES
+            {
+                return Err(MetadataError::Limit(format!(
+                    "a request may make at most {MAX_CHANGES} changes of {MAX_BYTES} bytes in total: split it"
+                )));
+            }
+            records.splice(..0, controller.first_use(FEATURE)?);
+            controller.commit_and_reconcile(&change_lock, &records).await?;
+            Ok(result)
+        })
+        .await
+    }
+}

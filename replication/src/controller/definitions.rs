@@ -1,0 +1,34 @@
+//! Changes definitions.
+
+use std::sync::Arc;
+
+use super::Controller;
+use crate::metadata::{MetadataError, MetadataImage, MetadataRecord, definitions::Edits, features};
+
+impl Controller {
+    /// Commits the edits that `plan` derives from the current image, and returns its other result. Edits of more than
+    /// 256 KiB take several commits, so each prefix of them must be valid.
+    ///
+    /// # Errors
+    /// This node is not the controller, or the feature cannot be enabled.
+    pub(crate) async fn change_definitions<T: Send + 'static>(
+        self: &Arc<Self>,
+        plan: impl FnOnce(&MetadataImage) -> (Edits, T) + Send + 'static,
+    ) -> Result<T, MetadataError> {
+        let controller = Arc::clone(self);
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
+            let (edits, result) = plan(&controller.context.metadata());
+            if edits.is_empty() {
+                return Ok(result);
+            }
+            let mut records = Vec::from_iter(controller.first_use(features::AMQP)?);
+            records.extend(edits.into_iter().map(|(key, value)| MetadataRecord::Definition { key, value }));
+            for records in MetadataRecord::chunks(&records) {
+                controller.commit_and_reconcile(&change_lock, records).await?;
+            }
+            Ok(result)
+        })
+        .await
+    }
+}

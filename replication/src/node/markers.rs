@@ -1,0 +1,27 @@
+//! The files with which `alluvium recover` and a rejoin tell the next start what is left to do.
+
+use log_store::{
+    LogStoreError,
+    data_directory::{RECOVERING, SUPERSEDED},
+};
+
+use crate::NodeOptions;
+
+/// Whether a recovery of the directory was begun and not finished.
+pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
+}
+
+/// Whether this node's metadata replica must be replaced with that of another surviving node.
+pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
+}
+
+/// Durably removes a file of the data directory, if it exists.
+pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreError> {
+    let (disk, path) = (&*options.disk, options.data_dir.join(name));
+    if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+        disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+    }
+    disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))
+}
