@@ -127,7 +127,7 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
                 let everywhere = cleaner.compacted_by_others(&partition).await;
                 let expiry_ms = (cleaner.context.options.expiry_now)();
                 let partition = Arc::clone(&partition);
-                move || partition.compact(dirty_range, limits, everywhere, expiry_ms)
+                move || compact(&partition, dirty_range, limits, everywhere, expiry_ms)
             };
             let compacted = tasks::spawn_blocking(compact).await;
             let Some(cleaner) = cleaner.upgrade() else { return };
@@ -200,7 +200,7 @@ impl Cleaner {
         let dirty = partitions.into_iter().filter_map(|partition| {
             let log = partition.open_log().filter(|_| !partition.is_internal())?;
             let config = log.config();
-            let stable = partition.stable_upto().filter(|_| config.cleanup_policy.compact)?;
+            let stable = stable_upto(&partition).filter(|_| config.cleanup_policy.compact)?;
             let is_due = |dirty_range: &DirtyRange| {
                 let part = dirty_range.dirty as f64 / (dirty_range.clean + dirty_range.dirty) as f64;
                 part > config.min_cleanable_dirty_ratio
@@ -260,78 +260,76 @@ impl Cleaner {
 /// The aborted transactions of each producer.
 type Aborted = HashMap<i64, Vec<Range<i64>>>;
 
-impl Partition {
-    fn compact(
-        &self,
-        dirty_range: DirtyRange,
-        limits: Limits,
-        peers_compacted_upto: i64,
-        expiry_ms: i64,
-    ) -> Result<Option<CompactionResult>, ReplicationError> {
-        let log = self.log();
-        // Most logs have no transactions, so load the list of aborted transactions only when the first transactional
-        // batch is found.
-        let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
-        let load_aborted = || {
-            let ended =
-                self.ended_in(dirty_range.from..dirty_range.upto, Waiting::ForDisk)?.unwrap_or_default();
-            let mut aborted = Aborted::new();
-            for EndedTransaction { producer_id, first_offset, last_offset } in ended {
-                aborted.entry(producer_id).or_default().push(first_offset..last_offset);
-            }
-            Ok(aborted)
-        };
-        let is_aborted = |header: &BatchHeader| {
-            let aborted = aborted.get_or_init(load_aborted).as_ref();
-            let of_producer = aborted.ok().and_then(|aborted| aborted.get(&header.producer_id));
-            of_producer.is_some_and(|aborted| aborted.iter().any(|it| it.contains(&header.base_offset)))
-        };
-        let last: HashMap<i64, i64> = self
-            .producers()
-            .iter()
-            .map(|(id, producer)| (*id, producer.batches().last().map_or(-1, |batch| batch.last_offset)))
-            .collect();
-        let is_last_of_active_producer = |header: &BatchHeader| match last.get(&header.producer_id) {
-            Some(last) if header.is_control() => *last < header.base_offset,
-            Some(last) => *last == header.last_offset(),
-            None => false,
-        };
-        let mut pace = Throttler::new(limits.pace);
-        let mut should_continue = |bytes| {
-            pace.passed(bytes);
-            self.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
-        };
-        // New delete horizons count from the later of the two times.
-        let doubt_ms = (self.now_ms() - expiry_ms).max(0);
-        let rules = Rules {
-            now_ms: expiry_ms,
-            delete_retention_ms: log.config().delete_retention_ms.saturating_add(doubt_ms),
-            open_in_snapshots: &self.open_in_snapshots(dirty_range.upto),
-            peers_compacted_upto,
-            is_aborted: &is_aborted,
-            is_last_of_active_producer: &is_last_of_active_producer,
-        };
-        let memory = limits.memory;
-        let owns_directory = self.directory_owner();
-        let cleaned = log.compact(&mut CompactionJob {
-            dirty_range,
-            rules,
-            memory,
-            owns_directory,
-            should_continue: &mut should_continue,
-        })?;
-        match aborted.into_inner() {
-            Some(Err(error)) => Err(error),
-            _ => Ok(cleaned),
+fn compact(
+    partition: &Partition,
+    dirty_range: DirtyRange,
+    limits: Limits,
+    peers_compacted_upto: i64,
+    expiry_ms: i64,
+) -> Result<Option<CompactionResult>, ReplicationError> {
+    let log = partition.log();
+    // Most logs have no transactions, so load the list of aborted transactions only when the first transactional
+    // batch is found.
+    let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
+    let load_aborted = || {
+        let ended =
+            partition.ended_in(dirty_range.from..dirty_range.upto, Waiting::ForDisk)?.unwrap_or_default();
+        let mut aborted = Aborted::new();
+        for EndedTransaction { producer_id, first_offset, last_offset } in ended {
+            aborted.entry(producer_id).or_default().push(first_offset..last_offset);
         }
+        Ok(aborted)
+    };
+    let is_aborted = |header: &BatchHeader| {
+        let aborted = aborted.get_or_init(load_aborted).as_ref();
+        let of_producer = aborted.ok().and_then(|aborted| aborted.get(&header.producer_id));
+        of_producer.is_some_and(|aborted| aborted.iter().any(|it| it.contains(&header.base_offset)))
+    };
+    let last: HashMap<i64, i64> = partition
+        .producers()
+        .iter()
+        .map(|(id, producer)| (*id, producer.batches().last().map_or(-1, |batch| batch.last_offset)))
+        .collect();
+    let is_last_of_active_producer = |header: &BatchHeader| match last.get(&header.producer_id) {
+        Some(last) if header.is_control() => *last < header.base_offset,
+        Some(last) => *last == header.last_offset(),
+        None => false,
+    };
+    let mut pace = Throttler::new(limits.pace);
+    let mut should_continue = |bytes| {
+        pace.passed(bytes);
+        partition.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
+    };
+    // New delete horizons count from the later of the two times.
+    let doubt_ms = (partition.now_ms() - expiry_ms).max(0);
+    let rules = Rules {
+        now_ms: expiry_ms,
+        delete_retention_ms: log.config().delete_retention_ms.saturating_add(doubt_ms),
+        open_in_snapshots: &partition.open_in_snapshots(dirty_range.upto),
+        peers_compacted_upto,
+        is_aborted: &is_aborted,
+        is_last_of_active_producer: &is_last_of_active_producer,
+    };
+    let memory = limits.memory;
+    let owns_directory = partition.directory_owner();
+    let cleaned = log.compact(&mut CompactionJob {
+        dirty_range,
+        rules,
+        memory,
+        owns_directory,
+        should_continue: &mut should_continue,
+    })?;
+    match aborted.into_inner() {
+        Some(Err(error)) => Err(error),
+        _ => Ok(cleaned),
     }
+}
 
-    /// The last stable offset, on a leader or a follower, but no further than a checkpoint can cover.
-    fn stable_upto(&self) -> Option<i64> {
-        let offsets = self.offsets().or_else(|_| self.follower_offsets()).ok()?;
-        // The last stable offset is never below the log start offset, even if an open transaction is.
-        (offsets.last_stable > offsets.log_start).then(|| offsets.last_stable.min(offsets.high_watermark - 1))
-    }
+/// The last stable offset, on a leader or a follower, but no further than a checkpoint can cover.
+fn stable_upto(partition: &Partition) -> Option<i64> {
+    let offsets = partition.offsets().or_else(|_| partition.follower_offsets()).ok()?;
+    // The last stable offset is never below the log start offset, even if an open transaction is.
+    (offsets.last_stable > offsets.log_start).then(|| offsets.last_stable.min(offsets.high_watermark - 1))
 }
 
 #[cfg(test)]

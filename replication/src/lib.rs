@@ -15,15 +15,14 @@
 //! openraft elects leaders, orders entries and commits them. This crate controls durability (`Flusher`), checks Raft's
 //! guarantees at run time (`Invariants`), and handles offsets, producer state and acks (`Partition`, `Completion`).
 //!
-//! | modules, in reading order | contents |
+//! | modules, from the bottom up | contents |
 //! | --- | --- |
-//! | [`partition`] | local replicas: appends, reads, producer state |
-//! | [`raft`] | openraft adapters |
-//! | [`storage`] | group commit, delayed segment writes and checkpoints |
-//! | [`workers`] | the threads that run the partitions |
-//! | [`metadata`] | replicated cluster state, the controller and its client |
+//! | [`workers`], `net` | the threads that run the partitions; TCP and TLS |
+//! | [`metadata`], `appends`, [`raft`] | replicated cluster state; producer state and append results; Raft's types |
+//! | [`partition`] | local replicas: appends, reads, group commit |
 //! | `peers` | connections between nodes |
 //! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
+//! | `controller` | changes of the metadata, from any node |
 //! | [`cluster`] | control loops: elections, placement, reconfiguration, repair |
 //! | `cleaner`, `retention` | compaction and retention |
 //! | [`node`] | the public facade, which starts all of the above |
@@ -86,7 +85,7 @@ use std::{
 pub use cleaner::CompactionStats;
 pub use cluster::dispatch::ClientHandler;
 pub use cluster::elections::NotMoved;
-pub use cluster::elections::unclean::{Loss, NotElected, UNCLEAN_EPOCH_STEP, UncleanElection};
+pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
 pub use cluster::reconfiguration::{Quorum, QuorumReplica};
 pub use context::events::{Event, GroupStats};
 pub use error::ReplicationError;
@@ -97,7 +96,7 @@ pub use membership::heartbeat::Leader;
 pub use node::Node;
 pub use options::{ClusterOptions, NodeOptions, Tuning};
 pub use partition::key_files::SealedSegment;
-pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
+pub use partition::{Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::cancellation::Cancellation;
 pub use supervisor::supervise;
 pub use workers::Worker;
@@ -107,6 +106,8 @@ pub use self::appends::producers::{ProducerPosition, VerificationGuard};
 #[doc(hidden)]
 pub use self::fuzz::peer_frames as fuzz_peer_frames;
 pub use self::net::{PeerEncryption, Stream};
+pub use self::partition::election::UNCLEAN_EPOCH_STEP;
+pub use self::partition::readers::FetchWaiter;
 pub use self::partition::storage::flusher::FlusherStats;
 pub use self::partition::storage::space::DiskSpace;
 

@@ -14,8 +14,8 @@
 //! Successive images share their unchanged parts in memory (persistent data structures). So adding a topic costs about
 //! the same with ten topics as with ten thousand.
 //!
-//! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
-//! reaches it from any node. [`access`] has users, ACLs and quotas, [`catalog`] schedules,
+//! `context::metadata_store` holds the log and the current image, and `controller` makes changes.
+//! [`access`] has users, ACLs and quotas, [`catalog`] schedules,
 //! [`definitions`] the objects of AMQP, and [`features`] the feature levels.
 
 pub mod access;
@@ -44,9 +44,7 @@ use uuid::Uuid;
 
 pub(crate) use self::record::MetadataRecord;
 use self::{access::Access, features::FeatureLevels};
-#[cfg(test)]
-use crate::tests::planted::{self, Bug};
-use crate::{Partition, ReplicationError, Waiting};
+use crate::{ReplicationError, Waiting};
 
 /// The metadata topic's name, which also names its directory.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -64,7 +62,7 @@ pub(crate) const REWRITE_RECORDS: Threshold<usize> = Threshold::new("metadata re
 /// records.
 pub(crate) const REWRITE_BATCH: Threshold<usize> = Threshold::new("metadata rewrite batch", 1..=500);
 /// Number of bytes of the log to read at a time.
-const READ_CHUNK_BYTES: Threshold<usize> = Threshold::new("metadata read", 1..=1 << 20);
+pub(crate) const READ_CHUNK_BYTES: Threshold<usize> = Threshold::new("metadata read", 1..=1 << 20);
 /// Number of producer IDs allocated per record.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
 /// Placeholder for a node that has no metadata replica ID yet.
@@ -518,42 +516,16 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Updates the image to the replica's applied offset. On the leader, the image is then complete. If the log start
-    /// offset has passed the image's next offset, the image may have missed deletions. In that case it is rebuilt from
-    /// the log start, but stays as it is until the replica has applied the whole rewrite that begins there.
-    ///
-    /// # Errors
-    /// The log cannot be read, or has records that this version does not know. The image cannot be used then.
-    pub(crate) fn catch_up(&mut self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
-        let Some(applied) = partition.applied_offsets()? else { return Ok(()) };
-        if applied.start > self.next_offset {
-            // A leader has applied all that was committed.
-            let is_complete = partition.offsets().is_ok_and(|led| led.high_watermark <= applied.end)
-                || partition.rewrite_end(applied.start).is_some_and(|end| end <= applied.end);
-            test_hook! { let is_complete = is_complete || planted::has(Bug::PartialImage); }
-            if !is_complete {
-                coverage::mark_if("a running node has a part of a metadata rewrite", || {
-                    self.next_offset > 0 && applied.end > applied.start
-                });
-                return Ok(());
-            }
-            coverage::mark_if("a running node rebuilds its image after a metadata snapshot", || {
-                self.next_offset > 0
-            });
-            let static_settings = Arc::clone(&self.static_settings);
-            *self = Self { next_offset: applied.start, static_settings, ..Self::default() };
-        }
-        while self.next_offset < applied.end {
-            let slices = partition.read_applied(self.next_offset, READ_CHUNK_BYTES.get(), applied.end)?;
-            if slices.is_empty() {
-                break;
-            }
-            self.apply_slices(slices)?;
-        }
-        Ok(())
+    /// Empties the image, to rebuild it from the rewrite at `offset`.
+    pub(crate) fn restart_at(&mut self, offset: i64) {
+        *self = Self {
+            next_offset: offset,
+            static_settings: Arc::clone(&self.static_settings),
+            ..Self::default()
+        };
     }
 
-    fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
+    pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
         // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
         let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(slices) {

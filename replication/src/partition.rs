@@ -17,9 +17,11 @@
 //! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
 //! | `trim` | moves the log start offset |
-//! | `replica`, `status` | callbacks from Raft; queries that also work on a follower |
-//! | [`completion`], `unsent` | append results; batches cached for followers |
-//! | `producers`, `rejections`, `saved_producers`, `aborted` | idempotence and transactions |
+//! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
+//! | `storage`, `files` | group commit, segment writes and checkpoints, for all replicas of the node |
+//! | `marks`, `status`, `leader_status`, `election` | role and watermarks; queries that also work on a follower |
+//! | `local_acks`, `readers`, `unsent` | who waits: producers, consumers and followers |
+//! | `saved_producers`, `aborted` | idempotence and transactions |
 //! | `changes` | which replicas have changed their leadership or ISR |
 //! | `key_files` | storage for the broker's key index |
 //! | `compacted` | how a follower copies compacted entries |
@@ -32,9 +34,13 @@ pub(crate) mod changes;
 mod compacted;
 mod corruption;
 pub(crate) mod election;
+mod files;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;
+pub(crate) mod leader_status;
+mod local_acks;
 mod marks;
+pub(crate) mod readers;
 #[cfg(test)]
 mod rebuild;
 mod recover;
@@ -47,14 +53,7 @@ pub mod storage;
 mod trim;
 pub(crate) mod unsent;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    path::PathBuf,
-    sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering},
-    },
-};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
 use log_store::{
@@ -65,31 +64,27 @@ use log_store::{
     producer_state::Producer,
 };
 use openraft::{Raft, async_runtime::WatchReceiver};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use self::{
-    aborted::ClosedSegments,
+    aborted::SegmentEnds,
     adapters::state_machine::StateMachine,
     append::Submit,
     changes::Changes,
+    corruption::Damage,
+    election::Election,
+    files::FileState,
     hibernation::Hibernation,
+    leader_status::LeaderStatus,
+    local_acks::LocalAcks,
     marks::{Marks, Role},
+    readers::{FetchWaiter, Readers},
     restart::Restart,
     storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
     unsent::Unsent,
 };
-#[cfg(test)]
-use crate::tests::planted::{self, Bug};
-use crate::{
-    ReplicationError,
-    appends::{
-        completion::{Appended, Ticket},
-        producers::Producers,
-    },
-    lock,
-    raft::entry::TypeConfig,
-};
+use crate::{ReplicationError, appends::producers::Producers, lock, raft::entry::TypeConfig};
 
 /// Which records consumers can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,13 +131,6 @@ pub struct ReadOutcome {
     pub aborted: Option<Vec<(i64, i64)>>,
 }
 
-/// A fetch that waits for records. [`Partition::wait`] registers it, and any advance of a watermark wakes it.
-#[derive(Debug, Default)]
-pub struct FetchWaiter {
-    /// Notified when a watched partition changes.
-    pub wake: Notify,
-}
-
 /// What retention removed from a partition.
 #[derive(Debug)]
 pub(crate) struct Expired {
@@ -162,6 +150,11 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) state: &'a GroupState,
     /// Whether this is an internal topic, written only by the broker.
     pub(crate) internal: bool,
+    pub(crate) host: Host,
+}
+
+/// The resources of the node that a replica uses.
+pub(crate) struct Host {
     /// The flush queue shared by all partitions on the same Tokio runtime.
     pub(crate) lane: Arc<Lane>,
     /// Free space of the data disk.
@@ -178,94 +171,41 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) changes: Arc<Changes>,
 }
 
-/// A local replica of a partition.
-pub struct Partition {
+struct Identity {
     topic: Arc<str>,
     topic_id: Uuid,
     index: i32,
     replica: ReplicaId,
     /// Whether this is an internal topic, written only by the broker.
     internal: bool,
+}
+
+/// A local replica of a partition.
+pub struct Partition {
+    id: Identity,
+    host: Host,
     /// `None` if recovery found the log corrupt. Replaced when the replica restarts after a full disk.
     log: ArcSwapOption<Log>,
-    lane: Arc<Lane>,
-    space: Arc<Space>,
-    now: Arc<dyn Fn() -> i64 + Send + Sync>,
-    max_batch_bytes: usize,
-    /// The channel on which this replica asks to be restarted after it was stopped, for example by a full disk.
-    restart_requests: mpsc::UnboundedSender<ReplicaId>,
-    restart: Restart,
+    backlog: Backlog,
+    files: FileState,
     /// This mutex is held across validating and submitting an append, so that batches reach Raft in validation order.
     /// It is also held while the replica starts or stops serving.
     submit: Mutex<Submit>,
     /// The Raft handle. Unlike `submit`, it is set whether or not this replica leads. It is `None` while no Raft task
     /// is running.
     raft_handle: Mutex<Option<RaftHandle>>,
-    hibernation: Hibernation,
-    producers: Arc<Mutex<Producers>>,
     marks: Mutex<Marks>,
-    waiters: Mutex<Vec<Weak<FetchWaiter>>>,
-    /// `acks=1` appends waiting for local durability, in index order.
-    local: Mutex<VecDeque<(u64, Appended, Ticket)>>,
+    producers: Arc<Mutex<Producers>>,
+    segment_ends: SegmentEnds,
+    local_acks: LocalAcks,
     unsent: Mutex<Unsent>,
-    backlog: Backlog,
-    /// Cached aborted transactions of closed segments, for `read_committed` fetches.
-    closed: ClosedSegments,
-    /// Start offsets of the segments in which no batch has been applied yet. When the first batch of such a segment is
-    /// applied, the producer state is written to a file.
-    segment_starts: Mutex<VecDeque<i64>>,
-    files: Arc<Files>,
-    /// Whether the directory still belongs to this replica. The mutex must be held while writing index files, for two
-    /// reasons. Two threads write these files, and a later replica of the same partition reuses their paths.
-    owns_directory: Mutex<bool>,
-    /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.
-    covered: AtomicI64,
-    /// Set after a segment write failed. The flusher then drops all of this replica's queued appends.
-    broken: AtomicBool,
-    /// Files that failed to read, with their errors.
-    unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
-    repeated_reads: Mutex<corruption::RepeatedReads>,
-    /// The node's logs of changed replicas.
-    changes: Arc<Changes>,
-    /// On the leader: the ISR as a bitmask, in replica assignment order.
-    in_sync: AtomicU32,
-    /// On the leader: the commit status, a `Commits` value stored as `u8`.
-    commits: AtomicU8,
-    candidacy: crate::cluster::elections::Candidacy,
-    takeover: self::election::Takeover,
-    /// Set if this replica's log conflicts with the leader's log. This replica may then hold acknowledged records that
-    /// no other replica has.
-    has_diverged: AtomicBool,
-    /// When a consumer last read from this replica as a follower, in milliseconds since the epoch.
-    follower_read_ms: AtomicI64,
-    /// See [`Partition::keep_from`].
-    unfinished_from: AtomicI64,
+    leader_status: LeaderStatus,
+    election: Election,
+    readers: Readers,
+    hibernation: Hibernation,
+    damage: Damage,
+    restart: Restart,
 }
-
-/// Whether a leader is committing its entries promptly. Set by the progress watchdog and reset by each commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Commits {
-    Timely,
-    /// An entry has been uncommitted for at least half a second.
-    Late,
-    /// An entry has been uncommitted for seconds although a majority is reachable. Another replica may take over as
-    /// leader.
-    Stuck,
-}
-
-/// A file that could not be read.
-#[derive(Debug)]
-struct Unreadable {
-    reason: String,
-    /// Whether the data is lost, as opposed to a transient error.
-    is_lost: bool,
-}
-
-/// A follower counts as having consumers for this long after a read.
-const FOLLOWER_READERS_MS: i64 = 60_000;
-
-/// The errno for a disk I/O error.
-const EIO: i32 = 5;
 
 /// A replica's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,32 +223,32 @@ pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 
 impl std::fmt::Debug for Partition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.topic, self.index)
+        write!(f, "{}-{}", self.id.topic, self.id.index)
     }
 }
 
 impl Partition {
     pub fn topic(&self) -> &Arc<str> {
-        &self.topic
+        &self.id.topic
     }
 
     pub fn topic_id(&self) -> Uuid {
-        self.topic_id
+        self.id.topic_id
     }
 
     /// Whether this is an internal topic, which may use the reserved disk space.
     pub(crate) fn is_internal(&self) -> bool {
-        self.internal
+        self.id.internal
     }
 
     /// The runtime of the partition's Raft task. Work that follows each append is cheapest there.
     pub fn runtime(&self) -> &crate::Worker {
-        self.lane.runtime()
+        self.host.lane.runtime()
     }
 
     /// The partition index within the topic.
     pub fn index(&self) -> i32 {
-        self.index
+        self.id.index
     }
 
     /// Reads up to `max_bytes` of whole batches, starting at `offset`. Returns only batches that are visible at the
@@ -340,7 +280,7 @@ impl Partition {
         isolation: Isolation,
         waiting: Waiting,
     ) -> Result<ReadOutcome, ReplicationError> {
-        self.follower_read_ms.store(self.now_ms(), Ordering::Relaxed);
+        self.readers.note_follower_read(self.now_ms());
         self.read_within(self.follower_offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
     }
 
@@ -350,7 +290,7 @@ impl Partition {
 
     /// Whether this is a follower whose records no consumer, cleaner or new coordinator is likely to read.
     pub(crate) fn is_unread(&self) -> bool {
-        !self.internal
+        !self.id.internal
             && self.has_remote_leader()
             && !self.has_follower_readers()
             && !self.log().is_read_by_key()
@@ -358,8 +298,7 @@ impl Partition {
 
     /// Whether consumers have recently read from this replica as a follower.
     pub(crate) fn has_follower_readers(&self) -> bool {
-        let read_ms = self.follower_read_ms.load(Ordering::Relaxed);
-        read_ms != 0 && self.now_ms() - read_ms < FOLLOWER_READERS_MS
+        self.readers.has_follower_reads(|| self.now_ms())
     }
 
     fn read_within(
@@ -455,11 +394,7 @@ impl Partition {
     /// and by the deletion of the topic. Register first, then read, so that no change in between is missed. Dropping the
     /// waiter ends the registration.
     pub fn wait(&self, waiter: &Arc<FetchWaiter>) {
-        let mut waiters = lock(&self.waiters);
-        if waiters.len() == waiters.capacity() {
-            waiters.retain(|waiter| waiter.strong_count() > 0);
-        }
-        waiters.push(Arc::downgrade(waiter));
+        self.readers.add(waiter);
     }
 
     /// The first record at or above `timestamp`: (offset, its timestamp, its leader epoch). Reads files: call it from a
@@ -499,13 +434,6 @@ impl Partition {
         Ok(end_offset_for(&self.log().terms(), offsets.log_end, epoch))
     }
 
-    /// Describes the read errors and corruption found since startup, if any.
-    pub fn corruption(&self) -> Option<String> {
-        let unreadable = lock(&self.unreadable);
-        (!unreadable.is_empty())
-            .then(|| unreadable.values().map(|it| it.reason.as_str()).collect::<Vec<_>>().join("; "))
-    }
-
     /// The total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
         self.log.load().as_ref().map_or(0, |log| log.size())
@@ -525,30 +453,6 @@ impl Partition {
     /// The log, or `None` if recovery found it corrupt.
     pub(crate) fn open_log(&self) -> Option<Arc<Log>> {
         self.log.load_full()
-    }
-
-    /// Returns a mutex whose value says whether the partition directory still belongs to this replica. All code except
-    /// the flusher must hold the mutex while changing files in the directory.
-    pub(crate) fn directory_owner(&self) -> &Mutex<bool> {
-        &self.owns_directory
-    }
-
-    /// The offset up to which a checkpoint that begins now covers whole segments, if its log ends in the segment with
-    /// base offset `last_segment`. A segment counts only if a committed batch follows it. No truncation can then replace
-    /// its batches or end in it, and recovery does not apply them again.
-    pub(crate) fn coverable(&self, last_segment: i64) -> i64 {
-        test_hook! { if planted::has(Bug::UncommittedCovered) { return last_segment; } }
-        last_segment.min(lock(&self.marks).high_watermark - 1)
-    }
-
-    /// Records that a checkpoint is complete. `offset` comes from [`Partition::coverable`].
-    pub(crate) fn covered(&self, offset: i64) {
-        self.covered.store(offset, Ordering::Release);
-    }
-
-    /// Batches below this offset were synced to their segments by a checkpoint and are never replayed from the WAL.
-    pub(crate) fn covered_upto(&self) -> i64 {
-        self.covered.load(Ordering::Acquire)
     }
 
     /// The state of all known idempotent producers, sorted by producer ID.
@@ -594,7 +498,7 @@ impl Partition {
     /// For a topic whose retention waits for groups: lets the next retention check delete records below `offset`.
     /// Without this call, it deletes nothing.
     pub fn keep_from(&self, offset: i64) {
-        self.unfinished_from.store(offset, Ordering::Relaxed);
+        self.readers.set_unfinished(offset);
     }
 
     /// The total size of the segments that have records at or after `offset`.

@@ -1,7 +1,7 @@
-//! Adapters between openraft and this crate.
+//! The Raft types of this crate. `partition::adapters` connects them to a replica.
 //!
-//! `entry` defines the types. `log`, `state_machine`, `transport` and `runtime` implement openraft's traits, and `snapshot`
-//! encodes snapshots. [`invariants`] checks Raft's safety properties at run time.
+//! `entry` defines the entries, `transport` carries requests, `runtime` runs openraft's tasks, and `snapshot` encodes
+//! snapshots. [`invariants`] checks Raft's safety properties at run time.
 pub(crate) mod entry;
 pub mod invariants;
 pub(crate) mod merged;

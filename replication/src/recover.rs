@@ -27,6 +27,7 @@ use uuid::Uuid;
 
 use crate::{
     NodeOptions, PeerEncryption, ReplicationError,
+    cluster::elections::unclean::lead_alone,
     context::NodeContext,
     metadata::{
         BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
@@ -336,7 +337,7 @@ async fn take_over_cluster(
         let reason = "this node was catching up, and its metadata is incomplete: name another survivor first";
         return Err(ReplicationError::Rejected(reason.to_owned()));
     }
-    context.metadata.lead_alone().await?;
+    lead_alone(&context.metadata).await?;
     let (image, own) = (context.store.advance()?, context.node_id());
     let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
     let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
@@ -362,7 +363,7 @@ async fn take_over_cluster(
         let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
         if matches!(outcome, Outcome::Served | Outcome::Complete | Outcome::Empty) {
             match here.filter(|it| it.is_online()) {
-                Some(here) => here.lead_alone().await?,
+                Some(here) => lead_alone(&here).await?,
                 None => outcome = Outcome::Corrupt,
             }
         }

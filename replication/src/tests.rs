@@ -42,7 +42,7 @@ use crate::{
     ReplicationError, Tuning, Waiting,
     metadata::{BrokerInfo, MetadataError, NewTopic},
     partition::{
-        PartitionSetup,
+        Host, PartitionSetup,
         adapters::{log::RaftLog, state_machine::StateMachine},
         replicas::FileDisposition,
         storage::flusher::{AfterDurable, Work},
@@ -301,13 +301,15 @@ impl Node {
         let setup = PartitionSetup {
             state: &state,
             internal: false,
-            lane,
-            space: Arc::clone(&self.context.space),
-            now: Arc::clone(&self.context.options.now),
-            files: Arc::clone(self.context.flusher.files()),
-            max_batch_bytes: usize::MAX,
-            restart_requests: mpsc::unbounded_channel().0,
-            changes: Arc::default(),
+            host: Host {
+                lane,
+                space: Arc::clone(&self.context.space),
+                now: Arc::clone(&self.context.options.now),
+                files: Arc::clone(self.context.flusher.files()),
+                max_batch_bytes: usize::MAX,
+                restart_requests: mpsc::unbounded_channel().0,
+                changes: Arc::default(),
+            },
         };
         let partition = Partition::new(setup, log).unwrap();
         self.context.flusher.add_partition(&partition);

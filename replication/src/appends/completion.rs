@@ -6,14 +6,10 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
-use openraft::raft::ClientWriteResult;
 use tokio::sync::oneshot;
 
 use super::producers::Producers;
-use crate::{
-    ReplicationError, lock,
-    raft::entry::{Applied, TypeConfig},
-};
+use crate::{ReplicationError, lock};
 
 /// When an append is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,15 +145,6 @@ impl Ticket {
             }
         }
         std::mem::replace(&mut self.completion, Completion::Discard).complete(Err(error.clone()));
-    }
-
-    /// Completes a write that was waiting to be committed, using the result from openraft.
-    pub(crate) fn finish_write(self, result: ClientWriteResult<TypeConfig>) {
-        match result.map(|response| response.data) {
-            Ok(Applied::Appended(appended)) => self.succeed(appended),
-            Ok(other) => self.fail(&ReplicationError::Storage(format!("a batch was applied as {other:?}"))),
-            Err(_) => self.fail(&ReplicationError::NotLeader),
-        }
     }
 }
 

@@ -14,11 +14,11 @@
 //! Raft groups. A node counts as down for a group only if no majority of that group's nodes can reach it, so a single broken link
 //! deposes no leader.
 //!
-//! `scan` chooses the replicas to check. `candidate` runs one election, and `takeover` tracks the winner's progress.
+//! `scan` chooses the replicas to check. `candidate` runs one election.
 //! `balance` restores preferred leaders, and `unclean` recovers partitions that have lost their majority.
 
 mod balance;
-mod candidate;
+pub(crate) mod candidate;
 mod scan;
 pub(crate) mod unclean;
 
@@ -33,8 +33,8 @@ use futures_util::{StreamExt, future::join_all, stream};
 use log_store::{ReplicaId, Threshold, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
+pub(crate) use self::balance::balance_leaders;
 use self::scan::Scan;
-pub(crate) use self::{balance::balance_leaders, candidate::Candidacy};
 use super::placement::NodeState;
 use crate::{
     Partition,
@@ -378,8 +378,8 @@ impl Elections {
                 match is_unreachable {
                     // The transfer target is unreachable, so it may have won the election without this node knowing. Do
                     // not campaign against it.
-                    true => partition.step_down().await,
-                    false => partition.step_down_and_campaign().await,
+                    true => candidate::step_down(&partition).await,
+                    false => candidate::step_down_and_campaign(&partition).await,
                 }
             }
         };
@@ -424,7 +424,7 @@ impl Elections {
     /// Starts an election on a local replica at its leader's request.
     pub(crate) async fn take_over(&self, replica: ReplicaId) {
         if let Some(partition) = self.context.replicas.by_replica(replica) {
-            partition.start_election().await;
+            candidate::start_election(&partition).await;
         }
     }
 }
@@ -456,9 +456,10 @@ impl ElectionQueue {
         if !is_needed() {
             return None;
         }
-        let later_term =
-            partition.pre_vote(elections.context.peer_transport.as_deref()?).await.filter(|_| is_needed())?;
-        let has_campaigned = partition.campaign(later_term).await;
+        let later_term = candidate::pre_vote(&partition, elections.context.peer_transport.as_deref()?)
+            .await
+            .filter(|_| is_needed())?;
+        let has_campaigned = candidate::campaign(&partition, later_term).await;
         has_campaigned.then_some(partition)
     }
 }
@@ -506,7 +507,7 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
             let members = elections.members(&image, &partition);
             let nodes: Vec<i32> = members.iter().map(|(node, _)| *node).collect();
             let Some(need) = elections.needs_election(&partition, &nodes) else { continue };
-            let (vote, step) = (partition.vote(), partition.takeover().step());
+            let (vote, step) = (partition.vote(), partition.election().step());
             // If another replica has campaigned or won, restart the election timer so that the other replica has time
             // to take over.
             let is_same =

@@ -11,11 +11,15 @@ use arc_swap::ArcSwap;
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError,
     controller::producer_ids::{Entropy, ProducerIdAllocator},
     lock,
-    metadata::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, delta, features},
+    metadata::{
+        Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, READ_CHUNK_BYTES, delta, features,
+    },
 };
 
 /// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
@@ -53,7 +57,7 @@ impl MetadataStore {
         entropy: Entropy,
     ) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
-        image.catch_up(&metadata)?;
+        catch_up(&mut image, &metadata)?;
         test_hook! { crate::tests::cluster::rare::images::check(&image, &metadata); }
         Ok(Self {
             metadata,
@@ -101,7 +105,7 @@ impl MetadataStore {
         let before = self.image();
         let mut image = (*before).clone();
         let mut log_start = -1;
-        while let Err(error) = image.catch_up(&self.metadata) {
+        while let Err(error) = catch_up(&mut image, &self.metadata) {
             // Another thread may have applied a trim or a snapshot during the read.
             let ReplicationError::OffsetOutOfRange { start, .. } = error else { return Err(error) };
             if std::mem::replace(&mut log_start, start) == start {
@@ -224,4 +228,38 @@ impl MetadataStore {
     pub(crate) fn commit_latency(&self) -> Duration {
         Duration::from_micros(self.commit_micros.load(Ordering::Relaxed))
     }
+}
+
+/// Updates the image to the replica's applied offset. On the leader, the image is then complete. If the log start
+/// offset has passed the image's next offset, the image may have missed deletions. In that case it is rebuilt from
+/// the log start, but stays as it is until the replica has applied the whole rewrite that begins there.
+///
+/// # Errors
+/// The log cannot be read, or has records that this version does not know. The image cannot be used then.
+fn catch_up(image: &mut MetadataImage, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
+    let Some(applied) = partition.applied_offsets()? else { return Ok(()) };
+    if applied.start > image.next_offset {
+        // A leader has applied all that was committed.
+        let is_complete = partition.offsets().is_ok_and(|led| led.high_watermark <= applied.end)
+            || partition.rewrite_end(applied.start).is_some_and(|end| end <= applied.end);
+        test_hook! { let is_complete = is_complete || planted::has(Bug::PartialImage); }
+        if !is_complete {
+            coverage::mark_if("a running node has a part of a metadata rewrite", || {
+                image.next_offset > 0 && applied.end > applied.start
+            });
+            return Ok(());
+        }
+        coverage::mark_if("a running node rebuilds its image after a metadata snapshot", || {
+            image.next_offset > 0
+        });
+        image.restart_at(applied.start);
+    }
+    while image.next_offset < applied.end {
+        let slices = partition.read_applied(image.next_offset, READ_CHUNK_BYTES.get(), applied.end)?;
+        if slices.is_empty() {
+            break;
+        }
+        image.apply_slices(slices)?;
+    }
+    Ok(())
 }

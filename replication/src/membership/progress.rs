@@ -30,7 +30,7 @@ use crate::{
     context::selection::Subset,
     metadata::NO_REPLICA,
     node_progress::STALLED_CHECKS,
-    partition::{Commits, Health},
+    partition::{Health, leader_status::Commits},
     tasks,
 };
 

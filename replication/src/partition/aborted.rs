@@ -4,7 +4,7 @@
 //! are stored in the `.snapshot` file for that segment's end offset. The file is loaded on first use.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     ops::Range,
     sync::{Arc, Mutex},
 };
@@ -22,7 +22,7 @@ use crate::{ReplicationError, lock};
 
 /// Transaction state at the end of a closed segment.
 #[derive(Clone, Debug)]
-pub(super) struct Closed {
+struct Closed {
     /// The transactions whose abort markers are in the segment.
     aborted: Arc<[EndedTransaction]>,
     /// The first offset of the earliest transaction still open at the segment's end.
@@ -31,13 +31,44 @@ pub(super) struct Closed {
 
 impl Closed {
     /// Moves the closed segment's aborted transactions out of the producer state.
-    pub(super) fn take(state: &mut ProducerState) -> Self {
+    fn take(state: &mut ProducerState) -> Self {
         Self { first_unstable: state.first_unstable_offset(), aborted: state.begin_segment().into() }
     }
 }
 
-/// Keyed by segment end offset.
-pub(super) type ClosedSegments = Mutex<BTreeMap<i64, Closed>>;
+/// The offsets at which one segment ends and the next begins. Each is pending until the batch there is applied. The
+/// producer state is then written to a file, and the segment before it is closed.
+#[derive(Default)]
+pub(super) struct SegmentEnds {
+    pending: Mutex<VecDeque<i64>>,
+    /// A cache for `read_committed` fetches.
+    closed: Mutex<BTreeMap<i64, Closed>>,
+}
+
+impl SegmentEnds {
+    pub(super) fn add(&self, offset: i64) {
+        lock(&self.pending).push_back(offset);
+    }
+
+    /// Whether the batch at `offset`, which is being applied, begins a segment. `close` must follow then.
+    pub(super) fn reach(&self, offset: i64) -> bool {
+        lock(&self.pending).pop_front_if(|end| *end <= offset).is_some()
+    }
+
+    pub(super) fn close(&self, offset: i64, producers: &mut ProducerState) {
+        lock(&self.closed).insert(offset, Closed::take(producers));
+    }
+
+    pub(super) fn truncate(&self, next_offset: i64) {
+        lock(&self.pending).retain(|end| *end < next_offset);
+    }
+
+    /// Forgets what lies below `offset`, because the producer state has been replaced.
+    pub(super) fn restart_at(&self, offset: i64) {
+        lock(&self.closed).clear();
+        lock(&self.pending).retain(|end| *end >= offset);
+    }
+}
 
 impl Partition {
     /// Returns the aborted transactions that overlap `range`, as (producer ID, first offset), sorted by offset. The
@@ -88,7 +119,7 @@ impl Partition {
             log.segments().into_iter().map(|it| it.base_offset).chain(log.purged().map(|(_, offset)| offset));
         let mut open = Vec::new();
         for offset in offsets.filter(|offset| *offset < end) {
-            let bytes = self.files.producer_snapshot(&self.directory(), offset).unwrap_or_default();
+            let bytes = self.host.files.producer_snapshot(&self.directory(), offset).unwrap_or_default();
             // No state is rebuilt from a snapshot that is missing or corrupt.
             let state = ProducerState::from_snapshot(&bytes, 0).unwrap_or_default();
             open.extend(
@@ -100,7 +131,7 @@ impl Partition {
     }
 
     fn closed_at(&self, end: i64, waiting: Waiting) -> Result<Option<Closed>, ReplicationError> {
-        if let Some(known) = lock(&self.closed).get(&end) {
+        if let Some(known) = lock(&self.segment_ends.closed).get(&end) {
             return Ok(Some(known.clone()));
         }
         if waiting == Waiting::Never {
@@ -113,10 +144,10 @@ impl Partition {
         };
         // `producers_at` ignores the Raft term, so 0 is a placeholder.
         let at = Boundary { log_id: LogId { term: 0, index: first - 1 }, next_offset: end };
-        let mut state = producers_at(at, &self.directory(), &log, &self.files, self.now_ms())?;
+        let mut state = producers_at(at, &self.directory(), &log, &self.host.files, self.now_ms())?;
         let read = Closed::take(&mut state);
         coverage::mark_if("aborted transactions are loaded from a snapshot", || !read.aborted.is_empty());
-        let mut closed = lock(&self.closed);
+        let mut closed = lock(&self.segment_ends.closed);
         let gone = closed.keys().take_while(|end| **end <= log.log_start()).count();
         (0..gone).for_each(|_| _ = closed.pop_first());
         closed.insert(end, read.clone());

@@ -23,7 +23,7 @@ use crate::{
         producers::{Admission, VerificationGuard},
     },
     lock,
-    raft::entry::{Proposal, Responder},
+    raft::entry::{Proposal, Responder, finish_write},
     tasks,
 };
 
@@ -78,7 +78,7 @@ impl Proposals {
             std::mem::swap(&mut *lock(&self.queued), &mut taken);
             for Proposed { partition, raft_handle, batch, ticket } in taken.drain(..) {
                 let (ticket, responder) = match ticket.acks() {
-                    Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
+                    Acks::All => (None, Some(Responder::new(ticket, finish_write))),
                     Acks::None | Acks::Leader => (Some(ticket), None),
                 };
                 // The Raft task's queue has no limit, so this does not wait. If the task has exited, the ticket is
@@ -154,14 +154,14 @@ impl Partition {
         let acks = if acks == Acks::Leader && self.is_alone() { Acks::All } else { acks };
         let mut ticket = Ticket::new(completion, acks);
         // Internal topics (offsets, metadata) may use the reserved space.
-        if !self.internal
-            && let Err(error) = self.space.admit()
+        if !self.id.internal
+            && let Err(error) = self.host.space.admit()
         {
             self.note_rejection(&batch.header());
             return ticket.fail(&error);
         }
-        if batch.size() > self.max_batch_bytes {
-            let (bytes, limit) = (batch.size(), self.max_batch_bytes);
+        if batch.size() > self.host.max_batch_bytes {
+            let (bytes, limit) = (batch.size(), self.host.max_batch_bytes);
             return ticket.fail(&ReplicationError::BatchTooLarge { bytes, limit });
         }
         let Some(submit) = self.lock_submit(leader_epoch) else {
@@ -253,7 +253,7 @@ impl Partition {
 
     /// Queues a batch for the Raft task.
     pub(super) fn propose(self: &Arc<Self>, raft_handle: &RaftHandle, batch: RecordBatch, ticket: Ticket) {
-        self.lane.proposals().push(Proposed {
+        self.host.lane.proposals().push(Proposed {
             partition: Arc::clone(self),
             raft_handle: raft_handle.clone(),
             batch,
@@ -275,7 +275,7 @@ impl Partition {
             return ticket.fail(&error);
         }
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(tasks::boxed(async move {
+        self.host.lane.runtime().spawn(tasks::boxed(async move {
             let leads = this.confirm_leadership().await.is_ok();
             let leads = leads && led.is_some() && lock(&this.marks).leading == led;
             ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });

@@ -1,4 +1,4 @@
-//! Tracks, on a follower, a new leader's progress toward its first commit.
+//! What a replica knows of an election in progress: its own campaign, and the winner's progress toward its first commit.
 //!
 //! A new leader serves clients, and is announced, only after its first commit. Before that commit, openraft finds the
 //! end of each follower's log by a binary search, with one round trip per step. With a long log and busy nodes, the
@@ -6,32 +6,75 @@
 //! So the follower restarts its election timeout whenever the search advances. This happens only a few times per term,
 //! and never after the term's first commit.
 
-use std::sync::Mutex;
+use std::sync::{
+    Mutex,
+    atomic::{AtomicBool, Ordering},
+};
 
+use log_store::LogId;
 use openraft::raft::AppendEntriesRequest;
 
+use super::Partition;
 use crate::{
     lock,
-    raft::entry::{TypeConfig, from_raft},
+    raft::entry::{TypeConfig, from_raft, to_raft},
 };
+
+/// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
+/// missed. Clients remember the epochs of those elections, so the new epoch must jump past them.
+pub const UNCLEAN_EPOCH_STEP: u64 = 1 << 16;
 
 /// A new leader's progress as this follower sees it: (term, index). The index is the highest log index that the leader
 /// has probed on this follower. It becomes `u64::MAX` once the leader has committed an entry in its term.
 pub(crate) type Step = (u64, u64);
 
 #[derive(Default)]
-pub(crate) struct Takeover(Mutex<Step>);
+pub(crate) struct Election {
+    /// The replica's vote cannot show this, because it changes only after it has been persisted.
+    is_campaigning: AtomicBool,
+    step: Mutex<Step>,
+}
 
-impl Takeover {
+impl Election {
+    /// Returns false if the replica is campaigning already.
+    pub(crate) fn begin_campaign(&self) -> bool {
+        !self.is_campaigning.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn end_campaign(&self) {
+        self.is_campaigning.store(false, Ordering::Relaxed);
+    }
+
     pub(crate) fn observe(&self, request: &AppendEntriesRequest<TypeConfig>) {
         let term = request.vote.leader_id.term;
         let has_committed = request.leader_commit.as_ref().is_some_and(|it| from_raft(it).term == term);
         let index = if has_committed { u64::MAX } else { request.prev_log_id.map_or(0, |it| it.index) };
-        let mut step = lock(&self.0);
+        let mut step = lock(&self.step);
         *step = (term, index).max(*step);
     }
 
     pub(crate) fn step(&self) -> Step {
-        *lock(&self.0)
+        *lock(&self.step)
+    }
+}
+
+impl Partition {
+    pub(crate) fn election(&self) -> &Election {
+        &self.election
+    }
+
+    /// Whether to grant a pre-vote to a candidate whose log ends at `last`. The candidate's log must be at least as up
+    /// to date as this replica's. If the logs are equal, this replica must not be campaigning itself. Nothing else is
+    /// checked here.
+    pub(super) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
+        let last = last.map(to_raft);
+        let own = self.log().last_log_id().map(to_raft);
+        last > own || last == own && !self.election.is_campaigning.load(Ordering::Relaxed)
+    }
+
+    /// Whether this partition may ever have had an unclean election. Every unclean election raises the leader epoch by
+    /// `UNCLEAN_EPOCH_STEP`, so an epoch below that value rules one out.
+    pub fn had_unclean_election(&self) -> bool {
+        self.vote().is_some_and(|vote| vote.term >= UNCLEAN_EPOCH_STEP)
     }
 }

@@ -141,7 +141,7 @@ impl Partition {
     pub(crate) fn start_waking(self: &Arc<Self>) -> JoinHandle<()> {
         self.hibernation.note_use();
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(tasks::boxed(async move {
+        self.host.lane.runtime().spawn(tasks::boxed(async move {
             let mut next = this.hibernation.next.lock().await;
             let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
             let leads = matches!(*lock(&this.submit), Submit::Hibernating(_));
@@ -163,7 +163,7 @@ impl Partition {
     async fn resume_appends(self: Arc<Self>) {
         let Some(raft_handle) = self.raft_handle() else { return };
         self.hibernation.is_waking.store(true, SeqCst);
-        self.lane.note_waking();
+        self.host.lane.note_waking();
         while timeout(WAKE_TIMEOUT, self.reached_majority(&raft_handle)).await.is_err() {
             let Submit::Hibernating(waiting) = &mut *lock(&self.submit) else { break };
             waiting.drain(..).for_each(|(_, ticket)| ticket.fail(&ReplicationError::NotLeader));
@@ -209,7 +209,7 @@ impl Partition {
         let marks = lock(&self.marks);
         let follows = matches!(marks.role, Role::Waiting)
             && !marks.alone
-            && marks.vote.is_some_and(|vote| vote.committed && vote.node != self.replica.0);
+            && marks.vote.is_some_and(|vote| vote.committed && vote.node != self.id.replica.0);
         (follows || matches!(marks.role, Role::Serving))
             && marks.applied.is_some()
             && [marks.durable, self.log().last_log_id()] == [marks.applied; 2]
@@ -273,7 +273,7 @@ impl Partition {
     /// Waits until the queued writes are durable. Returns `false` if the flusher has stopped.
     pub(crate) async fn flushed(&self) -> bool {
         let (sender, written) = oneshot::channel();
-        self.lane.push(Work::barrier(self.replica, sender));
+        self.host.lane.push(Work::barrier(self.id.replica, sender));
         written.await.is_ok()
     }
 

@@ -41,7 +41,7 @@ impl Partition {
     }
 
     pub fn has_disk_space(&self) -> bool {
-        self.space.admit().is_ok()
+        self.host.space.admit().is_ok()
     }
 
     /// # Errors
@@ -56,7 +56,7 @@ impl Partition {
     pub fn write_key_file(&self, segment: &SealedSegment, content: &[u8]) -> io::Result<()> {
         let owns_directory = lock(self.directory_owner());
         let log = self.open_log().filter(|_| *owns_directory).ok_or(io::ErrorKind::NotFound)?;
-        self.space.admit().map_err(io::Error::other)?;
+        self.host.space.admit().map_err(io::Error::other)?;
         let path = log.key_file(segment.base_offset);
         write_cache_file(log.disk(), &path, content)?;
         if log.segments().iter().all(|it| it.base_offset != segment.base_offset) {

@@ -26,7 +26,8 @@ impl Partition {
             .filter(|it| it.base_offset > start)
             .filter_map(|segment| {
                 let index = segment.first_index.filter(|index| *index <= applied.index)?;
-                let state = decode(&self.files.producer_snapshot(&self.directory(), segment.base_offset)?)?;
+                let state =
+                    decode(&self.host.files.producer_snapshot(&self.directory(), segment.base_offset)?)?;
                 Some((segment.base_offset, index, state))
             });
         let replay = |(offset, index, state)| (offset, replayed(state, &log, index, applied, 0).unwrap());

@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering},
-    },
+    sync::{Arc, Mutex},
 };
 
 use arc_swap::ArcSwapOption;
@@ -13,7 +10,7 @@ use log_store::{GroupState, Log, LogId, Threshold, coverage, log::EntryHead, pro
 use openraft::StoredMembership;
 
 use super::{
-    Partition, PartitionSetup,
+    Identity, Partition, PartitionSetup,
     aborted::marker_at,
     marks::{Boundary, Marks, Role},
     saved_producers,
@@ -35,7 +32,7 @@ impl Partition {
     /// # Errors
     /// The recovered state cannot be decoded, or the log cannot be read.
     pub(crate) fn new(setup: PartitionSetup<'_>, log: Arc<Log>) -> Result<Arc<Self>, ReplicationError> {
-        let (marks, producers) = recovered(setup.state, &log, &setup.files, (setup.now)())?;
+        let (marks, producers) = recovered(setup.state, &log, &setup.host.files, (setup.host.now)())?;
         Ok(Self::assemble(setup, Some(log), marks, producers))
     }
 
@@ -52,55 +49,32 @@ impl Partition {
         marks: Marks,
         producers: Producers,
     ) -> Arc<Self> {
-        let PartitionSetup {
-            state,
-            internal,
-            lane,
-            space,
-            files,
-            now,
-            max_batch_bytes,
-            restart_requests,
-            changes,
-        } = setup;
+        let PartitionSetup { state, internal, host } = setup;
         Arc::new(Self {
-            topic: Arc::from(state.topic.as_str()),
-            topic_id: state.topic_id,
-            index: state.partition,
-            replica: state.replica,
-            internal,
+            id: Identity {
+                topic: Arc::from(state.topic.as_str()),
+                topic_id: state.topic_id,
+                index: state.partition,
+                replica: state.replica,
+                internal,
+            },
+            host,
             log: ArcSwapOption::new(log),
-            lane,
-            space,
-            now,
-            max_batch_bytes,
-            restart_requests,
-            submit: Mutex::default(),
-            raft_handle: Mutex::new(None),
-            hibernation: Default::default(),
-            producers: Arc::new(Mutex::new(producers)),
             marks: Mutex::new(marks),
-            waiters: Mutex::default(),
-            local: Mutex::default(),
-            unsent: Mutex::default(),
+            producers: Arc::new(Mutex::new(producers)),
             backlog: Default::default(),
-            segment_starts: Mutex::default(),
-            closed: Mutex::default(),
-            files,
-            owns_directory: Mutex::new(true),
-            covered: AtomicI64::new(0),
-            broken: AtomicBool::new(false),
-            unreadable: Mutex::default(),
-            repeated_reads: Mutex::default(),
-            changes,
-            in_sync: AtomicU32::new(u32::MAX),
+            files: Default::default(),
+            submit: Default::default(),
+            raft_handle: Default::default(),
+            segment_ends: Default::default(),
+            local_acks: Default::default(),
+            unsent: Default::default(),
+            leader_status: Default::default(),
+            election: Default::default(),
+            readers: Default::default(),
+            hibernation: Default::default(),
+            damage: Default::default(),
             restart: Default::default(),
-            commits: Default::default(),
-            candidacy: Default::default(),
-            takeover: Default::default(),
-            has_diverged: AtomicBool::new(false),
-            follower_read_ms: AtomicI64::new(0),
-            unfinished_from: AtomicI64::new(0),
         })
     }
 
@@ -109,7 +83,7 @@ impl Partition {
     /// # Errors
     /// As [`Partition::new`], or the replica has been stopped for good meanwhile.
     pub(crate) fn reopen(&self, state: &GroupState, log: Arc<Log>) -> Result<(), ReplicationError> {
-        let (marks, producers) = recovered(state, &log, &self.files, self.now_ms())?;
+        let (marks, producers) = recovered(state, &log, &self.host.files, self.now_ms())?;
         let mut current = lock(&self.marks);
         if let Some(error) = current.role.error().filter(|_| current.role.is_final()) {
             return Err(error);
@@ -117,10 +91,9 @@ impl Partition {
         *current = marks;
         drop(current);
         *lock(&self.producers) = producers;
-        lock(&self.segment_starts).clear();
-        lock(&self.closed).clear();
+        self.segment_ends.restart_at(i64::MAX);
         self.log.store(Some(log));
-        self.broken.store(false, Ordering::Release);
+        self.restart.resume_writing();
         Ok(())
     }
 }

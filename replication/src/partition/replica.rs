@@ -1,25 +1,22 @@
 //! Callbacks from the Raft log storage and state machine into the partition: votes, appends, durability, commits,
 //! snapshots and shutdown.
 
-use std::{
-    ops::Range,
-    sync::{Arc, atomic::Ordering},
-    task::Waker,
-};
+use std::{ops::Range, sync::Arc, task::Waker};
 
 use bytes::Bytes;
 use log_store::{
-    Log, LogId, LogStoreError, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage,
-    producer_state::ProducerState, wal::WalRecord,
+    Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage, producer_state::ProducerState,
+    wal::WalRecord,
 };
 use openraft::{EmptyNode, Membership, StoredMembership};
 use tokio::sync::oneshot;
 
 use super::{
-    Commits, EIO, Partition, PartitionKey, RaftHandle, Unreadable,
-    aborted::{Closed, marker_at},
+    Partition, PartitionKey, RaftHandle,
+    aborted::marker_at,
     append::Submit,
     changes::Changed,
+    leader_status::Commits,
     marks::{Boundary, Marks, Role, epoch_of},
     recover::producers_at,
     storage::{
@@ -47,11 +44,11 @@ use crate::{
 
 impl Partition {
     pub(crate) fn replica(&self) -> ReplicaId {
-        self.replica
+        self.id.replica
     }
 
     pub(crate) fn key(&self) -> PartitionKey {
-        (self.topic_id, self.index)
+        (self.id.topic_id, self.id.index)
     }
 
     /// The log.
@@ -63,28 +60,12 @@ impl Partition {
         self.log.load_full().expect("a partition without a log has no Raft task and is offline")
     }
 
-    /// Calls `write` only if the partition directory still belongs to this replica. `write` writes files that are
-    /// derived from the log.
-    pub(crate) fn in_directory<T>(&self, write: impl FnOnce(&Log) -> T) -> Option<T> {
-        let owns = lock(&self.owns_directory);
-        owns.then(|| write(&self.log()))
-    }
-
-    /// Called when the replica's files are about to be removed. From now on nothing is written to the directory, and the
-    /// files are closed except for reads that have already begun.
-    pub(crate) fn leave_directory(&self) {
-        *lock(&self.owns_directory) = false;
-        if let Some(log) = &*self.log.load() {
-            log.close();
-        }
-    }
-
     pub(crate) fn lane(&self) -> &Arc<Lane> {
-        &self.lane
+        &self.host.lane
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
-        (self.now)()
+        (self.host.now)()
     }
 
     /// The Raft handle, if a Raft task is running.
@@ -121,7 +102,7 @@ impl Partition {
 
     /// Records the initial voters of a new Raft group.
     pub(crate) fn starts_with(&self, voters: &[ReplicaId]) {
-        lock(&self.marks).alone = voters == [self.replica];
+        lock(&self.marks).alone = voters == [self.id.replica];
     }
 
     /// Whether the log has never had an entry, so the Raft group is uninitialized.
@@ -169,7 +150,7 @@ impl Partition {
         let deposed = {
             let mut marks = lock(&self.marks);
             marks.invariants.vote(vote)?;
-            let kept = marks.leading.is_some_and(|term| term == vote.term && vote.node == self.replica.0);
+            let kept = marks.leading.is_some_and(|term| term == vote.term && vote.node == self.id.replica.0);
             marks.leading.is_some() && !kept
         };
         if deposed {
@@ -182,7 +163,7 @@ impl Partition {
     pub(crate) fn vote_saved(&self, vote: Vote) {
         let mut marks = lock(&self.marks);
         marks.vote = Some(vote);
-        if vote.committed && vote.node == self.replica.0 && !marks.role.is_final() {
+        if vote.committed && vote.node == self.id.replica.0 && !marks.role.is_final() {
             marks.leading = Some(vote.term);
         }
         drop(marks);
@@ -200,14 +181,14 @@ impl Partition {
         ticket: Option<Ticket>,
     ) -> Result<(), Violation> {
         if starts_segment && batch.base_offset() > 0 {
-            lock(&self.segment_starts).push_back(batch.base_offset());
+            self.segment_ends.add(batch.base_offset());
         }
         let log_start = {
             let mut marks = lock(&self.marks);
             marks.invariants.entry(log_id, batch.header().crc)?;
             if !marks.alone && marks.leading == Some(log_id.term) {
                 let followers = marks.membership.nodes().count().saturating_sub(1);
-                lock(&self.unsent).keep(log_id, batch, followers, self.lane.unsent_budget());
+                lock(&self.unsent).keep(log_id, batch, followers, self.host.lane.unsent_budget());
             }
             marks.log_start
         };
@@ -252,7 +233,7 @@ impl Partition {
     fn await_durable(&self, log_id: LogId, appended: Appended, ticket: Ticket) {
         let marks = lock(&self.marks);
         match marks.role.error() {
-            None => lock(&self.local).push_back((log_id.index, appended, ticket)),
+            None => self.local_acks.add(log_id.index, appended, ticket),
             Some(error) => {
                 drop(marks);
                 ticket.fail(&error);
@@ -263,7 +244,7 @@ impl Partition {
     /// Called before a membership entry is appended. The new membership takes effect as soon as the entry is appended,
     /// even if the entry is not committed.
     pub(crate) fn before_append_membership(&self, membership: &Membership<u64, EmptyNode>) {
-        if membership.voter_ids().any(|voter| voter != self.replica.0) {
+        if membership.voter_ids().any(|voter| voter != self.id.replica.0) {
             lock(&self.marks).alone = false;
         }
     }
@@ -282,19 +263,14 @@ impl Partition {
             marks.durable = marks.durable.max(Some(last));
             marks.durable_end = marks.durable_end.max(next_offset);
         }
-        let mut local = lock(&self.local);
-        while local.front().is_some_and(|(index, ..)| *index <= last.index) {
-            if let Some((_, appended, ticket)) = local.pop_front() {
-                ticket.succeed(appended);
-            }
-        }
+        self.local_acks.succeed_through(last.index);
         Ok(())
     }
 
     /// Called when the log has been truncated after `last`.
     pub(crate) fn cut(&self, last: Option<LogId>, next_offset: i64) {
-        lock(&self.local).retain(|(index, ..)| last.is_some_and(|last| *index <= last.index));
-        lock(&self.segment_starts).retain(|start| *start < next_offset);
+        self.local_acks.truncate(last);
+        self.segment_ends.truncate(next_offset);
         let mut marks = lock(&self.marks);
         marks.invariants.cut(last);
         marks.durable = last;
@@ -307,7 +283,7 @@ impl Partition {
         let durable = (marks.alone && marks.leading.is_some()).then_some(marks.durable);
         marks.invariants.commit(committed, durable)?;
         marks.committed = committed;
-        self.lane.note_commit();
+        self.host.lane.note_commit();
         Ok(())
     }
 
@@ -342,7 +318,7 @@ impl Partition {
                     Payload::Skipped => Applied::Nothing,
                     Payload::Blank => {
                         let offset = marks.high_watermark;
-                        marks.begin_term(self.topic_id, offset);
+                        marks.begin_term(self.id.topic_id, offset);
                         Applied::Nothing
                     }
                     Payload::Membership(membership) => {
@@ -350,7 +326,7 @@ impl Partition {
                         // those batches.
                         self.forget_unsent(log_id.index);
                         has_new_members = true;
-                        marks.alone = membership.voter_ids().all(|voter| voter == self.replica.0);
+                        marks.alone = membership.voter_ids().all(|voter| voter == self.id.replica.0);
                         marks.membership = StoredMembership::new(Some(to_raft(log_id)), membership);
                         Applied::Nothing
                     }
@@ -384,7 +360,7 @@ impl Partition {
             let is_waiting = matches!(marks.role, Role::Waiting);
             removed = serves && (has_new_members || is_waiting) && {
                 let mut voters = marks.membership.voter_ids().peekable();
-                voters.peek().is_some() && !voters.any(|it| it == self.replica.0)
+                voters.peek().is_some() && !voters.any(|it| it == self.id.replica.0)
             };
             serves &= is_waiting;
         }
@@ -401,7 +377,7 @@ impl Partition {
         for (completion, appended) in joined {
             Completion::complete(completion, Ok(appended));
         }
-        self.wake();
+        self.readers.wake();
         Ok(())
     }
 
@@ -414,28 +390,28 @@ impl Partition {
             if !marks.alone {
                 lock(&self.producers).elected();
             }
-            self.in_sync.store(u32::MAX, Ordering::Relaxed);
+            self.leader_status.begin_term();
             *submit = self.raft_handle().map_or(Submit::Closed, Submit::Open);
             coverage::mark_if("a leader inherits an open transaction", || marks.unstable.is_some());
             (marks.role, marks.epoch) = (Role::Serving, epoch_of(term));
         }
-        tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
+        tracing::debug!(partition = ?self, replica = %self.id.replica, end = ?self.log().last_log_id(), "serves");
         self.note_change();
     }
 
     /// Tells peers and control loops to look at this replica again. Call this after the change.
     pub(crate) fn note_change(&self) {
-        self.changes.announced.note(self.as_changed());
+        self.host.changes.announced.note(self.as_changed());
         self.note_local_change();
     }
 
     /// Like [`Partition::note_change`], for a change that does not concern peers.
     pub(super) fn note_local_change(&self) {
-        self.changes.local.note(self.as_changed());
+        self.host.changes.local.note(self.as_changed());
     }
 
     fn as_changed(&self) -> Changed {
-        Changed { replica: self.replica, topic: self.topic_id, partition: self.index }
+        Changed { replica: self.id.replica, topic: self.id.topic_id, partition: self.id.index }
     }
 
     fn apply_batch<'a>(
@@ -455,14 +431,14 @@ impl Partition {
             log_start: marks.log_start,
             log_append_time: log_append_time(header),
         };
-        if lock(&self.segment_starts).pop_front_if(|start| *start <= header.base_offset).is_some() {
+        if self.segment_ends.reach(header.base_offset) {
             let producers = producers.get_or_insert_with(|| lock(&self.producers));
-            self.files.write_producer_snapshot(
+            self.host.files.write_producer_snapshot(
                 &self.directory(),
                 header.base_offset,
                 producers.to_snapshot(),
             );
-            lock(&self.closed).insert(header.base_offset, Closed::take(producers.committed_mut()));
+            self.segment_ends.close(header.base_offset, producers.committed_mut());
         }
         if header.is_control() {
             let marker = marker_at(&self.log(), log_id);
@@ -486,39 +462,16 @@ impl Partition {
             return;
         }
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(tasks::boxed(async move {
+        self.host.lane.runtime().spawn(tasks::boxed(async move {
             this.close_below(log_start);
             this.release().await;
         }));
     }
 
-    /// The ISR as a bitmask, in replica assignment order.
-    pub(crate) fn in_sync(&self) -> u32 {
-        self.in_sync.load(Ordering::Relaxed)
-    }
-
-    /// Updates the ISR bitmask.
-    pub(crate) fn set_in_sync(&self, replicas: u32) {
-        if self.in_sync.swap(replicas, Ordering::Relaxed) != replicas {
-            self.note_change();
-        }
-    }
-
-    /// Wakes the waiting fetches.
-    fn wake(&self) {
-        lock(&self.waiters).retain(|waiter| match waiter.upgrade() {
-            Some(waiter) => {
-                waiter.wake.notify_one();
-                true
-            }
-            None => false,
-        });
-    }
-
     /// Stops serving and switches to `role`. All pending appends fail with the error that corresponds to `role`. They
     /// fail before any watermark moves.
     pub(super) fn leave(&self, role: Role) {
-        tracing::debug!(partition = ?self, replica = %self.replica, ?role, "stopped serving");
+        tracing::debug!(partition = ?self, replica = %self.id.replica, ?role, "stopped serving");
         let error = role.error().unwrap_or(ReplicationError::NotLeader);
         let before = {
             let mut submit = lock(&self.submit);
@@ -537,16 +490,13 @@ impl Partition {
             waiting.into_iter().for_each(|(_, ticket)| ticket.fail(&error));
         }
         lock(&self.unsent).clear();
-        let local = std::mem::take(&mut *lock(&self.local));
-        for (_, _, ticket) in local {
-            ticket.fail(&error);
-        }
+        self.local_acks.fail_all(&error);
         let joined = lock(&self.producers).lose_in_flight();
         coverage::mark_if("a retry waits for a batch whose leader is deposed", || !joined.is_empty());
         for completion in joined {
             completion.complete(Err(error.clone()));
         }
-        self.wake();
+        self.readers.wake();
     }
 
     /// Takes the partition offline after a storage failure or invariant violation. All later requests get a storage
@@ -556,78 +506,12 @@ impl Partition {
         self.leave(Role::Failed(reason.to_owned()));
     }
 
-    /// Takes the replica offline because its log contradicts the leader's log or violates an invariant. The replica's
-    /// files are never deleted automatically.
-    pub(crate) fn diverge(&self, violation: &Violation) {
-        self.has_diverged.store(true, Ordering::Release);
-        self.fail(&violation.to_string());
-    }
-
-    pub(crate) fn has_diverged(&self) -> bool {
-        self.has_diverged.load(Ordering::Acquire)
-    }
-
     /// Stops the partition because a segment is shorter than it should be, so appending would leave a hole in the file.
     /// The partition does not restart automatically, although it would after a full disk.
     pub(crate) fn corrupt(&self, reason: &str) {
         if self.stop_writing(Role::Failed(reason.to_owned())) {
             tracing::error!(partition = ?self, reason, "partition is offline: nothing more is written to it");
         }
-    }
-
-    /// Stops the Raft task and makes the flusher drop this replica's queued appends and completions. Returns `false` if
-    /// already stopped.
-    pub(super) fn stop_writing(&self, role: Role) -> bool {
-        if self.broken.swap(true, Ordering::AcqRel) {
-            return false;
-        }
-        self.leave(role);
-        if let Some(raft_handle) = self.raft_handle() {
-            // Shutting down unblocks callers that are waiting on the Raft task.
-            self.lane.runtime().spawn(tasks::boxed(async move {
-                let _ = raft_handle.shutdown().await;
-            }));
-        }
-        true
-    }
-
-    /// Verifies the batch CRCs of a segment; later reads of a corrupt batch fail. The callback receives each batch's
-    /// size and returns `false` to stop early.
-    pub(crate) fn check_segment(&self, segment: i64, should_continue: impl FnMut(usize) -> bool) {
-        let Some(log) = self.log.load_full() else { return };
-        if let Err(error) = log.scrub(segment, should_continue) {
-            self.read_failed(error);
-        }
-    }
-
-    /// Converts the error of a read that found a corrupt or unreadable file. Logs it once for each file.
-    pub(crate) fn read_failed(&self, error: LogStoreError) -> ReplicationError {
-        if let LogStoreError::Corrupt { path, .. } | LogStoreError::Io { path, .. } = &error {
-            let reason = error.to_string();
-            let is_lost = match &error {
-                LogStoreError::Io { source, .. } => {
-                    source.kind() == std::io::ErrorKind::NotFound || source.raw_os_error() == Some(EIO)
-                }
-                _ => true,
-            };
-            let unreadable = Unreadable { reason: reason.clone(), is_lost };
-            let before = lock(&self.unreadable).insert(path.clone(), unreadable);
-            if before.is_none_or(|before| is_lost && !before.is_lost) {
-                self.note_change();
-                self.files.corruption.notify_one();
-                tracing::error!(
-                    partition = ?self,
-                    reason,
-                    "records cannot be read: fetches of these records will fail; other records are still served"
-                );
-            }
-        }
-        error.into()
-    }
-
-    /// Whether a write into a segment failed.
-    pub(crate) fn is_broken(&self) -> bool {
-        self.broken.load(Ordering::Acquire)
     }
 
     /// Stops the partition because its topic was deleted.
@@ -678,24 +562,20 @@ impl Partition {
         let keep = move |log: &Log| {
             let bytes = match received_producers {
                 Some(bytes) => bytes,
-                None => {
-                    producers_at(at, &this.directory(), log, &this.files, this.now_ms())?.to_snapshot().into()
-                }
+                None => producers_at(at, &this.directory(), log, &this.host.files, this.now_ms())?
+                    .to_snapshot()
+                    .into(),
             };
-            let kept = this.files.keep_producer_snapshot(&this.directory(), at.next_offset, &bytes);
+            let kept = this.host.files.keep_producer_snapshot(&this.directory(), at.next_offset, &bytes);
             kept.map_err(|error| ReplicationError::Storage(error.to_string()))
         };
         let this = Arc::clone(self);
         // Run on the background worker, because this blocks on the disk.
-        self.files.add(Job::Run(Box::new(move |_| {
+        self.host.files.add(Job::Run(Box::new(move |_| {
             // The receiver may have been dropped.
             let _ = sender.send(this.in_directory(keep).unwrap_or(Err(ReplicationError::TopicDeleted)));
         })));
         kept.await.unwrap_or(Err(ReplicationError::Stopping))
-    }
-
-    pub(super) fn directory(&self) -> String {
-        format!("{}-{}", self.topic, self.index)
     }
 
     /// The last snapshot with the producer state attached, for sending to a follower.
@@ -708,7 +588,8 @@ impl Partition {
         }
         if let Some(log_id) = snapshot.log_id {
             let at = Boundary { log_id, next_offset: snapshot.next_offset };
-            let mut producers = producers_at(at, &self.directory(), &self.log(), &self.files, self.now_ms())?;
+            let mut producers =
+                producers_at(at, &self.directory(), &self.log(), &self.host.files, self.now_ms())?;
             // The follower may get the rest of the log from another leader, which has compacted the markers away.
             producers.close_ended(lock(&self.producers).committed_mut());
             snapshot.producers = producers.to_snapshot().into();
@@ -731,8 +612,8 @@ impl Partition {
                 .map_err(std::io::Error::other)?,
         };
         self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
-        let replica = self.replica;
-        coverage::mark_if("a snapshot replaces a replica's log", || !self.internal && !self.is_blank());
+        let replica = self.id.replica;
+        coverage::mark_if("a snapshot replaces a replica's log", || !self.id.internal && !self.is_blank());
         coverage::mark_if("a new replica starts from a snapshot", || self.is_blank());
         coverage::mark_if("a snapshot has an open transaction", || known.first_unstable_offset().is_some());
         let (sender, durable) = oneshot::channel();
@@ -743,21 +624,21 @@ impl Partition {
         } else {
             let next_offset = contents.next_offset;
             let mut files = self.log().install(last, next_offset).map_err(std::io::Error::other)?;
-            let kept = self.files.snapshot_path(&self.directory(), next_offset);
+            let kept = self.host.files.snapshot_path(&self.directory(), next_offset);
             files.retain(|file| *file != kept);
             Work::record(
                 WalRecord::Installed { replica, log_id: last, snapshot, next_offset },
                 AfterDurable::Remove(files, sender),
             )
         };
-        self.lane.push(work);
+        self.host.lane.push(work);
         durable.await.map_err(|_| std::io::Error::other("the flusher stopped"))?;
         // Hold the lock, so that no fetch combines the new transaction state with the old offsets.
         let mut marks = lock(&self.marks);
         marks.unstable = known.first_unstable_offset();
-        lock(&self.closed).clear();
+        self.segment_ends.restart_at(contents.next_offset);
         *lock(&self.producers) = Producers::from_committed(known);
-        lock(&self.segment_starts).retain(|start| *start >= contents.next_offset);
+
         self.installed(&mut marks, contents);
         Ok(())
     }

@@ -44,7 +44,7 @@ use self::{
     removal::Leaving,
 };
 use super::{
-    PartitionKey, PartitionSetup,
+    Host, PartitionKey, PartitionSetup,
     adapters::{network::Peers, throttle::Throttle},
     changes::{ChangeLog, Changes},
     storage::{
@@ -446,13 +446,15 @@ impl Replicas {
         PartitionSetup {
             state,
             internal: topic == METADATA_TOPIC || self.options.internal_topics.contains(&topic),
-            lane: Arc::clone(self.lane(state)),
-            space: Arc::clone(&self.space),
-            now: Arc::clone(&self.options.now),
-            files: Arc::clone(self.flusher.files()),
-            max_batch_bytes: self.flusher.max_batch_bytes(),
-            restart_requests: self.restart_requests.clone(),
-            changes: Arc::clone(&self.changes),
+            host: Host {
+                lane: Arc::clone(self.lane(state)),
+                space: Arc::clone(&self.space),
+                now: Arc::clone(&self.options.now),
+                files: Arc::clone(self.flusher.files()),
+                max_batch_bytes: self.flusher.max_batch_bytes(),
+                restart_requests: self.restart_requests.clone(),
+                changes: Arc::clone(&self.changes),
+            },
         }
     }
 

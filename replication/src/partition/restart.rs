@@ -22,6 +22,8 @@ const CRASH_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Restart {
+    /// Set after a segment write failed. The flusher then drops all of this replica's queued appends.
+    is_broken: AtomicBool,
     /// An append has requested a restart that has not been attempted yet.
     is_requested: AtomicBool,
     /// A background task is waiting to request a restart.
@@ -29,6 +31,12 @@ pub(super) struct Restart {
     /// Failed attempts since the last successful one.
     failures: AtomicU32,
     crashes: Mutex<Vec<Instant>>,
+}
+
+impl Restart {
+    pub(super) fn resume_writing(&self) {
+        self.is_broken.store(false, Ordering::Release);
+    }
 }
 
 impl Partition {
@@ -84,7 +92,7 @@ impl Partition {
     pub(crate) fn reject(&self) -> ReplicationError {
         if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
             // The send fails only during shutdown.
-            let _ = self.restart_requests.send(self.replica);
+            let _ = self.host.restart_requests.send(self.id.replica);
         }
         self.rejection()
     }
@@ -127,9 +135,9 @@ impl Partition {
             return;
         }
         let (space, restart_requests, replica) =
-            (Arc::clone(&self.space), self.restart_requests.clone(), self.replica);
+            (Arc::clone(&self.host.space), self.host.restart_requests.clone(), self.id.replica);
         let is_scheduled = Arc::clone(&self.restart.is_scheduled);
-        self.lane.runtime().spawn(tasks::boxed(async move {
+        self.host.lane.runtime().spawn(tasks::boxed(async move {
             tokio::select! {
                 () = space.freed() => {
                     is_scheduled.store(false, Ordering::Release);
@@ -138,5 +146,26 @@ impl Partition {
                 () = restart_requests.closed() => {}
             }
         }));
+    }
+
+    /// Stops the Raft task and makes the flusher drop this replica's queued appends and completions. Returns `false` if
+    /// already stopped.
+    pub(super) fn stop_writing(&self, role: Role) -> bool {
+        if self.restart.is_broken.swap(true, Ordering::AcqRel) {
+            return false;
+        }
+        self.leave(role);
+        if let Some(raft_handle) = self.raft_handle() {
+            // Shutting down unblocks callers that are waiting on the Raft task.
+            self.host.lane.runtime().spawn(tasks::boxed(async move {
+                let _ = raft_handle.shutdown().await;
+            }));
+        }
+        true
+    }
+
+    /// Whether a write into a segment failed.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.restart.is_broken.load(Ordering::Acquire)
     }
 }

@@ -48,14 +48,14 @@ impl Partition {
         }
         marks.producers_saved = applied.index;
         let mut bytes = Vec::new();
-        [self.replica.0, applied.term, applied.index].into_iter().for_each(|number| bytes.put_u64(number));
+        [self.id.replica.0, applied.term, applied.index].into_iter().for_each(|number| bytes.put_u64(number));
         bytes.put_i64(marks.high_watermark);
         bytes.extend(lock(&self.producers).to_snapshot());
         let this = Arc::clone(self);
         Some(Job::Run(Box::new(move |_| {
             bytes.put_u32(crc32c(&bytes));
             if let Some(Err(error)) =
-                this.in_directory(|_| this.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes))
+                this.in_directory(|_| this.host.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes))
             {
                 tracing::debug!(%error, partition = ?this, "failed to save the producer state; it will be rebuilt from batch headers");
             }

@@ -1,12 +1,6 @@
 //! Queries on a replica's leadership, membership and applied state, for both leaders and followers.
 
-use std::{
-    cmp,
-    collections::BTreeSet,
-    ops::Range,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{cmp, collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use log_store::{ControlEntry, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
@@ -14,7 +8,7 @@ use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::a
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
-    Commits, Health, Offsets, Partition,
+    Health, Offsets, Partition,
     marks::{Role, epoch_of},
 };
 use crate::{
@@ -23,7 +17,7 @@ use crate::{
     lock,
     metadata::TopicInfo,
     raft::{
-        entry::{Committed, Payload, Proposal, Responder, TypeConfig, from_raft},
+        entry::{Committed, Payload, Proposal, Responder, TypeConfig, finish_write, from_raft},
         invariants::Violation,
     },
     tasks,
@@ -77,9 +71,10 @@ impl Partition {
     pub fn replicas_in_sync(&self, topic: &TopicInfo) -> usize {
         let in_sync = self.in_sync();
         let counts = |(place, replica): &(usize, &ReplicaId)| {
-            **replica == self.replica || in_sync >> place & 1 == 1 && !topic.moves.joining.contains(replica)
+            **replica == self.id.replica
+                || in_sync >> place & 1 == 1 && !topic.moves.joining.contains(replica)
         };
-        topic.replicas_of(self.index).iter().enumerate().filter(counts).count()
+        topic.replicas_of(self.id.index).iter().enumerate().filter(counts).count()
     }
 
     /// Confirms leadership with a quorum (Raft ReadIndex). On success, this replica has every committed entry.
@@ -162,7 +157,7 @@ impl Partition {
         let raft_handle = self.raft_handle().ok_or(ReplicationError::NotLeader)?;
         let (sender, receiver) = oneshot::channel();
         let ticket = Ticket::new(Completion::Once(sender), Acks::All);
-        let responder = Responder::new(ticket, Ticket::finish_write);
+        let responder = Responder::new(ticket, finish_write);
         let write = raft_handle.write(Proposal::Batch { batch, ticket: None }).responder(responder);
         if write.with_leader(Committed::new(u64::from(epoch.unsigned_abs()))).await.is_err() {
             self.check(&raft_handle);
@@ -178,32 +173,6 @@ impl Partition {
         let leads = marks.leading.is_some() && !marks.alone;
         (leads && (marks.applied < self.log().last_log_id() || self.hibernation.is_waking()))
             .then_some(marks.applied)
-    }
-
-    pub(crate) fn set_commits(&self, commits: Commits) {
-        let before = self.commits.swap(commits as u8, Ordering::Relaxed);
-        if (before == Commits::Stuck as u8) != (commits == Commits::Stuck) {
-            self.note_change();
-        }
-    }
-
-    pub(crate) fn candidacy(&self) -> &crate::cluster::elections::Candidacy {
-        &self.candidacy
-    }
-
-    pub(crate) fn takeover(&self) -> &super::election::Takeover {
-        &self.takeover
-    }
-
-    /// See [`Commits::Stuck`].
-    pub(crate) fn is_stuck(&self) -> bool {
-        self.commits.load(Ordering::Relaxed) == Commits::Stuck as u8
-    }
-
-    /// Whether `follower` may be holding up a commit. Meaningful only on the leader.
-    pub(crate) fn waits_for(&self, follower: ReplicaId) -> bool {
-        let is_late = self.commits.load(Ordering::Relaxed) != Commits::Timely as u8 || self.is_waiting();
-        is_late && self.voters().contains(&follower.0)
     }
 
     /// Whether the log has entries that are not yet durable locally.
@@ -255,7 +224,7 @@ impl Partition {
     /// On the leader: each follower's approximate lag in bytes.
     pub(crate) fn bytes_behind(&self) -> Vec<(ReplicaId, u64)> {
         let (progress, _) = self.progress().unwrap_or_default();
-        let others = progress.into_iter().filter(|(replica, _)| *replica != self.replica);
+        let others = progress.into_iter().filter(|(replica, _)| *replica != self.id.replica);
         others.map(|(replica, index)| (replica, self.log().bytes_after(index))).collect()
     }
 
@@ -267,9 +236,7 @@ impl Partition {
     pub(crate) fn health(&self) -> Health {
         match lock(&self.marks).role {
             Role::Failed(_) => Health::Corrupt,
-            Role::Serving | Role::Waiting if lock(&self.unreadable).values().any(|it| it.is_lost) => {
-                Health::Corrupt
-            }
+            Role::Serving | Role::Waiting if self.damage.has_lost_data() => Health::Corrupt,
             Role::Serving | Role::Waiting => Health::Healthy,
             _ => Health::Inactive,
         }
@@ -283,12 +250,6 @@ impl Partition {
             .filter(|segment| !segment.active)
             .map(|segment| (segment.base_offset, segment.size))
             .collect()
-    }
-
-    /// Queues a background CRC check of a segment. Reads of a corrupt batch then fail, and `Partition::corruption` reports
-    /// it.
-    pub(crate) fn schedule_segment_check(self: &Arc<Self>, segment: i64) {
-        self.files.check(self, super::storage::background::Check::Segment(segment));
     }
 
     /// The current voters as known locally; empty if the Raft group is not initialized.
@@ -309,7 +270,7 @@ impl Partition {
 
     /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
-        let followers = self.followers().into_iter().flatten().filter(|it| it.replica != self.replica);
+        let followers = self.followers().into_iter().flatten().filter(|it| it.replica != self.id.replica);
         followers
             .filter(|it| it.responded.is_none_or(|at| at.elapsed() > time))
             .map(|it| it.replica)
@@ -359,7 +320,7 @@ impl Partition {
     /// Sends a heartbeat, and with it the commit index, to all followers. Does not wait.
     pub(crate) fn send_heartbeat(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        self.lane.runtime().spawn(tasks::boxed(async move {
+        self.host.lane.runtime().spawn(tasks::boxed(async move {
             let raft_handle = match this.raft_handle() {
                 Some(raft_handle) => Some(raft_handle),
                 None => this.writable().await.map(|awake| awake.clone()),

@@ -1,6 +1,6 @@
 //! Moves the log start offset, for DeleteRecords and retention, and purges the segments below it.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use log_store::{LogId, Threshold, config::LogConfig, coverage, retention::retention_start};
@@ -84,8 +84,7 @@ impl Partition {
             offsets => offsets?,
         };
         let segments = self.log().segments();
-        // Each value of `keep_from` counts once, because a group can be rewound.
-        let unfinished = self.unfinished_from.swap(0, Ordering::Relaxed);
+        let unfinished = self.readers.take_unfinished();
         let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
         let start = |config: &LogConfig| retention_start(&segments, config, end, now_ms);
         let Some(log_start) = start(config).filter(|start| *start > offsets.log_start) else {

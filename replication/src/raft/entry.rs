@@ -28,13 +28,16 @@ use openraft::{
     EmptyNode, Membership, RaftTypeConfig,
     entry::RaftPayload,
     impls::leader_id_std::LeaderId,
-    raft::responder::Responder as RaftResponder,
+    raft::{ClientWriteResult, responder::Responder as RaftResponder},
     type_config::alias::{LogIdOf, VoteOf},
     vote::{RaftLeaderId, RaftVote},
 };
 
 use super::runtime::Runtime;
-use crate::appends::completion::{Appended, Ticket};
+use crate::{
+    ReplicationError,
+    appends::completion::{Appended, Ticket},
+};
 
 /// The openraft type configuration shared by all Raft groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -328,5 +331,14 @@ where
 {
     fn on_complete(self, result: T) {
         (self.complete)(self.ticket, result);
+    }
+}
+
+/// Completes a write that was waiting to be committed, using the result from openraft.
+pub(crate) fn finish_write(ticket: Ticket, result: ClientWriteResult<TypeConfig>) {
+    match result.map(|response| response.data) {
+        Ok(Applied::Appended(appended)) => ticket.succeed(appended),
+        Ok(other) => ticket.fail(&ReplicationError::Storage(format!("a batch was applied as {other:?}"))),
+        Err(_) => ticket.fail(&ReplicationError::NotLeader),
     }
 }

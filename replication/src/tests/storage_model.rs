@@ -25,7 +25,7 @@ use crate::{
     node::Opened,
     options::NodeOptions,
     partition::{
-        PartitionSetup,
+        Host, PartitionSetup,
         adapters::log::RaftLog,
         storage::{
             flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
@@ -164,13 +164,15 @@ impl Storage {
         let setup = PartitionSetup {
             state: &state,
             internal: false,
-            lane,
-            space,
-            now: Arc::clone(&options.now),
-            files: Arc::clone(flusher.files()),
-            max_batch_bytes: usize::MAX,
-            restart_requests: mpsc::unbounded_channel().0,
-            changes: Arc::default(),
+            host: Host {
+                lane,
+                space,
+                now: Arc::clone(&options.now),
+                files: Arc::clone(flusher.files()),
+                max_batch_bytes: usize::MAX,
+                restart_requests: mpsc::unbounded_channel().0,
+                changes: Arc::default(),
+            },
         };
         let partition = Partition::new(setup, log).unwrap();
         flusher.add_partition(&partition);

@@ -37,14 +37,11 @@ use crate::{
     controller::Controller,
     membership::Membership,
     metadata::{MetadataError, NO_REPLICA, TopicInfo},
-    partition::Health,
+    partition::{Health, election::UNCLEAN_EPOCH_STEP},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
 };
 
-/// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
-/// missed. Clients remember the epochs of those elections, so the new epoch must jump past them.
-pub const UNCLEAN_EPOCH_STEP: u64 = 1 << 16;
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -148,47 +145,40 @@ fn choose<'a>(
     Ok((winner, end, loss))
 }
 
-impl Partition {
-    /// Whether this partition may ever have had an unclean election. Every unclean election raises the leader epoch by
-    /// `UNCLEAN_EPOCH_STEP`, so an epoch below that value rules one out.
-    pub fn had_unclean_election(&self) -> bool {
-        self.vote().is_some_and(|vote| vote.term >= UNCLEAN_EPOCH_STEP)
+/// Forces this replica to be its Raft group's only voter, keeping its whole log, and waits until it is leader.
+pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), ReplicationError> {
+    let failed =
+        |error: String| ReplicationError::Storage(format!("unclean election of {partition:?}: {error}"));
+    let raft_handle =
+        partition.awake().await.filter(|_| partition.is_online()).ok_or_else(|| partition.reject())?;
+    // Raft cannot change the voters without a majority. So pass the membership entry to the local Raft task in a
+    // made-up AppendEntries request, as if a leader of a later term had sent it.
+    let last = partition.log().last_log_id();
+    let term =
+        partition.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + UNCLEAN_EPOCH_STEP;
+    if i32::try_from(term + UNCLEAN_EPOCH_STEP).is_err() {
+        return Err(failed("its leader epochs are used up".to_owned()));
     }
-
-    /// Forces this replica to be its Raft group's only voter, keeping its whole log, and waits until it is leader.
-    pub(crate) async fn lead_alone(self: &Arc<Self>) -> Result<(), ReplicationError> {
-        let failed =
-            |error: String| ReplicationError::Storage(format!("unclean election of {self:?}: {error}"));
-        let raft_handle = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.reject())?;
-        // Raft cannot change the voters without a majority. So pass the membership entry to the local Raft task in a
-        // made-up AppendEntries request, as if a leader of a later term had sent it.
-        let last = self.log().last_log_id();
-        let term =
-            self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + UNCLEAN_EPOCH_STEP;
-        if i32::try_from(term + UNCLEAN_EPOCH_STEP).is_err() {
-            return Err(failed("its leader epochs are used up".to_owned()));
-        }
-        let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });
-        let own = self.replica().0;
-        let voters =
-            openraft::Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode {})]));
-        let payload = Payload::Membership(voters.map_err(|error| failed(error.to_string()))?);
-        let request = AppendEntriesRequest {
-            vote: vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true }),
-            prev_log_id: last.map(to_raft),
-            entries: vec![RaftEntry { log_id, payload }],
-            leader_commit: Some(log_id),
-        };
-        match raft_handle.append_entries(request).await.map_err(|error| failed(error.to_string()))? {
-            AppendEntriesResponse::Success => {}
-            other => return Err(failed(other.to_string())),
-        }
-        while self.is_online() && self.applied().0.is_none_or(|applied| applied.term < term) {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-        raft_handle.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
-        self.serving().await
+    let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });
+    let own = partition.replica().0;
+    let voters =
+        openraft::Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode {})]));
+    let payload = Payload::Membership(voters.map_err(|error| failed(error.to_string()))?);
+    let request = AppendEntriesRequest {
+        vote: vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true }),
+        prev_log_id: last.map(to_raft),
+        entries: vec![RaftEntry { log_id, payload }],
+        leader_commit: Some(log_id),
+    };
+    match raft_handle.append_entries(request).await.map_err(|error| failed(error.to_string()))? {
+        AppendEntriesResponse::Success => {}
+        other => return Err(failed(other.to_string())),
     }
+    while partition.is_online() && partition.applied().0.is_none_or(|applied| applied.term < term) {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    raft_handle.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
+    partition.serving().await
 }
 
 /// Runs both sides of an unclean election: the controller's side, and the side of a node that hosts a candidate
@@ -257,7 +247,7 @@ impl UncleanElections {
             if others.map(ReplicaId).any(|voter| topic.replicas_of(partition.index()).contains(&voter)) {
                 return Ok(());
             }
-            partition.lead_alone().await
+            lead_alone(&partition).await
         });
         join_all(led).await.into_iter().collect()
     }

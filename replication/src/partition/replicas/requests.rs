@@ -44,7 +44,7 @@ impl Replicas {
         let partition = self.target_replica(replica, &request.vote)?;
         let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
         self.check_leader(&partition, &request.vote, named.map(from_raft))?;
-        partition.takeover().observe(&request);
+        partition.election().observe(&request);
         if self.progress.has_withdrawn() && !request.entries.is_empty() {
             return Err(rejected("the disk or a thread is stalled".to_owned()));
         }

@@ -20,7 +20,10 @@ use super::{
 };
 use crate::{
     Acks, Completion,
-    cluster::placement::{Move, Pinning},
+    cluster::{
+        elections::candidate::step_down_and_campaign,
+        placement::{Move, Pinning},
+    },
     metadata::{Configs, MetadataError, NewTopic},
     partition::Health,
     tests::batch,
@@ -907,7 +910,7 @@ fn a_killed_replica_remembers_what_was_committed() {
             cluster.crash_node(witness, CrashKind::Killed).await;
             cluster.start_nodes(vec![lagging, restored]).await;
             if has_new_epoch {
-                cluster.wait_for_leader(0).await.step_down_and_campaign().await;
+                step_down_and_campaign(&cluster.wait_for_leader(0).await).await;
             }
             cluster.assert_serves(witness).await;
             cluster.crash_node(restored, CrashKind::Killed).await;

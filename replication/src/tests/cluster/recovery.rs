@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use super::{Cluster, CrashKind, Member, Mutation, contents, on_virtual_time, seeds, simulate_all, sleep_ms};
-use crate::{Loss, NotElected, ReplicationError, UncleanElection, lock, tests::batch};
+use crate::{
+    Loss, NotElected, ReplicationError, UncleanElection, cluster::elections::unclean::lead_alone, lock,
+    tests::batch,
+};
 
 impl Cluster {
     /// Starts five metadata voters, creates the topics on `nodes`, and writes a few records.
@@ -61,7 +64,7 @@ async fn old_majority_returns(seed: u64) -> String {
     if seed % 2 == 1 {
         // Push the old majority's term above that of the uncleanly elected leader.
         for _ in 0..2 {
-            old().next().unwrap().lead_alone().await.unwrap();
+            lead_alone(&old().next().unwrap()).await.unwrap();
         }
     }
     if seed.is_multiple_of(3) {

@@ -1,0 +1,67 @@
+//! What a replica knows of those who read it.
+
+use std::sync::{
+    Arc, Mutex, Weak,
+    atomic::{AtomicI64, Ordering},
+};
+
+use tokio::sync::Notify;
+
+use crate::lock;
+
+/// A follower counts as having consumers for this long after a read.
+const FOLLOWER_READERS_MS: i64 = 60_000;
+
+/// A fetch that waits for records. `Partition::wait` registers it, and any advance of a watermark wakes it.
+#[derive(Debug, Default)]
+pub struct FetchWaiter {
+    /// Notified when a watched partition changes.
+    pub wake: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct Readers {
+    waiters: Mutex<Vec<Weak<FetchWaiter>>>,
+    /// When a consumer last read from this replica as a follower, in milliseconds since the epoch.
+    follower_read_ms: AtomicI64,
+    /// The first offset that a group has not finished. It holds for one retention check, because a group can be rewound.
+    unfinished_from: AtomicI64,
+}
+
+impl Readers {
+    pub(super) fn add(&self, waiter: &Arc<FetchWaiter>) {
+        let mut waiters = lock(&self.waiters);
+        if waiters.len() == waiters.capacity() {
+            waiters.retain(|waiter| waiter.strong_count() > 0);
+        }
+        waiters.push(Arc::downgrade(waiter));
+    }
+
+    /// Wakes the waiting fetches.
+    pub(super) fn wake(&self) {
+        lock(&self.waiters).retain(|waiter| match waiter.upgrade() {
+            Some(waiter) => {
+                waiter.wake.notify_one();
+                true
+            }
+            None => false,
+        });
+    }
+
+    pub(super) fn note_follower_read(&self, now_ms: i64) {
+        self.follower_read_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_follower_reads(&self, now_ms: impl FnOnce() -> i64) -> bool {
+        let read_ms = self.follower_read_ms.load(Ordering::Relaxed);
+        read_ms != 0 && now_ms() - read_ms < FOLLOWER_READERS_MS
+    }
+
+    pub(super) fn set_unfinished(&self, offset: i64) {
+        self.unfinished_from.store(offset, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_unfinished(&self) -> i64 {
+        self.unfinished_from.swap(0, Ordering::Relaxed)
+    }
+}
