@@ -13,7 +13,6 @@ mod catalog;
 pub(crate) mod client;
 mod definitions;
 mod feature_levels;
-pub(crate) mod producer_ids;
 
 #[cfg(test)]
 mod tests;

@@ -23,6 +23,7 @@ pub mod catalog;
 pub mod definitions;
 pub(crate) mod delta;
 pub mod features;
+pub(crate) mod producer_ids;
 pub(crate) mod record;
 mod tombstones;
 

@@ -14,11 +14,10 @@ use tokio::time::Instant;
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    Partition, ReplicationError,
-    controller::producer_ids::{Entropy, ProducerIdAllocator},
-    lock,
+    Partition, ReplicationError, lock,
     metadata::{
         Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, READ_CHUNK_BYTES, delta, features,
+        producer_ids::{Entropy, ProducerIdAllocator},
     },
 };
 
