@@ -9,7 +9,7 @@
 //! - The second form takes a `Caller`, and can be called on any thread. It finds the leader or coordinator and runs the
 //!   first form there. It retries during a failover.
 //!
-//! Between nodes, operations travel as Kafka requests. The `remote` modules convert them.
+//! Each module here is the `api` of a folder, whose other modules are private.
 
 pub use crate::admin::api::{cluster, security};
 pub use crate::amqp::api as amqp;
