@@ -16,6 +16,7 @@ mod faults;
 mod flights;
 mod grpc;
 mod jobs;
+mod layout;
 mod limits;
 mod mqtt;
 mod operations;

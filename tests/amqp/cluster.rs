@@ -130,8 +130,7 @@ fn nodes_of_two_versions_serve_the_same_queues() {
         nodes.restart(at, StopMode::Stopped, Duration::ZERO);
         run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     };
-    // The last commit with only level 1 of amqp.version.
-    [0, 1].into_iter().for_each(|at| change_version(at, earlier(Some("9a3df3f"))));
+    [0, 1].into_iter().for_each(|at| change_version(at, earlier(Some("72b73904"))));
     let mut clients = [0, 1, 2].map(|at| connect(&urls, at));
     // Each node leads some of the queues.
     for step in 0..9 {
@@ -147,6 +146,8 @@ fn nodes_of_two_versions_serve_the_same_queues() {
         publish_delayed(&mut clients[2], &queue);
         assert_closed(clients[2].call((50, 40), &[Short(0), Text(&queue), Bits(2)]), 406, "not empty");
     }
+    // The last commit with only level 1 of amqp.version.
+    change_version(0, earlier(Some("9a3df3f")));
     let newer = || connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
     assert_closed(newer(), 406, "amqp.version");
     [0, 1].into_iter().for_each(|at| change_version(at, program()));

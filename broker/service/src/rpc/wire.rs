@@ -122,3 +122,93 @@ pub(super) fn decode_result(call: &Descriptor, frame: &[u8]) -> AnyResult {
     };
     result.ok_or(ErrorCode::NetworkException)?
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::prelude::*;
+    use serde::Deserialize;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::{broker::Broker, rpc::Call};
+
+    const IDS: [CallId; 4] =
+        [CallId::Plain(0), CallId::Nested(1, 1), CallId::AroundPartition(2, 1), CallId::Bare(0)];
+
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Echo<const FORM: usize>(PartitionId, String);
+
+    impl<const FORM: usize> Call for Echo<FORM> {
+        type Response = String;
+        const ID: CallId = IDS[FORM];
+
+        async fn handle(self, _: &Arc<Broker>, _: &Principal) -> Result<String, ServiceError> {
+            Ok(self.1)
+        }
+    }
+
+    /// Version 72b73904 encodes calls as nested enums. `Some` is variant 1.
+    #[derive(Serialize)]
+    enum Earlier<'a> {
+        Plain(PartitionId, &'a str),
+        Nested(Option<(PartitionId, &'a str)>),
+        AroundPartition(PartitionId, Option<&'a str>),
+    }
+
+    fn known() -> [&'static Descriptor; 4] {
+        [
+            Descriptor::of::<Echo<0>>(),
+            Descriptor::of::<Echo<1>>(),
+            Descriptor::of::<Echo<2>>(),
+            Descriptor::of::<Echo<3>>(),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn a_call_with_or_without_a_user_is_read_by_both_versions(topic: u128, index: i32, text: String) {
+            let partition = (Uuid::from_u128(topic), index);
+            let earlier = [
+                (KEY, Earlier::Plain(partition, &text)),
+                (KEY, Earlier::Nested(Some((partition, &text)))),
+                (KEY, Earlier::AroundPartition(partition, Some(&text))),
+                (BARE_KEY, Earlier::Plain(partition, &text)),
+            ];
+            for (id, earlier) in IDS.into_iter().zip(earlier) {
+                let frame = append(Vec::new(), &earlier);
+                prop_assert!(decode_call(&known(), &frame).unwrap().1.is_anonymous());
+                let frame = append(frame, &"ann");
+                let (call, user) = decode_call(&known(), &frame).unwrap();
+                prop_assert_eq!(call.descriptor().id, id);
+                prop_assert_eq!(call.append_to(Vec::new()), append(Vec::new(), &(partition, &text)));
+                prop_assert_eq!(encode_call(&*call, &user), frame);
+            }
+        }
+
+        #[test]
+        fn a_damaged_frame_is_rejected_or_read_as_a_whole_call(at in 0..26_usize, byte: u8, length in 0..40_usize) {
+            let mut frame = encode_call(&Echo::<2>((Uuid::max(), 300), "text".into()), &Principal::user("ann")).to_vec();
+            frame[at] = byte;
+            frame.truncate(length);
+            if let Some((call, user)) = decode_call(&known(), &frame) {
+                prop_assert!(decode_call(&known(), &encode_call(&*call, &user)).is_some());
+            }
+            prop_assert!(decode_result(known()[0], &frame).is_err());
+        }
+    }
+
+    #[test]
+    fn results_are_read_by_both_versions() {
+        let [plain, .., bare] = known();
+        let error = ErrorCode::NotController;
+        for earlier in [Ok("done"), Err((error.number(), "why"))] {
+            let frame = append(Vec::new(), &earlier);
+            assert_eq!(encode_result(plain, decode_result(plain, &frame)), frame);
+        }
+        let frame = append(Vec::new(), &"done");
+        assert_eq!(encode_result(bare, decode_result(bare, &frame)), frame);
+        assert!(encode_result(bare, Err(error.into())).is_empty() && decode_result(bare, &[]).is_err());
+    }
+}

@@ -1,0 +1,102 @@
+//! The imports of `service` and `replication` follow the diagrams in `broker/ARCHITECTURE.md`.
+
+mod source;
+
+use std::{collections::BTreeMap, path::Path};
+
+use self::source::Source;
+
+const ARCHITECTURE: &str = include_str!("../../broker/ARCHITECTURE.md");
+
+/// The lines after `title`, to the end of their code block.
+fn diagram(title: &str) -> &'static str {
+    let (_, rest) = ARCHITECTURE.split_once(&format!("```text\n{title}\n")).expect("the diagram");
+    rest.split("```").next().expect("its lines")
+}
+
+/// Each line, after its label, and each `>` begins a lower level. A module may import only lower ones.
+fn violations(diagram: &str, sources: &[Source]) -> Vec<String> {
+    let levels = diagram.lines().filter_map(|line| line.rsplit('│').next()).flat_map(|row| row.split('>'));
+    let depths = BTreeMap::from_iter(
+        levels.enumerate().flat_map(|(depth, it)| it.split_whitespace().map(move |name| (name, depth))),
+    );
+    // What the crate's root re-exports belongs to the module that defines it.
+    let exports = sources.iter().filter(|it| it.module.is_empty()).flat_map(Source::paths);
+    let exports =
+        BTreeMap::from_iter(exports.filter_map(|path| Some((path.last()?.clone(), path[0].clone()))));
+    let owner = |path: &[String]| {
+        let first = path.first()?;
+        depths.get_key_value(&**first).or_else(|| depths.get_key_value(&**exports.get(first)?))
+    };
+    let missing = depths.keys().filter(|name| !sources.iter().any(|it| it.module == [**name]));
+    let mut found =
+        Vec::from_iter(missing.map(|name| format!("{name} is in the diagram, but does not exist")));
+    for source in sources.iter().filter(|it| !it.module.is_empty()) {
+        let file = source.module.join("/");
+        let Some((own, own_depth)) = owner(&source.module) else {
+            found.push(format!("{file} is not in the diagram"));
+            continue;
+        };
+        let extended = source.extended_types();
+        for path in source.paths() {
+            if path == ["*"] {
+                found.push(format!("{file} imports every module"));
+            }
+            let Some((other, depth)) = owner(&path).filter(|(other, _)| *other != own) else { continue };
+            if depth <= own_depth {
+                found.push(format!("{file} imports {other}, which is not below {own}"));
+            }
+            // Any module could call such a method without an import.
+            if let Some(name) = path.last().filter(|it| extended.contains(&it.as_str())) {
+                found.push(format!("{file} adds methods to {other}'s {name}"));
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn imports_point_down() {
+    for folder in ["broker/service/src", "replication/src"] {
+        let sources = Source::read_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder), &[]);
+        let found = violations(diagram(folder), &sources);
+        assert!(found.is_empty(), "{folder} differs from broker/ARCHITECTURE.md:\n{}", found.join("\n"));
+    }
+}
+
+#[test]
+fn each_way_to_reach_a_higher_module_is_found() {
+    let check = |text: &str| {
+        let files = [
+            ("", "pub use top::inner::Exported;"),
+            ("top", ""),
+            ("left", ""),
+            ("right", ""),
+            ("low", ""),
+            ("left/part", text),
+        ];
+        let sources = files
+            .map(|(file, text)| Source::new(file.split_terminator('/').map(str::to_owned).collect(), text));
+        violations("label │ top\nlabel │ left right > low", &sources)
+    };
+    for text in [
+        "use crate::top;",
+        "use crate::{low::{A, B as C}, top::{self as other}};",
+        "fn f() { crate::right::call::<u8>() }",
+        "use super::super::top::Item;",
+        "use crate::Exported;",
+        "use crate::*;",
+        "const QUOTE: char = '\"'; const URL: &str = \"a://\\\"\"; use crate::top;",
+        "use crate::low::Item; impl<'a> Item<'a> {}",
+        "#[cfg(test)]\nmod tests {\n}\nuse crate::top;",
+    ] {
+        assert_eq!(check(text).len(), 1, "{text}");
+    }
+    for text in [
+        "use crate::low::{top, Item}; use super::top; impl Item for Own {} fn f() -> impl Item {}",
+        "// crate::top\nconst TEXT: &str = \"crate::top\";",
+        "#[cfg(test)]\nmod tests {\n    use crate::top;\n}\n",
+    ] {
+        assert_eq!(check(text), [""; 0], "{text}");
+    }
+}
