@@ -23,8 +23,10 @@ pub mod catalog;
 pub mod definitions;
 pub(crate) mod delta;
 pub mod features;
+pub(crate) mod node_settings;
 pub(crate) mod producer_ids;
 pub(crate) mod record;
+mod replica_counts;
 mod tombstones;
 
 use std::{

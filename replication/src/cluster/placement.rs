@@ -16,7 +16,6 @@
 
 mod meter;
 mod plan;
-mod settings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,15 +27,15 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 pub(crate) use self::plan::Plan;
-pub use self::settings::{NODE_SETTINGS, NodeState};
 use self::{meter::Meter, plan::Presence};
 use super::reconfiguration::Reconfiguration;
+pub use crate::metadata::node_settings::{NODE_SETTINGS, NodeState};
 use crate::{
     ReplicationError,
     context::NodeContext,
     controller::Controller,
     membership::{Membership, replica_stats::Survey},
-    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo},
+    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord},
 };
 
 /// How often moves are planned.
@@ -65,42 +64,6 @@ pub enum Pinning {
     Keep,
     /// Unpin the assignment without moving anything.
     Release,
-}
-
-impl MetadataImage {
-    /// A node's rack, if configured.
-    pub fn rack(&self, node: i32) -> Option<&str> {
-        self.brokers.get(&node)?.rack.as_deref()
-    }
-
-    /// The nodes eligible for new replicas, sorted.
-    pub fn eligible_nodes(&self) -> Vec<i32> {
-        let nodes = self.brokers.keys().copied();
-        nodes.filter(|node| self.node_state(*node) != NodeState::Leaves).collect()
-    }
-
-    /// Checks that the remaining nodes can host all replicas if `node` is decommissioned.
-    ///
-    /// # Errors
-    /// `MetadataError::Limit` if too few nodes would remain.
-    pub fn may_leave(&self, node: i32) -> Result<(), MetadataError> {
-        let left = self.eligible_nodes().into_iter().filter(|recipient| *recipient != node).count();
-        if left == 0 {
-            return Err(MetadataError::Limit("no other node would be left".to_owned()));
-        }
-        let max = |topic: &Arc<TopicInfo>| {
-            let partitions = 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-            partitions.map(|partition| topic.wanted(partition).count()).max().unwrap_or(0)
-        };
-        match self.topics.values().find(|topic| max(topic) > left) {
-            Some(topic) => Err(MetadataError::Limit(format!(
-                "topic '{}' has {} replicas, and {left} nodes would be left: add a node first, or give the topic fewer replicas",
-                topic.name,
-                max(topic)
-            ))),
-            None => Ok(()),
-        }
-    }
 }
 
 /// The result of a planning pass.

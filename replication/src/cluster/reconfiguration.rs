@@ -184,38 +184,36 @@ fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
     Ok(settled)
 }
 
-impl MetadataImage {
-    /// Builds a topic record that marks reassignments as complete. `groups` holds the Raft voters reported for each
-    /// partition. A partition's reassignment is complete if those voters match its current target replicas.
-    fn settled(&self, topic: Uuid, groups: &[&Settled]) -> Option<MetadataRecord> {
-        let topic = self.topics_by_id.get(&topic)?;
-        let mut settled = (**topic).clone();
-        for (_, partition, voters) in groups {
-            let wanted: BTreeSet<u64> = topic.wanted(*partition).map(|it| it.0).collect();
-            if *voters != wanted {
-                continue;
-            }
-            let index = usize::try_from(*partition).ok()?;
-            let moves = &mut settled.moves;
-            let (nodes, replicas) = (&mut settled.partitions[index], &mut settled.replicas[index]);
-            let stay: Vec<bool> = replicas.iter().map(|it| !moves.leaving.remove(it)).collect();
-            let gone = replicas.iter().zip(&stay).filter(|(_, stays)| !**stays).map(|(it, _)| *it);
-            gone.for_each(|it| {
-                moves.added.remove(&it);
-                moves.joining.remove(&it);
-            });
-            let mut stays = stay.iter();
-            nodes.retain(|_| stays.next() == Some(&true));
-            let mut stays = stay.iter();
-            replicas.retain(|_| stays.next() == Some(&true));
-            // The Raft group now exists, so a replica that is created late must not initialize a second group. Replicas
-            // in `added` wait for the leader instead, so put all replicas there.
-            moves.added.extend(&*replicas);
-            replicas.iter().for_each(|it| _ = moves.joining.remove(it));
+/// Builds a topic record that marks reassignments as complete. `groups` holds the Raft voters reported for each
+/// partition. A partition's reassignment is complete if those voters match its current target replicas.
+fn settled_record(image: &MetadataImage, topic: Uuid, groups: &[&Settled]) -> Option<MetadataRecord> {
+    let topic = image.topics_by_id.get(&topic)?;
+    let mut settled = (**topic).clone();
+    for (_, partition, voters) in groups {
+        let wanted: BTreeSet<u64> = topic.wanted(*partition).map(|it| it.0).collect();
+        if *voters != wanted {
+            continue;
         }
-        settled.moves.replacements.retain(|it| settled.moves.joining.contains(it));
-        (settled != **topic).then_some(MetadataRecord::Topic(settled))
+        let index = usize::try_from(*partition).ok()?;
+        let moves = &mut settled.moves;
+        let (nodes, replicas) = (&mut settled.partitions[index], &mut settled.replicas[index]);
+        let stay: Vec<bool> = replicas.iter().map(|it| !moves.leaving.remove(it)).collect();
+        let gone = replicas.iter().zip(&stay).filter(|(_, stays)| !**stays).map(|(it, _)| *it);
+        gone.for_each(|it| {
+            moves.added.remove(&it);
+            moves.joining.remove(&it);
+        });
+        let mut stays = stay.iter();
+        nodes.retain(|_| stays.next() == Some(&true));
+        let mut stays = stay.iter();
+        replicas.retain(|_| stays.next() == Some(&true));
+        // The Raft group now exists, so a replica that is created late must not initialize a second group. Replicas
+        // in `added` wait for the leader instead, so put all replicas there.
+        moves.added.extend(&*replicas);
+        replicas.iter().for_each(|it| _ = moves.joining.remove(it));
     }
+    settled.moves.replacements.retain(|it| settled.moves.joining.contains(it));
+    (settled != **topic).then_some(MetadataRecord::Topic(settled))
 }
 
 /// Changes the voters and learners of the Raft groups that this node leads.
@@ -492,7 +490,7 @@ impl Reconfiguration {
         let mut topics: BTreeMap<Uuid, Vec<&Settled>> = BTreeMap::new();
         settled.iter().for_each(|one| topics.entry(one.0).or_default().push(one));
         let records: Vec<_> =
-            topics.iter().filter_map(|(topic, groups)| image.settled(*topic, groups)).collect();
+            topics.iter().filter_map(|(topic, groups)| settled_record(&image, *topic, groups)).collect();
         if !records.is_empty() {
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
             let name = |(topic, partition, _): &Settled| {

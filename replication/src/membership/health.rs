@@ -7,7 +7,6 @@ use log_store::{ReplicaId, unclaimed::unclaimed};
 use super::Membership;
 use crate::{
     Partition, lock,
-    metadata::TopicInfo,
     partition::{Health, replicas::log_config},
 };
 
@@ -68,25 +67,6 @@ pub struct Assessment {
 impl Assessment {
     pub fn is_healthy(&self) -> bool {
         self.controller.is_some() && *self == Self { controller: self.controller, ..Self::default() }
-    }
-}
-
-impl TopicInfo {
-    /// The ISR size below which a partition is under-replicated. `alluvium recover` may have reduced the partition's
-    /// replicas. If so, the former replication factor (capped at `nodes`) applies again once the cluster has three
-    /// nodes. A smaller cluster needs only enough replicas for `acks=all`.
-    pub fn full_replication(
-        &self,
-        partition: i32,
-        nodes: usize,
-        min_in_sync: impl FnOnce() -> usize,
-    ) -> usize {
-        let regrown = match self.former_factor(partition) {
-            0 => 0,
-            factor if nodes >= 3 => factor.min(nodes),
-            factor => factor.min(min_in_sync()),
-        };
-        self.replicas_of(partition).len().max(regrown)
     }
 }
 

@@ -125,17 +125,17 @@ impl MetadataImage {
     }
 
     /// Whether automatic moves are enabled. Decommissioning moves replicas regardless.
-    pub(super) fn plans_moves(&self) -> bool {
+    pub(crate) fn plans_moves(&self) -> bool {
         self.node_setting(None, MOVES) != Some("false")
     }
 
     /// Whether a node's disk usage is too high to accept more replicas.
-    pub(super) fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
+    pub(crate) fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
         f64::from(used_percent) > self.value(node, MAX_DISK_PERCENT)
     }
 
     /// How long a node may be down before its replicas are reassigned.
-    pub(super) fn max_absence(&self) -> Duration {
+    pub(crate) fn max_absence(&self) -> Duration {
         self.duration(None, MAX_ABSENCE_SETTING)
     }
 
