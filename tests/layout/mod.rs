@@ -1,5 +1,6 @@
 //! The imports of `service` and `replication` follow the diagrams in `broker/ARCHITECTURE.md`.
 
+mod calls;
 mod source;
 
 use std::{collections::BTreeMap, path::Path};

@@ -6,7 +6,7 @@ pub(super) struct Source {
     /// Empty for the crate's root.
     pub(super) module: Vec<String>,
     /// Without comments, literals and unit tests, which may start a whole node.
-    tokens: Vec<String>,
+    pub(super) tokens: Vec<String>,
 }
 
 impl Source {

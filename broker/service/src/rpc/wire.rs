@@ -26,7 +26,7 @@ const SUCCESS: u8 = 0;
 const FAILURE: u8 = 1;
 
 /// Identifies a type of call. A new one is `Plain`, with an unused number from 32 to 127. Nodes of earlier versions use
-/// the lower numbers and the other forms.
+/// the lower numbers and the other forms. `tests/layout/calls.txt` lists all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallId {
     Plain(u8),
