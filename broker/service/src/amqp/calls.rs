@@ -1,6 +1,6 @@
 //! AMQP's calls to the controller and to other nodes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use alluvium_security::Principal;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,8 @@ use crate::{
     rpc::{self, Call, CallId, record::WireRecord},
     tasks,
 };
+
+const RATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Change>(broker);
@@ -146,6 +148,7 @@ pub(super) struct ExchangeRates;
 impl Call for ExchangeRates {
     type Response = Vec<(Name, f64)>;
     const ID: CallId = CallId::Nested(24, 6);
+    const TIMEOUT: Option<Duration> = Some(RATE_TIMEOUT);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         Ok(broker.state::<Amqp>().exchange_rates.all())
@@ -158,6 +161,7 @@ pub(super) struct BindingRates;
 impl Call for BindingRates {
     type Response = Vec<(Binding, f64)>;
     const ID: CallId = CallId::Nested(24, 8);
+    const TIMEOUT: Option<Duration> = Some(RATE_TIMEOUT);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let all = broker.state::<Amqp>().binding_rates.all();

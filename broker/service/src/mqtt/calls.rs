@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Mqtt,
     connections::Roll,
+    coordinator::ROLL_INTERVAL,
     logs::{Chunk, Query},
 };
 use crate::{
@@ -46,6 +47,7 @@ pub(super) struct TakeOver {
 impl Call for TakeOver {
     type Response = ();
     const ID: CallId = CallId::Nested(29, 1);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         broker.state::<Mqtt>().connections.take_over(self.connection).await;
@@ -57,6 +59,7 @@ impl Call for TakeOver {
 impl Call for Roll {
     type Response = HashSet<u64>;
     const ID: CallId = CallId::Nested(29, 2);
+    const TIMEOUT: Option<Duration> = Some(ROLL_INTERVAL);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         Ok(broker.state::<Mqtt>().connections.compare(self))

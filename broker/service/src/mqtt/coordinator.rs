@@ -34,7 +34,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);
-const ROLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const ROLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that misses this many rolls, and sends no heartbeats, has lost its connections.
 const MISSED_ROLLS: u32 = 5;
 const MAX_SESSIONS: usize = 1_000_000;
@@ -201,12 +201,11 @@ impl View {
                 connections,
                 is_full: self.sessions.len() >= MAX_SESSIONS,
             };
-            timeout(ROLL_INTERVAL, roll.send(broker, RouteTarget::Node(*node)))
+            roll.send(broker, RouteTarget::Node(*node))
         });
         let (responses, mut dead) = (join_all(Vec::from_iter(calls)).await, Vec::new());
         for (node, response) in nodes.into_iter().zip(responses) {
-            let (missing, missed) =
-                (response.ok().and_then(Result::ok), self.missed_rolls.entry(node).or_default());
+            let (missing, missed) = (response.ok(), self.missed_rolls.entry(node).or_default());
             *missed = if missing.is_some() { 0 } else { missed.saturating_add(1) };
             let has_failed = *missed > 0 && broker.node.ended_ago(node).is_some()
                 || *missed >= MISSED_ROLLS && !broker.node.is_alive(node);

@@ -271,6 +271,7 @@ pub(crate) struct Count {
 impl Call for Count {
     type Response = Vec<(i32, Counted)>;
     const ID: CallId = CallId::Plain(9);
+    const TIMEOUT: Option<Duration> = Some(counts::LOAD_TIMEOUT.saturating_mul(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         Ok(counts::local(broker, &self.group, self.partitions).await)

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// How long a request for record counts waits for queues to load and scan their new records.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backlog records that the queue has not read ahead into memory must be scanned to be counted. A request for record
 /// counts may spend this long on that scan.
 const SCAN_TIMEOUT: Duration = Duration::from_millis(300);
@@ -52,7 +52,7 @@ pub(crate) async fn of(
     let calls = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
         let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
         let count = Count { group: group.to_owned(), partitions };
-        timeout(2 * LOAD_TIMEOUT, count.send(broker, RouteTarget::Node(node?))).await.ok()?.ok()
+        count.send(broker, RouteTarget::Node(node?)).await.ok()
     });
     join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
 }

@@ -3,11 +3,9 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use super::{Binding, Destination, Exchange, Name, access::may_describe};
 use crate::{
@@ -21,8 +19,6 @@ use crate::{
     caller::Caller,
     rpc::{Call, routing::RouteTarget},
 };
-
-const RATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct ListedExchange {
     pub name: Name,
@@ -50,9 +46,9 @@ async fn rates<K: Ord + 'static>(
         .brokers
         .keys()
         .filter(|node| broker.node.is_alive(**node))
-        .map(|node| timeout(RATE_TIMEOUT, call.clone().send(broker, RouteTarget::Node(*node))));
+        .map(|node| call.clone().send(broker, RouteTarget::Node(*node)));
     let mut rates = BTreeMap::new();
-    for (key, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten() {
+    for (key, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten() {
         *rates.entry(key).or_insert(0.0) += rate;
     }
     rates

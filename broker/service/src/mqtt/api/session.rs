@@ -11,7 +11,7 @@ use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
 use replication::metadata::access::Quota;
 use siphasher::sip::SipHasher13;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{Eviction, Exchanges, Feed, Publisher};
 use crate::{
@@ -32,8 +32,6 @@ use crate::{
     },
 };
 
-/// How long a new connection waits for the earlier one to store its session.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection publishes only within this time of finding that it owns its session. One that takes the session from a node
 /// that does not respond waits as long.
 const LEASE: Duration = Duration::from_secs(2);
@@ -144,8 +142,7 @@ async fn vacate(broker: &Arc<Broker>, record: &mut Record, is_clean: bool) -> Re
     if let Some(owner @ Owner { node, connection }) = record.owner() {
         // If the node does not respond, the coordinator's roll ends the connection.
         let call = TakeOver { connection }.send(broker, RouteTarget::Node(node));
-        let has_ended =
-            broker.node.is_alive(node) && matches!(timeout(TAKEOVER_TIMEOUT, call).await, Ok(Ok(())));
+        let has_ended = broker.node.is_alive(node) && call.await.is_ok();
         record.refresh(broker).await?;
         let may_publish =
             !has_ended && record.owner() == Some(owner) && broker.node.ended_ago(node).is_none();
