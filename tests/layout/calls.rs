@@ -1,4 +1,5 @@
-//! Nodes of earlier versions rely on the ID, the fields and the response type of each call.
+//! Nodes of earlier versions rely on the ID, the fields and the response type of each call. They also rely on the
+//! definitions of the named types, which only the mixed-version tests check.
 
 use std::{fs, path::Path};
 
@@ -36,12 +37,15 @@ fn the_calls_between_nodes_are_unchanged() {
     }
     lines.sort();
     let path = broker.join("../tests/layout/calls.txt");
-    if std::env::var_os("ALLUVIUM_BLESS").is_some() {
-        fs::write(&path, lines.concat()).expect("the list");
-    }
-    let listed = fs::read_to_string(path).expect("the list");
+    let listed = fs::read_to_string(&path).expect("the list");
     for line in listed.split_inclusive('\n') {
-        assert!(lines.iter().any(|it| it == line), "this call has changed, but only its names may: {line}");
+        assert!(
+            lines.iter().any(|it| it == line),
+            "a call has changed; if only in its names, edit calls.txt: {line}"
+        );
+    }
+    if std::env::var_os("ALLUVIUM_BLESS").is_some() {
+        return fs::write(&path, lines.concat()).expect("the list");
     }
     assert_eq!(listed.lines().count(), lines.len(), "ALLUVIUM_BLESS=1 adds a new call to the list");
 }
