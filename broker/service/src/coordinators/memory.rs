@@ -1,8 +1,8 @@
 //! Limits the memory used by group and transaction coordinator state. This state outlives the requests that create it,
 //! so it is not part of the request memory budget.
 //!
-//! A request that adds no state is
-//! always allowed. The limit also never prevents a coordinator from loading after a failover.
+//! A request that adds no state is always allowed. The limit also never prevents a coordinator from
+//! loading after a failover.
 
 use alluvium_security::log_limit::LineLimit;
 

@@ -47,6 +47,7 @@ pub(super) struct TakeOver {
 impl Call for TakeOver {
     type Response = ();
     const ID: CallId = CallId::Nested(29, 1);
+    /// The client's new connection waits meanwhile.
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {

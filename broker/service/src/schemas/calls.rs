@@ -84,6 +84,8 @@ pub(super) struct CatchUp;
 impl Call for CatchUp {
     type Response = ();
     const ID: CallId = CallId::Nested(26, 2);
+    /// A permanent deletion waits meanwhile.
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         if broker.state::<Schemas>().known().is_some() {

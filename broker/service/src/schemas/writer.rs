@@ -1,6 +1,6 @@
 //! Commits changes to the registry.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::registry::{Change, Code, Decision, Image, Outcome, Record, RegistryError};
@@ -34,8 +34,6 @@ use crate::{
 /// The header of the records that this registry writes.
 pub(super) const OWN_RECORD: &[u8] = b"alluvium-registry";
 const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), (SCHEMA_OWNER, "true")];
-/// How long a permanent deletion waits for the other nodes to learn of it.
-const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Changed = Result<Result<Outcome, RegistryError>, ServiceError>;
 
@@ -78,7 +76,7 @@ pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: 
             broker.node.metadata().brokers.keys().copied().filter(|it| broker.node.is_alive(*it)),
         );
         let calls = nodes.into_iter().map(|node| CatchUp.send(broker, RouteTarget::Node(node)));
-        let _ = timeout(NOTIFY_TIMEOUT, join_all(Vec::from_iter(calls))).await;
+        join_all(Vec::from_iter(calls)).await;
     }
     Ok(result)
 }

@@ -79,11 +79,11 @@ pub enum Disposition {
 
 #[derive(Clone, Copy)]
 pub struct HoldTerms {
-    /// The duration of a renewed lock. With `None`, the lock keeps its duration.
+    /// The duration of a renewed lock, which must be one that `receive` accepts. With `None`, the lock keeps its duration.
     pub renewal_ms: Option<i64>,
     /// How long a renewal waits for a leader, so that it does not delay the next one on the other partitions.
     pub renewal_timeout: Duration,
-    /// Whether a renewal retries until then. That delays the results for the other partitions.
+    /// Whether a renewal retries until then. That delays the results for the other partitions. On a job queue, it always does.
     pub retries_renewal: bool,
     /// A call that takes longer is repeated, because its leader has probably been replaced.
     pub call_timeout: Option<Duration>,
@@ -99,7 +99,7 @@ pub struct Unrenewed {
     pub is_cancelled: bool,
 }
 
-/// One client's locks in a share group. Each call to a leader requires what `acknowledge` does. After it is dropped, the
+/// One client's locks in a share group. Each call to a leader requires the ACLs of `acknowledge`. After it is dropped, the
 /// dispositions so far are still sent, and the other locks expire.
 pub struct LockHolder(Arc<Shared>);
 
