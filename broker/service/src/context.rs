@@ -24,7 +24,7 @@ pub struct Context {
     pub client_id: Str,
     /// Software name and version, if the client sent them on this connection (ApiVersions v3).
     pub software: Str,
-    /// Position of the listener in [`Broker::endpoints`].
+    /// Position of the listener in `Broker::endpoints`.
     pub listener: usize,
     /// The client's address.
     pub peer: SocketAddr,

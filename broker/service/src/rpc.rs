@@ -4,7 +4,7 @@
 //! Call::send ──> `routing`: finds the node ──> this node: `Call::handle` on a worker; nothing is serialized
 //!                                         └──> another: `wire` ──> `inbound` ──> `Call::handle`
 //! ```
-//! A new operation implements [`Call`], and its module calls [`register`]. The sending node checks the ACLs; the receiving
+//! A new operation implements `Call`, and its module calls `register`. The sending node checks the ACLs; the receiving
 //! node does not. Operations of the Kafka protocol travel as Kafka requests instead (`kafka`).
 
 mod erased;
