@@ -20,6 +20,7 @@
 mod faults;
 mod model;
 mod node;
+mod planted;
 mod recording;
 
 use std::{collections::HashSet, hash::Hash, path::Path, sync::Arc};
@@ -896,17 +897,6 @@ fn setting(name: &str, default: usize) -> usize {
     }
 }
 
-/// Looks for a planted bug with several seeds, because the sampled states depend on chance. Returns whether it was missed.
-fn misses(bug: Bug, mutation: Mutation) -> bool {
-    (3..7).all(|seed| match enumerate(seed, 60_000, bug, mutation) {
-        Ok(_) => true,
-        Err(failure) => {
-            println!("{bug:?} {mutation:?}: {failure}");
-            false
-        }
-    })
-}
-
 /// Runs scripts until recovery has been checked on `wanted` distinct crash states. Stops early if it finds an illegal
 /// state.
 fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<usize, String> {
@@ -956,64 +946,4 @@ fn every_crash_state_recovers_legally() {
             panic!("{failure}\nrepeat with ALLUVIUM_CRASH_SEED={seed} ALLUVIUM_CRASH_STATES={wanted}")
         }
     }
-}
-
-/// The suite detects every planted violation of the durability and checkpoint rules.
-#[test]
-#[ignore = ".ci/run system"]
-fn every_planted_bug_of_the_node_is_found() {
-    let bugs = [
-        Bug::AckBeforeSync,
-        Bug::RoundBeforeRound,
-        Bug::RoundBeforeItsSegments,
-        Bug::VotePastTheQueue,
-        Bug::FileCutBeforeCut,
-        Bug::CommittedAboveLog,
-        Bug::UnlinkBeforePurge,
-        Bug::MovedAsideBeforeDropped,
-        Bug::InstalledFilesByName,
-        Bug::CheckpointBeforeSegments,
-        Bug::CheckpointBeforeNames,
-        Bug::ReleaseBeforeCheckpoint,
-        Bug::TrimBeforeItsEntry,
-    ];
-    let missed: Vec<_> = bugs
-        .into_iter()
-        .filter(|bug| {
-            // Disable recovery's clamp on the commit index, which would hide this bug. Each safeguard must work on its
-            // own.
-            let mutation =
-                if *bug == Bug::CommittedAboveLog { Mutation::ClampForgotten } else { Mutation::None };
-            misses(*bug, mutation)
-        })
-        .collect();
-    assert!(missed.is_empty(), "not found: {missed:?}");
-}
-
-/// The suite detects every planted recovery bug. Rules that matter only on a faulty disk are tested in `faults`.
-#[test]
-#[ignore = ".ci/run system"]
-fn every_planted_bug_of_recovery_is_found() {
-    let bugs = [
-        Mutation::EqualBytesSkipped,
-        Mutation::OldSaltTrusted,
-        Mutation::UnsyncedLogTrusted,
-        Mutation::LastRoundNotRewritten,
-        Mutation::MarkedSynced,
-        Mutation::CheckpointBeforeSegments,
-        Mutation::OnlyAfterTheLastCut,
-        Mutation::CutTailsKept,
-        // Opening a log truncates its closed and active segments again, so skipping the sync after a truncation would
-        // be harmless. That is why this list has no such bug.
-        Mutation::ForeignDirectoriesKept,
-        Mutation::NewDirectoriesKept,
-        Mutation::DirectoriesNotSynced,
-        Mutation::PlacedDirectoriesEmptied,
-        Mutation::PlacedNamesNotSynced,
-        Mutation::RingNotMadeFirst,
-        Mutation::MetaFirst,
-        Mutation::SummaryTrusted,
-    ];
-    let missed: Vec<_> = bugs.into_iter().filter(|bug| misses(Bug::None, *bug)).collect();
-    assert!(missed.is_empty(), "not found: {missed:?}");
 }
