@@ -67,26 +67,36 @@ impl Controller {
         self.controller_guard.write().await
     }
 
-    /// Creates topics. Each creation succeeds only once all its partitions have a leader. With `validate_only` nothing is
-    /// changed.
+    /// Creates topics, and waits until all their partitions have a leader. With `validate_only` nothing is changed.
     pub(crate) async fn create_topics(
         self: &Arc<Self>,
+        topics: Vec<NewTopic>,
+        validate_only: bool,
+    ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
+        let results = self.commit_topics(topics, validate_only).await;
+        if !validate_only {
+            self.wait_for_leaders(Vec::from_iter(results.iter().flatten().cloned())).await;
+        }
+        results
+    }
+
+    /// Gives up after `LEADER_WAIT_TIMEOUT`. Do not hold the change lock: a node with replicas of these topics may need it
+    /// to register.
+    pub(crate) async fn wait_for_leaders(&self, topics: Vec<Arc<TopicInfo>>) {
+        self.membership.led(&topics, LEADER_WAIT_TIMEOUT).await;
+    }
+
+    /// Like `create_topics`, but does not wait for leaders.
+    pub(crate) async fn commit_topics(
+self: &Arc<Self>,
         topics: Vec<NewTopic>,
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
         let (controller, count) = (Arc::clone(self), topics.len());
         let created = self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
-            let results = controller.create_topics_now(&change_lock, topics, validate_only).await;
-            // Unlock before waiting for leaders: a node that hosts replicas of these topics may need the lock to
-            // register.
-            drop(change_lock);
-            if !validate_only {
-                let created: Vec<_> = results.iter().flatten().cloned().collect();
-                controller.membership.led(&created, LEADER_WAIT_TIMEOUT).await;
-            }
-            Ok(results)
-        });
+            Ok(controller.create_topics_now(&change_lock, topics, validate_only).await)
+});
         let fail = |error: MetadataError| (0..count).map(|_| Err(error.clone())).collect();
         created.await.unwrap_or_else(fail)
     }

@@ -321,6 +321,14 @@ impl Node {
         Box::pin(self.controller.create_topics(topics, validate_only))
     }
 
+    pub fn commit_topics(&self, topics: Vec<NewTopic>) -> BoxFuture<'_, Vec<Result<Arc<TopicInfo>, MetadataError>>> {
+        Box::pin(self.controller.commit_topics(topics, false))
+    }
+
+    pub fn wait_for_leaders(&self, topics: Vec<Arc<TopicInfo>>) -> BoxFuture<'_, ()> {
+        Box::pin(self.controller.wait_for_leaders(topics))
+    }
+
     pub fn delete_topics(&self, topics: Vec<Uuid>) -> BoxFuture<'_, Vec<Result<(), MetadataError>>> {
         Box::pin(self.controller.delete_topics(topics))
     }

@@ -9,6 +9,7 @@
 //! }
 //! ```
 
+mod group_commit;
 pub mod access;
 mod admin;
 mod admission;

@@ -1,5 +1,6 @@
 //! Topics: replica placement and creation, also on the broker's own behalf.
 
+pub(crate) mod creation;
 pub mod api;
 pub(crate) mod ownership;
 
@@ -31,6 +32,7 @@ pub(crate) const MAX_PARTITIONS: i64 = 10_000;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Creations::default());
+creation::register(broker);
 }
 
 #[derive(Default)]
@@ -40,6 +42,8 @@ struct Creations {
     limits: tokio::sync::Mutex<()>,
     /// The topics that a request to this node is creating.
     claimed: Mutex<HashSet<String>>,
+    /// Each topic that waits for its commit holds a reference.
+    uncommitted: Arc<()>,
 }
 
 /// A broker that can receive new replicas: (node ID, rack).
@@ -67,6 +71,21 @@ pub(crate) fn place_replicas(
     Ok((0..usize::try_from(partitions).unwrap_or(0)).map(replicas).collect())
 }
 
+/// Places the partitions of a new topic. No preferred leader is a broker that is down, because the partition would have to
+/// wait for an election timeout.
+pub(crate) fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<Vec<i32>>, MetadataError> {
+    let brokers = candidates(broker, factor);
+    let first = broker.node.metadata().topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
+    let mut placed = place_replicas(&brokers, first, partitions, factor)?;
+    for (turn, replicas) in (first..).zip(&mut placed) {
+        let live = Vec::from_iter((0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])));
+        if live.first().is_some_and(|at| *at > 0) {
+            replicas.swap(0, live[turn / brokers.len() % live.len()]);
+        }
+    }
+    Ok(placed)
+}
+
 /// Interleaves brokers by rack: the first of each rack, then the second, and so on. A broker without a rack counts as
 /// its own rack.
 fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<Item = &'a Candidate> {
@@ -90,57 +109,8 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     }
 }
 
-/// Creates the topics if they all fit within the OS resource limits.
-pub(crate) async fn create_within_limits(
-    broker: &Broker,
-    topics: Vec<NewTopic>,
-    validate_only: bool,
-) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
-    let _guard = broker.state::<Creations>().limits.lock().await;
-    let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
-    match check_limits(broker, topics.iter().flat_map(|new| &new.partitions), is_offsets) {
-        Ok(()) => broker.node.create_topics(topics, validate_only).await,
-        Err(limit) => topics.iter().map(|_| Err(limit.clone())).collect(),
-    }
-}
 
-/// Grows a topic to `total` partitions if the OS resource limits allow it. `added` is the replica assignment of the new
-/// partitions, which are ready when this returns.
-///
-/// # Errors
-/// [`MetadataError::Limit`], and those of [`replication::Node::add_partitions`].
-pub(crate) async fn add_partitions_within_limits(
-    broker: &Broker,
-    topic: Uuid,
-    total: usize,
-    added: Vec<Vec<i32>>,
-    is_pinned: bool,
-) -> Result<Arc<TopicInfo>, MetadataError> {
-    let _guard = broker.state::<Creations>().limits.lock().await;
-    check_limits(broker, added.iter(), false)?;
-    broker.node.add_partitions(topic, total, added, is_pinned).await
-}
 
-/// Checks new partitions against the OS resource limits of the nodes that would hold their replicas. User topics must
-/// leave capacity for the offsets topic.
-fn check_limits<'a>(
-    broker: &Broker,
-    partitions: impl Iterator<Item = &'a Vec<i32>>,
-    is_offsets: bool,
-) -> Result<(), MetadataError> {
-    let (image, mut added) = (broker.node.metadata(), BTreeMap::new());
-    partitions.flatten().for_each(|node| *added.entry(*node).or_insert(0) += 1);
-    let reserved = match is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
-        true => 0,
-        false => {
-            broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
-        }
-    };
-    added.into_iter().try_for_each(|(node, more)| {
-        let (held, limit) = (image.replica_count(node) + reserved, broker.node.replica_limit(node));
-        replication::cluster::placement::check_replica_limit(node, held, more, limit)
-    })
-}
 
 /// The configuration of the offsets and transaction state topics, as in Kafka.
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
@@ -176,11 +146,11 @@ pub(crate) async fn create_for_broker(
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
     let placed =
-        place_replicas(&candidates(broker, factor), broker.node.metadata().topics.len(), partitions, factor)?;
+        place_topic(broker, partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };
-    match create_within_limits(broker, vec![new], false).await.pop() {
+    match creation::create_within_limits(broker, vec![new], false).await.pop() {
         Some(Err(MetadataError::TopicExists(name))) => match broker.node.metadata().topics.get(name.as_str())
         {
             Some(topic) => Ok(Arc::clone(topic)),

@@ -6,15 +6,7 @@ use alluvium_security::Principal;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{
-    Amqp,
-    changes::Change,
-    cleanup,
-    controller::{self, Changed, NewQueue},
-    error::AmqpError,
-    sessions,
-    topology::{Binding, Name, Owner},
-};
+use super::{Amqp, changes::Change, cleanup, commits::{Changed, commit}, controller::{NewQueue, self}, error::AmqpError, sessions, topology::{Binding, Name, Owner}};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -51,7 +43,7 @@ impl Call for Change {
         if let Self::Consume { topic_id, .. } = &self {
             cleanup::touch(broker, *topic_id);
         }
-        committed(broker, controller::commit(broker, |plan, _| plan.apply(self)).await)
+        committed(broker, commit(broker, |plan, _| plan.apply(self)).await)
     }
 }
 

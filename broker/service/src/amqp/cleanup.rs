@@ -10,19 +10,12 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{
-    Amqp,
-    changes::Change,
-    controller::{commit, try_delete_loose_topic},
-    known_topology,
-    sessions::NODE_TIMEOUT,
-};
+use super::{Amqp, changes::Change, commits::commit, controller::try_delete_loose_topics, known_topology, sessions::NODE_TIMEOUT};
 use crate::{broker::Broker, lock};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Each round visits all queues, so changes do not start one more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(25);
-const CONCURRENT_DELETIONS: usize = 8;
 
 pub(crate) async fn run(broker: Weak<Broker>) {
     let mut silent_since = HashMap::new();
@@ -55,9 +48,7 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
         })
         .await;
     }
-    let loose = Vec::from_iter(known_topology(broker).loose_topics.keys().cloned());
-    let delete = |topic: String| async move { _ = try_delete_loose_topic(broker, &topic).await };
-    stream::iter(loose).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
+    let _ = try_delete_loose_topics(broker).await;
 }
 
 fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {

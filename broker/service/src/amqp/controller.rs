@@ -1,4 +1,4 @@
-//! Makes changes of the topology on the controller, and creates and deletes the topics of queues.
+//! Creates and deletes the topics of queues, on the controller.
 //!
 //! A queue and its topic cannot change in one commit. In between, the topic is listed as loose, so that it is deleted even
 //! if the controller fails. A lock on the topic's name keeps `cleanup` from deleting one that is being created.
@@ -15,12 +15,7 @@ use siphasher::sip::SipHasher13;
 use tokio::{sync::Notify, time::Instant};
 use uuid::Uuid;
 
-use super::{
-    Amqp,
-    changes::Plan,
-    error::{AmqpError, ReplyCode::*},
-    topology::{Declaration, Key, Name, Storage},
-};
+use super::{Amqp, changes::Plan, commits::{Changed, commit}, error::{AmqpError, ReplyCode::*}, topology::{Declaration, Key, Name, Storage}};
 use crate::{
     broker::Broker,
     caller::Caller,
@@ -36,60 +31,48 @@ use crate::{
     topics::api::{self as topics, TopicSpec},
 };
 
-const MAX_DEFINITIONS: usize = 100_000;
-const MAX_DEFINITION_BYTES: usize = 4 << 10;
+/// The number of topics that one commit deletes.
+const MAX_DELETIONS: usize = 64;
 /// A body of 16 MiB, and its headers.
 const MAX_MESSAGE_BYTES: &str = "17825792";
 
-/// The outer error is a fault of the cluster, and the inner one a mistake of the client.
-pub(crate) type Changed<T = ()> = Result<Result<T, AmqpError>, ServiceError>;
 
 #[derive(Default)]
 pub(super) struct State {
-    /// A topic's name hashes to one of these.
-    topic_locks: [tokio::sync::Mutex<()>; 32],
-    /// When each queue with `x-expires` was last used, by its topic. A new controller starts counting again.
+    locked_topics: Mutex<HashSet<String>>,
+unlocked: Notify,
+/// When each queue with `x-expires` was last used, by its topic. A new controller starts counting again.
     pub(super) used: Mutex<HashMap<Uuid, Instant>>,
     /// Wakes `cleanup`.
     pub(super) changed: Notify,
 }
 
+struct TopicLock<'a> {
+    state: &'a State,
+    name: String,
+}
+
+impl Drop for TopicLock<'_> {
+    fn drop(&mut self) {
+        lock(&self.state.locked_topics).remove(&self.name);
+        self.state.unlocked.notify_waiters();
+    }
+}
+
 impl State {
-    fn topic_lock(&self, topic: &str) -> &tokio::sync::Mutex<()> {
-        &self.topic_locks[crc32fast::hash(topic.as_bytes()) as usize % self.topic_locks.len()]
+    fn try_lock_topic(&self, name: &str) -> Option<TopicLock<'_>> {
+        let is_free = lock(&self.locked_topics).insert(name.to_owned());
+        is_free.then(|| TopicLock { state: self, name: name.to_owned() })
     }
-}
 
-/// Commits what `change` adds to a plan, unless it fails.
-pub(super) async fn commit<T: Send + 'static>(
-    broker: &Arc<Broker>,
-    change: impl FnOnce(&mut Plan, &MetadataImage) -> Result<T, AmqpError> + Send + 'static,
-) -> Changed<T> {
-    let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
-    let own = Arc::clone(broker);
-    let planned = broker.node.change_definitions(move |image| {
-        let mut plan = Plan::new(&own.state::<Amqp>().topology_of(image), image.next_offset);
-        match change(&mut plan, image).and_then(|result| check_limits(&plan, image).map(|()| result)) {
-            Ok(result) => (plan.edits, Ok(result)),
-            Err(error) => (Vec::new(), Err(error)),
+    async fn lock_topic(&self, name: &str) -> TopicLock<'_> {
+        loop {
+            let unlocked = self.unlocked.notified();
+            match self.try_lock_topic(name) {
+                Some(locked) => return locked,
+                None => unlocked.await,
+            }
         }
-    });
-    let result = planned.await.map_err(feature_levels::error_for_broker);
-    broker.state::<Amqp>().controller.changed.notify_one();
-    result
-}
-
-fn check_limits(plan: &Plan, image: &MetadataImage) -> Result<(), AmqpError> {
-    let sizes =
-        Vec::from_iter(plan.edits.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len())));
-    if sizes.iter().any(|size| *size > MAX_DEFINITION_BYTES) {
-        return Err(PreconditionFailed.because("the names and arguments take more than 4 KiB"));
-    }
-    match 2 * sizes.len() > plan.edits.len() && image.definitions.len() >= MAX_DEFINITIONS {
-        true => Err(PreconditionFailed.because(format!(
-            "the cluster has its maximum of {MAX_DEFINITIONS} exchanges, queues, bindings and consumers"
-        ))),
-        false => Ok(()),
     }
 }
 
@@ -127,10 +110,11 @@ fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<I
 
 pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Changed {
     for topic in topic_names(&new) {
-        let _lock = broker.state::<Amqp>().controller.topic_lock(&topic).lock().await;
-        delete_loose_topic(broker, &topic).await?;
-        let (own, name) = (new.clone(), topic.clone());
-        let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
+        let locked = [broker.state::<Amqp>().controller.lock_topic(&topic).await];
+delete_loose_topics(broker, &locked).await?;
+let own = new.clone();
+let name = topic.clone();
+let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
             Err(error) => return Ok(Err(error)),
             Ok(Claim::Done) => return Ok(Ok(())),
             Ok(Claim::Taken) => continue,
@@ -203,30 +187,41 @@ async fn create_topic(broker: &Arc<Broker>, name: &str) -> Result<Uuid, ServiceE
     Ok(topics::create(&Caller::of(broker), topic).await?.id)
 }
 
-/// Deletes a loose topic, unless a declaration holds its lock.
-pub(super) async fn try_delete_loose_topic(broker: &Arc<Broker>, topic: &str) -> Result<(), ServiceError> {
-    let Ok(_lock) = broker.state::<Amqp>().controller.topic_lock(topic).try_lock() else { return Ok(()) };
-    delete_loose_topic(broker, topic).await
+
+
+/// Deletes some of the loose topics whose lock no declaration holds.
+pub(super) async fn try_delete_loose_topics(broker: &Arc<Broker>) -> Result<(), ServiceError> {
+    let state = &broker.state::<Amqp>().controller;
+    let names = rotate_randomly(Vec::from_iter(known_topology(broker).loose_topics.keys().cloned()));
+    let locked = Vec::from_iter(names.into_iter().filter_map(|it| state.try_lock_topic(&it)).take(MAX_DELETIONS));
+    delete_loose_topics(broker, &locked).await
 }
 
-/// Deletes a topic and its share group if it is loose. The caller holds its lock.
-async fn delete_loose_topic(broker: &Arc<Broker>, name: &str) -> Result<(), ServiceError> {
+/// Deletes those of the topics that are loose, and their share groups.
+async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
-    let Some(id) = broker.state::<Amqp>().topology_of(&image).loose_topics.get(name).copied() else {
-        return Ok(());
-    };
-    // If the ID is unknown, a Kafka client may have created a topic of this name first.
-    let own = image.topics.get(name).filter(|topic| {
-        let has_own_configs =
-            || topic_configs(name).all(|(name, value)| topic.configs.get(name).is_some_and(|it| it == value));
-        id.map_or_else(has_own_configs, |id| id == topic.id)
-    });
-    if let Some(topic) = own {
-        broker.node.delete_topic(topic.id).await?;
+    let topology = broker.state::<Amqp>().topology_of(&image);
+    let mut topics = Vec::new();
+    let mut groups = Vec::new();
+    for TopicLock { name, .. } in locked {
+        let Some(id) = topology.loose_topics.get(name).copied() else { continue };
+        // If the ID is unknown, a Kafka client may have created a topic of this name first.
+        let own = image.topics.get(&**name).filter(|topic| {
+            let has_own_configs = || topic_configs(name).all(|(name, value)| topic.configs.get(name).is_some_and(|it| it == value));
+            id.map_or_else(has_own_configs, |id| id == topic.id)
+        });
+        topics.extend(own.map(|it| it.id));
+        groups.push(delete_group(broker, name, own.map(|it| it.id).or(id).unwrap_or_default()));
     }
-    let topic_id = own.map(|it| it.id).or(id).unwrap_or_default();
-    let delete = DeleteGroup { group: name.to_owned(), topic_id };
-    delete.send_with_retries(broker, coordinator_of(name)).await?;
+    if !topics.is_empty() {
+        broker.node.delete_topics(topics).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    join_all(groups).await.into_iter().collect()
+}
+
+/// Deletes the group of a loose topic that is gone, and then forgets the topic.
+async fn delete_group(broker: &Arc<Broker>, name: &str, topic_id: Uuid) -> Result<(), ServiceError> {
+    DeleteGroup { group: name.to_owned(), topic_id }.send_with_retries(broker, coordinator_of(name)).await?;
     let key = Key::LooseTopic(name.to_owned());
     let remove = |plan: &mut Plan, _: &_| {
         plan.remove(key);
@@ -234,3 +229,4 @@ async fn delete_loose_topic(broker: &Arc<Broker>, name: &str) -> Result<(), Serv
     };
     commit(broker, remove).await.map(drop)
 }
+

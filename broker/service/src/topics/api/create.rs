@@ -203,7 +203,6 @@ fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, 
             ));
         }
     };
-    let image = broker.node.metadata();
     let factor = match topic.replication_factor {
         -1 => topic_settings::default_factor(broker),
         factor if factor > 0 => factor,
@@ -214,7 +213,7 @@ fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, 
             ));
         }
     };
-    topics::place_replicas(&topics::candidates(broker, factor), image.topics.len(), count, factor)
+    topics::place_topic(broker, count, factor)
         .map_err(Into::into)
 }
 
@@ -261,12 +260,8 @@ async fn create_validated(
     if accepted.is_empty() {
         return Vec::new();
     }
-    // Spawn a task so that creation continues if the client disconnects or the request times out.
-    let creation = tasks::spawn({
-        let (broker, accepted) = (Arc::clone(broker), accepted.clone());
-        async move { topics::create_within_limits(&broker, accepted, validate_only).await }
-    });
-    let Ok(Ok(created)) = tokio::time::timeout_at(deadline_after(timeout_ms), creation).await else {
+    let creation = topics::creation::create_within_limits(broker, accepted.clone(), validate_only);
+let Ok(created) = tokio::time::timeout_at(deadline_after(timeout_ms), creation).await else {
         let reason = "timed out; topic creation continues in the background";
         let error = ServiceError::new(ErrorCode::RequestTimedOut, reason);
         return accepted.into_iter().map(|new| (new.name.into(), Err(error.clone()))).collect();

@@ -11,17 +11,7 @@ use replication::metadata::{
 use tokio::time::Instant;
 
 use super::{MutationOptions, Mutations, Results, mutation, remote};
-use crate::{
-    access::AccessCheck,
-    broker::Broker,
-    caller::Caller,
-    context::Context,
-    error::ServiceError,
-    items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
-    rpc::kafka::on_controller,
-    tasks,
-    topics::{self, MAX_PARTITIONS, ownership::require_unowned},
-};
+use crate::{access::AccessCheck, broker::Broker, caller::Caller, context::Context, error::ServiceError, items::{deadline_after, occurrences, single, split_denied, truncated, with_api}, rpc::kafka::on_controller, tasks, topics::{MAX_PARTITIONS, creation, ownership::require_unowned, self}};
 
 pub struct NewPartitions {
     pub name: Str,
@@ -106,7 +96,7 @@ async fn add(
     let addition = tasks::spawn({
         let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());
         let is_pinned = topic.assignments.is_some();
-        async move { topics::add_partitions_within_limits(&broker, id, total, added, is_pinned).await }
+        async move { creation::add_partitions_within_limits(&broker, id, total, added, is_pinned).await }
     });
     match tokio::time::timeout_at(deadline, addition).await {
         Ok(Ok(Ok(_))) => Ok(()),
